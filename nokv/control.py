@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from nokv.errors import MemberRefused
 from nokv.region import Peer, Region, Store
@@ -18,8 +19,10 @@ __all__ = [
     "FORMAT_V3",
     "LOST_TOKEN_PREFIX",
     "STORE_SILENT_MS",
+    "Horizon",
     "LeaderReport",
     "OperationOutcome",
+    "RangeHistory",
     "Reach",
     "Release",
     "ReplicaProblem",
@@ -182,3 +185,21 @@ def declared_lost(store_id: int) -> MemberRefused:
         f"store {store_id} was declared lost, and regions have been recovered without it",
         hint="start it again while a coordinator answers; it then deletes its replicas of those regions",
     )
+
+
+class RangeHistory(NamedTuple):
+    """The keys of [low, high) keep every version after `after_ts`. An empty `high` means no bound."""
+
+    low: bytes
+    high: bytes
+    after_ts: int
+
+
+class Horizon(NamedTuple):
+    """A timestamp for each key, below which its old versions may go.
+
+    That is the lowest of `timestamp` and those of the `kept` ranges that contain the key.
+    """
+
+    timestamp: int = 0
+    kept: tuple[RangeHistory, ...] = ()

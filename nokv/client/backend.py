@@ -208,11 +208,11 @@ class Backend(ABC):
         """Return the Unix time in milliseconds at which each expiring key of [low, high) expires."""
 
     # -- watching -----------------------------------------------------------------------------------------------------
-    async def begin_watch(self, deadline: float) -> Hold:
-        """Return a new timestamp. For a while, later changes are kept and get timestamps in the order of real time."""
+    async def begin_watch(self, ranges: list[KeyRange], deadline: float) -> Hold:
+        """Return a new timestamp. For a while, later changes of `ranges` are kept, and dated in real-time order."""
         raise self._no_watch()
 
-    async def renew_watch(self, timestamp: int, timeout_s: float) -> None:
+    async def renew_watch(self, timestamp: int, ranges: list[KeyRange], timeout_s: float) -> None:
         """Prolong what `begin_watch` promises, for the changes after `timestamp`."""
         raise self._no_watch()
 

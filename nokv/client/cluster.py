@@ -22,7 +22,7 @@ from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.routing.waves import Waves
-from nokv.client.transport import FOR_WATCH, Coordinators, StorePool
+from nokv.client.transport import Coordinators, StorePool
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.txn.oracle import Oracle
@@ -198,11 +198,11 @@ class ClusterBackend(Backend):
         return await read_expiries(self.sender, low, high, hold.timestamp, deadline)
 
     # -- watching -----------------------------------------------------------------------------------------------------
-    async def begin_watch(self, deadline: float) -> Hold:
-        return Hold(await self.oracle.watch_timestamp(deadline))
+    async def begin_watch(self, ranges: list[KeyRange], deadline: float) -> Hold:
+        return Hold(await self.oracle.watch_timestamp(ranges, deadline))
 
-    async def renew_watch(self, timestamp: int, timeout_s: float) -> None:
-        await self.sender.control.renew(timestamp, SNAPSHOT_HOLD_MS, timeout_s, FOR_WATCH)
+    async def renew_watch(self, timestamp: int, ranges: list[KeyRange], timeout_s: float) -> None:
+        await self.sender.control.hold_for_watcher(ranges, SNAPSHOT_HOLD_MS, timeout_s, held=timestamp)
 
     async def changes(self, low: bytes, high: bytes, after_ts: int, until_ts: int, bytes_max: int) -> ChangePage:
         if self._lister is None:

@@ -523,17 +523,28 @@ class Coordinators:
         The versions that are visible at it are kept for `hold_ms`, or for ten minutes if that is 0.
         """
         request = coordinator_pb2.TsoRequest(count=count, hold_ms=hold_ms, purpose=purpose)
+        return await self._first_timestamp(request, timeout_s)
+
+    async def renew(self, timestamp: int, hold_ms: int, timeout_s: float) -> None:
+        """Ask the coordinator to keep the versions at `timestamp` for another `hold_ms`."""
+        request = coordinator_pb2.TsoRequest(count=1, hold_ms=hold_ms, held=timestamp)
+        await self._call("GetTimestamp", request, timeout_s)
+
+    async def hold_for_watcher(
+        self, ranges: Sequence[tuple[bytes, bytes]], hold_ms: int, timeout_s: float, *, count: int = 1, held: int = 0
+    ) -> int:
+        """Keep the changes of these ranges after `held`, or after the first of `count` new timestamps. Return that."""
+        request = coordinator_pb2.TsoRequest(count=count, hold_ms=hold_ms, held=held, purpose=FOR_WATCH)
+        request.watched.SetInParent()
+        for low, high in ranges:
+            request.watched.ranges.add(start_key=low, end_key=high)
+        return await self._first_timestamp(request, timeout_s)
+
+    async def _first_timestamp(self, request: coordinator_pb2.TsoRequest, timeout_s: float) -> int:
         answer = await self._call("GetTimestamp", request, timeout_s)
         if answer is None:
             raise Unavailable("no coordinator gives out timestamps")
         return int(answer.first)
-
-    async def renew(
-        self, timestamp: int, hold_ms: int, timeout_s: float, purpose: coordinator_pb2.TsoPurpose = _FOR_READS
-    ) -> None:
-        """Ask the coordinator to keep the versions at `timestamp` for another `hold_ms`."""
-        request = coordinator_pb2.TsoRequest(count=1, hold_ms=hold_ms, held=timestamp, purpose=purpose)
-        await self._call("GetTimestamp", request, timeout_s)
 
     async def close(self) -> None:
         await self._channels.close()

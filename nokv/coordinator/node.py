@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypedDict
 
-from nokv.control import LOST_TOKEN_PREFIX, STORE_SILENT_MS, LeaderReport, Reach, StoreReport, declared_lost
+from nokv.control import LOST_TOKEN_PREFIX, STORE_SILENT_MS, Horizon, LeaderReport, Reach, StoreReport, declared_lost
 from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.holders import Held, Holders
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
@@ -43,6 +43,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
+from nokv.keyspace import KeyRange
 from nokv.metaroot.events import (
     NO_TOKEN,
     Allocator,
@@ -188,10 +189,9 @@ class CoordinatorNode:
         self._ts_start = ts_start
         self._ids = IdAllocator(window=id_window)
         self._tso = TsoAllocator(window_ms=tso_window_ms)
-        self._safe_point = SafePoint()
+        self._safe_point = SafePoint(watch_retention_s)
         self._holders = Holders()
         self._silent_stores: set[int] = set()  # those whose silence has been logged
-        self._watch_retention_s = watch_retention_s
         self._write_leases = WriteLeases()
         self._closed_until_ns = 0  # no client gets a timestamp until then, whatever the stores release
         self._wait_ns = 0  # how long the client of the last `try_tso` has to wait at most
@@ -477,7 +477,7 @@ class CoordinatorNode:
                 if self.lease.take_over_own:  # the process before this one may have granted a long one
                     self._closed_until_ns = max(self._closed_until_ns, self._started_ns + LONG_LEASE_WAIT_NS)
                 self._write_leases.suspend(now + WATCHERS_NS)
-        tso_fence = self._tso.next_fence(now, self._clock.time_ms(), self._safe_point.longest_hold_s(now))
+        tso_fence = self._tso.next_fence(now, self._clock.time_ms(), self._longest_hold_s(now))
         self._ids.skip_to(self.view.largest_id + 1)
         id_fence = self._ids.next_fence(self._ids_wanted)
         events: list[RootEvent] = []
@@ -656,16 +656,18 @@ class CoordinatorNode:
         self._tell_successor(now_ns)
         return held
 
-    def hold_position(self, timestamp: int, client: str, hold_ms: int) -> None:
-        """Keep the changes after the position of a watcher for the time of the retention.
+    def hold_position(self, timestamp: int, ranges: Sequence[KeyRange], client: str, hold_ms: int) -> int:
+        """Keep the changes of these ranges after a watcher's position for the retention, and at least for `hold_ms`.
 
-        `hold_ms` is the duration of the ordinary hold that `client` has on the same timestamp.
+        Return the era. Raises NotLeaseHolder.
         """
         now_ns = self._clock.monotonic_ns()
-        self._safe_point.hold_position(timestamp, self._watch_retention_s, now_ns)
+        era = self._serving_or_raise(now_ns)
+        for_s = self._safe_point.position_hold_s(hold_ms)
+        held = self._safe_point.hold_position(timestamp, ranges, for_s, self._tso.last, now_ns)
         self._tell_successor(now_ns)
-        for_s = max(self._watch_retention_s, min(hold_ms, HOLD_MS_MAX) // 1000)
-        self._holders.hold_position(client, max(timestamp, self._safe_point.value), for_s, now_ns)
+        self._holders.hold_position(client, held, for_s, now_ns)
+        return era
 
     def note_holder(self, timestamp: int, client: str, hold_ms: int, *, renewal: bool = False) -> None:
         """Record the client of a hold that `read_timestamp` or `renew_hold` has granted."""
@@ -682,8 +684,11 @@ class CoordinatorNode:
             time_ms=max(self._clock.time_ms(), physical_ms(self._tso.last)),
         )
 
+    def _longest_hold_s(self, now_ns: int) -> int:
+        return self._safe_point.longest_hold_s(now_ns, logical(self._tso.fence))
+
     def _tell_successor(self, now_ns: int) -> None:
-        if self._safe_point.longest_hold_s(now_ns) > logical(self._tso.fence):
+        if self._longest_hold_s(now_ns) > logical(self._tso.fence):
             self._kick.set()
 
     def safe_point(self) -> int:
@@ -695,6 +700,11 @@ class CoordinatorNode:
         if not self._era or self.lease.serving(now) != self._era:
             return 0
         return self._safe_point.advance(self._tso.last, now)
+
+    @property
+    def horizon(self) -> Horizon:
+        """The safe point of each key. It is valid right after `safe_point` has returned a timestamp."""
+        return self._safe_point.horizon
 
     def recent_timestamp(self) -> int:
         """Return a fresh timestamp for a heartbeat's answer, or 0 if none is available, as on a standby."""

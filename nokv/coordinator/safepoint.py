@@ -5,11 +5,17 @@ client that still reads at it renews the hold. A new lease holder does not know 
 knows how long they may last (`longest_hold_s`, which is stored in the timestamp fence), and names no safe point until
 that time has passed.
 
-The position of a watcher is held in the same way, but for the time that the operator has chosen.
+The position of a watcher is held in the same way, but only for its own keys, and for the time that the operator has
+chosen. So there are two results: a `Horizon` with a timestamp for each key, and one safe point that is valid for all.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from nokv.control import Horizon
+from nokv.coordinator.positions import Holds, Positions
+from nokv.keyspace import KeyRange
 from nokv.timestamps import LOGICAL_BITS, compose, physical_ms
 
 __all__ = ["BUCKET_BITS", "HOLD_MS_MAX", "WATCH_BUCKETS", "WATCH_RETENTION_S", "WATCH_RETENTION_S_MAX", "SafePoint"]
@@ -17,7 +23,10 @@ __all__ = ["BUCKET_BITS", "HOLD_MS_MAX", "WATCH_BUCKETS", "WATCH_RETENTION_S", "
 HOLD_MS_MAX = 600_000
 """Maximum duration of a hold without a renewal. A client that names no duration gets this one."""
 HOLD_STEP_S = 15
-"""`longest_hold_s` is a multiple of this, so that it rarely changes."""
+"""`longest_hold_s` is rounded up to a multiple of this, so that it rarely changes."""
+READ_STEP_S = 45
+"""If only watchers hold for so long, `longest_hold_s` has a remainder: the longest hold of a reader, in this unit."""
+assert HOLD_MS_MAX <= (HOLD_STEP_S - 1) * READ_STEP_S * 1000
 BUCKET_BITS = LOGICAL_BITS + 10
 """Holds are grouped into buckets of about one second of timestamps, so many clients cost no more than one."""
 WATCH_RETENTION_S = 900
@@ -26,82 +35,124 @@ WATCH_RETENTION_S_MAX = 259_200
 """Three days, which is about as much as the logical part of a fence can tell a successor."""
 WATCH_BUCKETS = 128
 """The positions of watchers are grouped into this many buckets for each span of the retention."""
+LAG_RETENTIONS_MAX = 3
+"""A watcher that lags by more than this many times the retention holds only the changes of that last period."""
 
-_Holds = dict[int, tuple[int, int]]
-"""For each bucket, the oldest timestamp in it and until when that is held."""
+_SECOND_NS = 1_000_000_000
 
 
 class SafePoint:
-    __slots__ = ("_held_until_ns", "_holds", "_positions", "_silent_until_ns", "value")
+    """The holds of one coordinator. `retention_s` is the time for which it holds the position of a watcher."""
 
-    def __init__(self) -> None:
-        self.value = 0
-        """The last safe point that was named, or 0 if there is none yet. It only increases."""
-        self._holds: _Holds = {}
-        self._positions: _Holds = {}
-        self._silent_until_ns = 0
-        self._held_until_ns = 0
+    def __init__(self, retention_s: int = WATCH_RETENTION_S) -> None:
+        self._retention_s = retention_s
+        self.begin(fresh=True, now_ns=0)
 
     def begin(self, *, fresh: bool, now_ns: int, longest_hold_s: int = 0) -> None:
-        """Start an era. `fresh` means that it is the first. `longest_hold_s` is the predecessor's, or 0 if unknown."""
+        """Start an era. `fresh` means that it is the first. `longest_hold_s` is the predecessor's, or 0 if unknown.
+
+        The predecessor's watchers are waited for no longer than this coordinator's own retention.
+        """
         self.value = 0
-        self._holds.clear()
-        self._positions.clear()
-        silent_ms = min(longest_hold_s, WATCH_RETENTION_S_MAX) * 1000 or HOLD_MS_MAX
-        self._silent_until_ns = 0 if fresh else now_ns + silent_ms * 1_000_000
-        self._held_until_ns = self._silent_until_ns
+        """The last safe point for all keys that was named, or 0 if there is none yet. It only increases."""
+        self.horizon = Horizon()
+        """The safe point of the readers alone, and the watched ranges that are behind it, as of the last `advance`."""
+        self._holds = Holds()
+        self._positions = Positions()
+        readers_s, watchers_s = (0, 0) if fresh else _durations_s(longest_hold_s)
+        self._began_ns = now_ns
+        self._has_inherited_watchers = watchers_s > 0
+        self._readers_until_ns = now_ns + readers_s * _SECOND_NS
+        self._watchers_until_ns = now_ns + min(watchers_s, self._retention_s) * _SECOND_NS
+        self._silent_until_ns = max(self._readers_until_ns, self._watchers_until_ns)
 
     def hold(self, timestamp: int, for_ms: int, now_ns: int) -> bool:
         """Keep the versions that a reader at `timestamp` sees for `for_ms`, or as long as possible if that is 0.
 
         Return False if they may be gone already.
         """
-        if timestamp < self.value:
+        if timestamp < self.horizon.timestamp:
             return False
         until_ns = now_ns + min(for_ms or HOLD_MS_MAX, HOLD_MS_MAX) * 1_000_000
-        self._add(self._holds, timestamp >> BUCKET_BITS, timestamp, until_ns)
+        self._holds.add(timestamp >> BUCKET_BITS, timestamp, until_ns)
+        self._readers_until_ns = max(self._readers_until_ns, until_ns)
         return True
 
-    def hold_position(self, timestamp: int, retention_s: int, now_ns: int) -> None:
-        """Keep the changes after a watcher's position for `retention_s`.
+    def position_hold_s(self, asked_ms: int) -> int:
+        """Return for how long a position is held, if its client asks for at least `asked_ms`."""
+        return max(self._retention_s, min(asked_ms, HOLD_MS_MAX) // 1000)
+
+    def hold_position(self, timestamp: int, ranges: Iterable[KeyRange], for_s: int, newest: int, now_ns: int) -> int:
+        """Keep the changes of these ranges after a watcher's position, and return the timestamp that is held.
 
         A position below the safe point stops that where it is, because the stores may still have those changes.
+        `newest` is the last timestamp handed out.
         """
-        timestamp = max(timestamp, self.value)
-        bucket = timestamp // (compose(retention_s * 1000) // WATCH_BUCKETS)
-        self._add(self._positions, bucket, timestamp, now_ns + retention_s * 1_000_000_000)
-
-    def _add(self, holds: _Holds, bucket: int, timestamp: int, until_ns: int) -> None:
-        oldest, known_until_ns = holds.get(bucket, (timestamp, 0))
-        holds[bucket] = (min(oldest, timestamp), max(known_until_ns, until_ns))
-        self._held_until_ns = max(self._held_until_ns, until_ns)
+        timestamp = max(timestamp, self.value, newest - compose(LAG_RETENTIONS_MAX * for_s * 1000))
+        bucket = timestamp // (compose(for_s * 1000) // WATCH_BUCKETS)
+        until_ns = now_ns + for_s * _SECOND_NS
+        for low, high in ranges:
+            self._positions.add(low, high, bucket, timestamp, until_ns)
+        self._watchers_until_ns = max(self._watchers_until_ns, until_ns)
+        return timestamp
 
     def kept_for_watchers_s(self, newest: int, now_ns: int) -> int:
-        """Return how many seconds the oldest position that is held for a watcher is before the timestamp `newest`."""
-        oldest = min((oldest for oldest, until_ns in self._positions.values() if until_ns > now_ns), default=newest)
-        return max(0, physical_ms(newest) - physical_ms(oldest)) // 1000
+        """Return how many seconds the oldest position that is held for a watcher is before the timestamp `newest`.
 
-    def longest_hold_s(self, now_ns: int) -> int:
-        """Return a number of seconds within which every present hold ends unless it is renewed."""
-        return max(1, -((now_ns - self._held_until_ns) // (HOLD_STEP_S * 1_000_000_000))) * HOLD_STEP_S
+        The positions that the predecessor has held are unknown, and count from the beginning of this era.
+        """
+        oldest = min((one.after_ts for one in self._positions.current(now_ns)), default=newest)
+        known_s = max(0, physical_ms(newest) - physical_ms(oldest)) // 1000
+        if self._has_inherited_watchers and now_ns < self._silent_until_ns:
+            return max(known_s, _steps(now_ns - self._began_ns, 1))
+        return known_s
+
+    def longest_hold_s(self, now_ns: int, announced_s: int = 0) -> int:
+        """Return a number of seconds within which every present hold ends unless it is renewed.
+
+        `announced_s` is the result that a successor would find now. If that is not enough, this result is greater.
+        """
+        readers_ns = self._readers_until_ns - now_ns
+        readers_s = _steps(readers_ns, HOLD_STEP_S) * HOLD_STEP_S
+        longest_s = max(readers_s, _steps(self._watchers_until_ns - now_ns, HOLD_STEP_S) * HOLD_STEP_S)
+        announced_readers_s, announced_watchers_s = _durations_s(announced_s)
+        if readers_s > announced_readers_s:
+            longest_s = max(longest_s, announced_watchers_s + HOLD_STEP_S)
+        if longest_s == readers_s:
+            return readers_s
+        return longest_s + _steps(readers_ns, READ_STEP_S)
 
     def unknown_for_ns(self, now_ns: int) -> int:
         """Return how much longer the holds of the predecessor may last."""
         return max(0, self._silent_until_ns - now_ns)
 
     def advance(self, newest: int, now_ns: int) -> int:
-        """Update and return the safe point, or return 0 while it is unknown.
+        """Update the horizon and the safe point for all keys. Return the latter, or 0 while it is unknown.
 
         It is the oldest timestamp that is held. Without holds it is `newest`, the last timestamp handed out.
         """
-        oldest = newest
-        for holds in (self._holds, self._positions):
-            for bucket, (timestamp, until_ns) in list(holds.items()):
-                if until_ns <= now_ns:
-                    del holds[bucket]
-                else:
-                    oldest = min(oldest, timestamp)
+        self._holds.drop_ended(now_ns)
+        positions = self._positions.current(now_ns)
         if now_ns < self._silent_until_ns:
             return 0
-        self.value = max(self.value, oldest)
+        oldest = self._holds.oldest(now_ns)
+        for_readers = max(self.horizon.timestamp, newest if oldest is None else min(newest, oldest))
+        self.horizon = Horizon(for_readers, tuple(one for one in positions if one.after_ts < for_readers))
+        self.value = min((one.after_ts for one in self.horizon.kept), default=for_readers)
         return self.value
+
+
+def _steps(duration_ns: int, step_s: int) -> int:
+    """Return the number of steps that cover the duration, and at least 1."""
+    return max(1, -(-duration_ns // (step_s * _SECOND_NS)))
+
+
+def _durations_s(longest_hold_s: int) -> tuple[int, int]:
+    """Return for how long readers may hold, and for how long watchers, or 0 if they hold no longer than readers.
+
+    Release 0.5.0 writes no remainder, so its readers count with the longest hold that they can have.
+    """
+    remainder = longest_hold_s % HOLD_STEP_S
+    whole_s = longest_hold_s - remainder
+    readers_s = min(remainder * READ_STEP_S or whole_s or HOLD_MS_MAX // 1000, HOLD_MS_MAX // 1000)
+    return readers_s, whole_s if remainder or whole_s > readers_s else 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from functools import partial
 from typing import Any, NoReturn
 
@@ -15,6 +15,7 @@ from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.wire import (
     PROBLEM_CHARS_MAX,
     contact_from_pb,
+    horizon_to_pb,
     operation_to_pb,
     reach_to_pb,
     report_from_pb,
@@ -22,6 +23,7 @@ from nokv.coordinator.wire import (
     store_view_to_pb,
     transition_to_pb,
     under_way_to_pb,
+    watched_from_pb,
 )
 from nokv.coordinator.write_leases import Lessee
 from nokv.env.ports import Clock
@@ -162,11 +164,13 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
         truth = self._node.view.truth
         moved = truth.membership_epoch > request.membership_epoch
+        safe_point = self._node.safe_point()
         return pb.StoreHeartbeatResponse(
             timestamp=timestamp,
             timestamp_fence=self._node.timestamp_fence if timestamp else 0,
             operations=[operation_to_pb(o) for o in operations],
-            safe_point=self._node.safe_point(),
+            safe_point=safe_point,
+            horizon=horizon_to_pb(self._node.horizon) if safe_point and self._node.horizon.kept else None,
             stores=[store_to_pb(store) for store in truth.stores.values()] if moved else (),
             membership_epoch=truth.membership_epoch,
             view=self._node.view_id,
@@ -193,25 +197,38 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return pb.AllocIdResponse(first=first, count=count, era=era)
 
     async def GetTimestamp(self, request: pb.TsoRequest, context: Context) -> pb.TsoResponse:
-        count = request.count or 1
-        if request.purpose == pb.TSO_WATCH:
-            self._node.suspend_write_leases(request.hold_ms)
         try:
-            if request.held:
-                first, era = self._node.renew_hold(request.held, request.hold_ms)
+            if request.purpose == pb.TSO_WATCH:
+                first, era = await self._hold_for_watcher(request, context)
             else:
-                first, era = await self._node.read_timestamp(
-                    count, request.hold_ms, timeout_s=_timeout_s(context), for_writes=request.purpose == pb.TSO_IDS
-                )
+                first, era = await self._hold_for_reader(request, context)
         except NotLeaseHolder as error:
             if request.relay and error.address and (answer := await self._relay(request, error.address, context)):
                 return answer
             raise
-        if request.purpose == pb.TSO_WATCH:
-            self._node.hold_position(request.held or first, _holder_of(request, context), request.hold_ms)
-        elif first:
+        return pb.TsoResponse(first=first, count=request.count or 1, era=era)
+
+    async def _hold_for_reader(self, request: pb.TsoRequest, context: Context) -> tuple[int, int]:
+        if request.held:
+            first, era = self._node.renew_hold(request.held, request.hold_ms)
+        else:
+            first, era = await self._new_timestamps(request, context)
+        if first:
             self._node.note_holder(first, _holder_of(request, context), request.hold_ms, renewal=bool(request.held))
-        return pb.TsoResponse(first=first, count=count, era=era)
+        return first, era
+
+    async def _hold_for_watcher(self, request: pb.TsoRequest, context: Context) -> tuple[int, int]:
+        ranges = watched_from_pb(request)
+        self._node.suspend_write_leases(request.hold_ms)
+        first = request.held
+        if not first:
+            first, _ = await self._new_timestamps(request, context)
+        return first, self._node.hold_position(first, ranges, _holder_of(request, context), request.hold_ms)
+
+    def _new_timestamps(self, request: pb.TsoRequest, context: Context) -> Awaitable[tuple[int, int]]:
+        return self._node.read_timestamp(
+            request.count or 1, request.hold_ms, timeout_s=_timeout_s(context), for_writes=request.purpose == pb.TSO_IDS
+        )
 
     async def _relay(self, request: pb.TsoRequest, holder: str, context: Context) -> pb.TsoResponse | None:
         """Return the answer of the lease holder at `holder`, or None if it gives none or loses the lease first."""

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nokv.control import OperationOutcome, Reach, ReplicaProblem, StoreOperation, StoreReport
+from nokv.control import Horizon, OperationOutcome, RangeHistory, Reach, ReplicaProblem, StoreOperation, StoreReport
 from nokv.coordinator.fitness import Contact
 from nokv.coordinator.scheduler import Operation
 from nokv.coordinator.view import Route, StoreReportView
 from nokv.errors import UsageError
+from nokv.keyspace import KeyRange
 from nokv.metaroot.changes import Transition
 from nokv.metaroot.events import TransitionPhase
 from nokv.metaroot.state import Incarnation
@@ -22,6 +23,8 @@ from nokv.rpc.regions import peer_from_pb, peer_to_pb, region_from_pb, region_to
 __all__ = [
     "PROBLEM_CHARS_MAX",
     "contact_from_pb",
+    "horizon_from_pb",
+    "horizon_to_pb",
     "operation_from_pb",
     "operation_to_pb",
     "reach_from_pb",
@@ -34,6 +37,7 @@ __all__ = [
     "transition_from_pb",
     "transition_to_pb",
     "under_way_to_pb",
+    "watched_from_pb",
 ]
 
 OUTCOMES_MAX = 1_024
@@ -43,6 +47,7 @@ LABELS_MAX = 16
 LABEL_CHARS_MAX = 64
 REASON_CHARS_MAX = 256
 PROBLEM_CHARS_MAX = 512
+WATCHED_RANGES_MAX = 16
 
 
 def route_to_pb(route: Route) -> coordinator_pb2.Route:
@@ -144,6 +149,27 @@ def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreRepor
         disk_size_bytes=stats.disk_size_bytes,
         number=message.number,
     )
+
+
+def watched_from_pb(request: coordinator_pb2.TsoRequest) -> list[KeyRange]:
+    """Return the ranges of a watcher. A client of release 0.5.0 names none, so it may watch any key."""
+    if not request.HasField("watched"):
+        return [(b"", b"")]
+    if len(request.watched.ranges) > WATCHED_RANGES_MAX:
+        raise UsageError(f"a watcher has at most {WATCHED_RANGES_MAX} ranges")
+    return [(one.start_key, one.end_key) for one in request.watched.ranges]
+
+
+def horizon_to_pb(horizon: Horizon) -> coordinator_pb2.Horizon:
+    message = coordinator_pb2.Horizon(timestamp=horizon.timestamp)
+    for low, high, after_ts in horizon.kept:
+        message.kept.add(start_key=low, end_key=high, after_ts=after_ts)
+    return message
+
+
+def horizon_from_pb(message: coordinator_pb2.Horizon) -> Horizon:
+    kept = tuple(RangeHistory(one.start_key, one.end_key, one.after_ts) for one in message.kept)
+    return Horizon(message.timestamp, kept)
 
 
 def reach_to_pb(reach: Reach) -> coordinator_pb2.Reach:

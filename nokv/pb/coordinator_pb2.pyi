@@ -235,8 +235,26 @@ class Operation(_message.Message):
     reason: str
     def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
+class RangeHistory(_message.Message):
+    __slots__ = ("start_key", "end_key", "after_ts")
+    START_KEY_FIELD_NUMBER: _ClassVar[int]
+    END_KEY_FIELD_NUMBER: _ClassVar[int]
+    AFTER_TS_FIELD_NUMBER: _ClassVar[int]
+    start_key: bytes
+    end_key: bytes
+    after_ts: int
+    def __init__(self, start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., after_ts: _Optional[int] = ...) -> None: ...
+
+class Horizon(_message.Message):
+    __slots__ = ("timestamp", "kept")
+    TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    timestamp: int
+    kept: _containers.RepeatedCompositeFieldContainer[RangeHistory]
+    def __init__(self, timestamp: _Optional[int] = ..., kept: _Optional[_Iterable[_Union[RangeHistory, _Mapping]]] = ...) -> None: ...
+
 class StoreHeartbeatResponse(_message.Message):
-    __slots__ = ("operations", "timestamp", "safe_point", "stores", "membership_epoch", "view", "format_v3", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts")
+    __slots__ = ("operations", "timestamp", "safe_point", "horizon", "stores", "membership_epoch", "view", "format_v3", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts")
     class LostStartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -247,6 +265,7 @@ class StoreHeartbeatResponse(_message.Message):
     OPERATIONS_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     SAFE_POINT_FIELD_NUMBER: _ClassVar[int]
+    HORIZON_FIELD_NUMBER: _ClassVar[int]
     STORES_FIELD_NUMBER: _ClassVar[int]
     MEMBERSHIP_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VIEW_FIELD_NUMBER: _ClassVar[int]
@@ -259,6 +278,7 @@ class StoreHeartbeatResponse(_message.Message):
     operations: _containers.RepeatedCompositeFieldContainer[Operation]
     timestamp: int
     safe_point: int
+    horizon: Horizon
     stores: _containers.RepeatedCompositeFieldContainer[_meta_pb2.Store]
     membership_epoch: int
     view: str
@@ -268,7 +288,7 @@ class StoreHeartbeatResponse(_message.Message):
     address: str
     reach: Reach
     lost_starts: _containers.ScalarMap[int, int]
-    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class OperationOutcome(_message.Message):
     __slots__ = ("operation_id", "outcome", "detail")
@@ -369,21 +389,36 @@ class AllocIdResponse(_message.Message):
     era: int
     def __init__(self, first: _Optional[int] = ..., count: _Optional[int] = ..., era: _Optional[int] = ...) -> None: ...
 
+class WatchedKeys(_message.Message):
+    __slots__ = ("ranges",)
+    class Range(_message.Message):
+        __slots__ = ("start_key", "end_key")
+        START_KEY_FIELD_NUMBER: _ClassVar[int]
+        END_KEY_FIELD_NUMBER: _ClassVar[int]
+        start_key: bytes
+        end_key: bytes
+        def __init__(self, start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ...) -> None: ...
+    RANGES_FIELD_NUMBER: _ClassVar[int]
+    ranges: _containers.RepeatedCompositeFieldContainer[WatchedKeys.Range]
+    def __init__(self, ranges: _Optional[_Iterable[_Union[WatchedKeys.Range, _Mapping]]] = ...) -> None: ...
+
 class TsoRequest(_message.Message):
-    __slots__ = ("count", "hold_ms", "held", "purpose", "relay", "client")
+    __slots__ = ("count", "hold_ms", "held", "purpose", "relay", "client", "watched")
     COUNT_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     PURPOSE_FIELD_NUMBER: _ClassVar[int]
     RELAY_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
+    WATCHED_FIELD_NUMBER: _ClassVar[int]
     count: int
     hold_ms: int
     held: int
     purpose: TsoPurpose
     relay: bool
     client: str
-    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: bool = ..., client: _Optional[str] = ...) -> None: ...
+    watched: WatchedKeys
+    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: bool = ..., client: _Optional[str] = ..., watched: _Optional[_Union[WatchedKeys, _Mapping]] = ...) -> None: ...
 
 class TsoResponse(_message.Message):
     __slots__ = ("first", "count", "era", "relayed")

@@ -18,13 +18,15 @@ from nokv._ext.cluster.command import is_part
 from nokv._ext.cluster.mvcc import apply_batch, split_versioned_key
 from nokv._ext.cluster.transaction import apply_records, holds_records
 from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.control import Horizon
 from nokv.metaroot.events import RegionPublished, RootEvent
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader
 from nokv.mvcc.counting import write_counted
 from nokv.raft import ConfChange, ConfChangeV2, ConfState, Entry, EntryKind, decode_conf_change
 from nokv.raftstore.kv import undated
-from nokv.raftstore.kv.collected import collected_key, encode_collected, read_collected
+from nokv.raftstore.kv.collected import collected_records, read_collected, read_kept, removed_records
 from nokv.raftstore.kv.commit_index import CommitIndex
+from nokv.raftstore.kv.horizons import divide, from_pieces
 from nokv.raftstore.kv.parts import PartJoiner
 from nokv.raftstore.kv.views import region_view
 from nokv.raftstore.lifecycle.bootstrap import RAFT_INIT_INDEX, RAFT_INIT_TERM
@@ -135,6 +137,8 @@ class Applier:
         self.state = state
         self.collected_ts = read_collected(db, region_id)
         """Versions below this timestamp may have been collected, so older reads are refused."""
+        self.kept = read_kept(db, region_id)
+        """The ranges whose changes are complete from an earlier timestamp on, because they were kept for watchers."""
         self.frozen: Frozen | None = meta.frozen(region_id)
         """Set while the region waits to be merged into its neighbour."""
         self.counts_versions = counts_versions(db, region_id)
@@ -296,7 +300,8 @@ class Applier:
             self._meta.put_applied(batch, child.region_id, first)
             self._meta.put_event(batch, child, event)  # the child's leader publishes it before any change of the child
             if self.collected_ts:
-                batch.put(collected_key(child.region_id), encode_collected(self.collected_ts), self._meta.family)
+                collected = Horizon(self.collected_ts, self.kept)
+                self._meta.put_records(batch, collected_records(child.region_id, collected, had_kept=False))
             if self.counts_versions:
                 batch.put(*versions_record(child.region_id, True), self._meta.family)
         done.splits += (AppliedSplit(split, parent, child, event),)
@@ -341,10 +346,13 @@ class Applier:
         state.undated = undated.joined(state.undated, source.state.undated)
         ended = self._meta.end_records(gone(source.region), Frozen(step.merge, step.index, step.term))
         self._meta.put_records(batch, ended)
-        batch.delete(collected_key(source.region.region_id), self._meta.family)
-        if source.collected_ts > self.collected_ts:
-            self.collected_ts = source.collected_ts
-            batch.put(collected_key(region.region_id), encode_collected(self.collected_ts), self._meta.family)
+        self._meta.put_records(batch, removed_records(self._db, source.region.region_id))
+        if collected_ts := max(self.collected_ts, source.collected_ts):
+            pieces = divide(region.start_key, region.end_key, Horizon(self.collected_ts, self.kept))
+            pieces += divide(source.region.start_key, source.region.end_key, Horizon(source.collected_ts, source.kept))
+            collected = from_pieces(collected_ts, pieces)
+            self._meta.put_records(batch, collected_records(region.region_id, collected, had_kept=bool(self.kept)))
+            self.collected_ts, self.kept = collected
         batch.delete(versions_record(source.region.region_id, False)[0], self._meta.family)
         if source.counts_versions and not self.counts_versions:
             self.counts_versions = True
@@ -380,5 +388,6 @@ class Applier:
         self.region, self.state = region, state
         self.frozen = self.index = None
         self.collected_ts = read_collected(self._db, self._region_id)
+        self.kept = read_kept(self._db, self._region_id)
         self.counts_versions = counts_versions(self._db, self._region_id)
         self._load_view()

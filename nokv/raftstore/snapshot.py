@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from nokv._ext.base.crc32c import crc32c
+from nokv.control import Horizon, RangeHistory
 from nokv.coordinator.disks import Disk
 from nokv.engine.directory.contents import remove_copies
 from nokv.engine.sst.external import CheckedTable, check_table, open_linked, write_external
@@ -31,7 +32,15 @@ from nokv.multiraft.ports import SnapshotOffer, SnapshotPayload, SnapshotStaging
 from nokv.multiraft.snapshot_files import IncomingFiles
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.raft import ConfState, Message, RaftSnapshot, SnapshotMetadata, SnapshotTemporarilyUnavailable
-from nokv.raftstore.kv.collected import collected_key, encode_collected, read_collected
+from nokv.raftstore.kv.collected import (
+    collected_records,
+    decode_kept,
+    encode_kept,
+    has_kept,
+    read_collected,
+    read_kept,
+    removed_records,
+)
 from nokv.raftstore.kv.undated import Spans, joined
 from nokv.raftstore.kv.views import promoted_families, promoted_record, region_ranges
 from nokv.raftstore.localmeta import ApplyState, counts_versions, versions_record
@@ -90,6 +99,7 @@ class SnapshotManifest:
     merged: tuple[Frozen, ...] = ()  # the merges into this region
     counts_versions: bool = False
     undated: Spans | None = None
+    kept: tuple[RangeHistory, ...] = ()  # the ranges that have older versions than `collected_ts` says
 
     @property
     def total_bytes(self) -> int:
@@ -128,6 +138,8 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
     }
     if manifest.collected_ts:
         body["collected_ts"] = manifest.collected_ts
+    if manifest.kept:
+        body["kept"] = encode_kept(Horizon(manifest.collected_ts, manifest.kept)).hex()
     if manifest.merged:
         body["merged"] = [encode_frozen(one).hex() for one in manifest.merged]
     if manifest.counts_versions:
@@ -196,6 +208,7 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
         content_digest=str(body["content_digest"]),
         keys=_natural(body["keys"]),
         collected_ts=_natural(body.get("collected_ts", 0)),
+        kept=decode_kept(bytes.fromhex(body["kept"])).kept if "kept" in body else (),
         merged=tuple(decode_frozen(bytes.fromhex(one)) for one in body.get("merged", ())),
         counts_versions=body.get("counts_versions", False) is True,
         undated=joined(tuple((_natural(a), _natural(b)) for a, b in body["undated"]), ())
@@ -242,6 +255,7 @@ def export_region(
         families={name: db.family(name).id for name in (*MVCC_FAMILIES, *promoted_families(view))},
         files=tuple(SnapshotFile(f.name, f.size, f.crc32c, f.entries, f.linked) for f in exported),
         collected_ts=read_collected(view, region.region_id),
+        kept=read_kept(view, region.region_id),
         merged=merged,
         counts_versions=counts_versions(view, region.region_id),
         undated=applied.undated,
@@ -579,9 +593,12 @@ class RegionSnapshots:
         here = {one.region_id: gone(one.region) for one in replaced}
         for one in manifest.merged:
             records += self._store.meta.end_records(here.get(one.merge.source_id), one)
-        records += [(collected_key(region_id), None) for region_id in here]
+        for region_id in here:
+            records += removed_records(self._store.db, region_id)
         records += [(versions_record(region_id, False)[0], None) for region_id in here]
-        records.append((collected_key(manifest.region.region_id), encode_collected(manifest.collected_ts)))
+        collected = Horizon(manifest.collected_ts, manifest.kept)
+        had_kept = has_kept(self._store.db, manifest.region.region_id)
+        records += collected_records(manifest.region.region_id, collected, had_kept=had_kept)
         records.append(versions_record(manifest.region.region_id, manifest.counts_versions))
         if promoted := manifest.families.keys() - set(MVCC_FAMILIES):
             records.append(promoted_record(promoted))

@@ -5,7 +5,7 @@ range is *resolved* up to the request's `read_ts`. A range is resolved up to the
 except that a lock may still commit at its `min_commit_ts`. Both are replicated, so an answer needs no confirmation of
 the leader and stays true after an election. To resolve a quiet region, its leader proposes an entry without writes.
 All pages are read from the replica's index (kv/commit_index.py), however far behind the watcher is.
-docs/transactions.md has the whole design. One thread.
+docs/watching.md has the whole design. One thread.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import NamedTuple, cast
 
 from nokv._ext.cluster.mvcc import decode_key, encode_key, versioned_key
 from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.control import Horizon
 from nokv.errors import Busy, Corruption, EpochNotMatch, KeyLocked, NoKVError, NotLeader, PreconditionFailed
 from nokv.keyspace import intersection
 from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
@@ -30,6 +31,7 @@ from nokv.raftstore.kv.calls import KvRequest
 from nokv.raftstore.kv.changes import range_deletes, value_of
 from nokv.raftstore.kv.cleanup import CommitCleanup
 from nokv.raftstore.kv.commit_index import CommitIndex, IndexedRange
+from nokv.raftstore.kv.horizons import highest_in
 from nokv.raftstore.kv.indexing import CommitIndexes
 from nokv.raftstore.kv.scans import Scan
 from nokv.raftstore.peer import StorePeer
@@ -194,6 +196,8 @@ class Watchers:
             raise peer.not_leader()
         if peer.region.epoch.version != request.range_version:
             raise EpochNotMatch(f"the range of region {peer.region_id} has changed", regions=(peer.region,))
+        if waiter.after_ts < collected_ts:  # the sweeps may have spared this range
+            collected_ts = highest_in(waiter.low, waiter.high, Horizon(collected_ts, peer.applier.kept))
         if waiter.after_ts < collected_ts:
             raise PreconditionFailed(f"timestamp {waiter.after_ts} is too old: versions before {collected_ts} are gone")
         if request.outlet is not None and request.outlet.full:

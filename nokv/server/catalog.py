@@ -54,7 +54,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_store_replicas_lost": (GAUGE, "Replicas that have lost their data and wait to be rebuilt."),
         "nokv_store_writes_kept": (
             GAUGE,
-            "Writes whose earlier versions are kept for watchers and snapshots. A large one counts once per 4 KiB.",
+            "Writes whose earlier versions are kept for snapshots and scans. A large one counts once per 4 KiB.",
         ),
         "nokv_store_watch_fills": (COUNTER, "Passes over the stored versions of a range to index them for a watcher."),
         "nokv_operations_ended_*": (COUNTER, "Operations of the coordinator that ended with the outcome in the name."),

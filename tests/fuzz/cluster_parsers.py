@@ -13,6 +13,7 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster import command, mvcc, protowire, transaction
 from nokv._ext.cluster.checks import QUESTION, answer_check
 from nokv._ext.cluster.raftcodec import OP_CHECKPOINT, OP_COMPACTED, OP_RESET
+from nokv.control import Horizon, RangeHistory
 from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
 from nokv.multiraft.liveness import BUCKETS, Beat, decode_beat, encode_beat
 from nokv.multiraft.wire import CODEC, decode_messages, encode_messages
@@ -40,7 +41,7 @@ from nokv.raft.types import (
     SnapshotMetadata,
 )
 from nokv.raftstore import localmeta
-from nokv.raftstore.kv.collected import decode_collected, encode_collected
+from nokv.raftstore.kv.collected import decode_collected, decode_kept, encode_collected, encode_kept
 from nokv.raftstore.kv.parts import PartJoiner
 from nokv.raftstore.membership.plan import decode_change, encode_change, plan_promotion
 from nokv.raftstore.merge.plan import MergeEntry, MergeStep, RegionMerge, decode_merge_entry, encode_merge_entry
@@ -527,6 +528,7 @@ def local_records() -> list[bytes]:
         localmeta.encode_applied(applied),
         encode_change(change),
         collected,
+        encode_kept(Horizon(1 << 60, (RangeHistory(b"a", b"b", 5), RangeHistory(b"job:", b"", 7)))),
         event,
         localmeta.encode_promise(450_000_000),
     ]
@@ -541,6 +543,7 @@ def parse_local(data: memoryview) -> None:
         (localmeta.decode_promise, localmeta.encode_promise),
         (decode_change, encode_change),
         (decode_collected, encode_collected),
+        (decode_kept, encode_kept),
     ):
         try:
             found = parse(whole)

@@ -2,7 +2,7 @@
 
 One request waits at each region until its range changes. A change can be released only when no other region can still
 commit below it, so the feed then asks the others, in *rounds*, to resolve up to its timestamp. The same rounds fetch a
-backlog page by page, no faster than the program reads it. docs/transactions.md has the design.
+backlog page by page, no faster than the program reads it. docs/watching.md has the design.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.keyspace import KeyRange, own_ranges
+from nokv.keyspace import KeyRange, Keyspace, own_ranges
 from nokv.mvcc.changes import INDEXING, ChangePage, RawChange
 
 __all__ = ["ChangeFeed", "FutureSequence"]
@@ -68,9 +68,9 @@ class ChangeFeed:
         self._family = family
         self._prefix = prefix
         self._after = after
-        self._start: ReadPoint | None = ReadPoint(backend, take=backend.begin_watch).start()
         self._space = backend.plain
-        self._ranges: list[KeyRange] = []
+        self._ranges = self._ranges_in(family) if isinstance(family, Keyspace) else []
+        self._start: ReadPoint | None = ReadPoint(backend, take=partial(backend.begin_watch, self._ranges)).start()
         self._order = ChangeOrder([], after or 0)
         self._released_ts = after or 0  # raised only after the changes are in `ready`
         self._began_ts = 0
@@ -120,7 +120,7 @@ class ChangeFeed:
             await self._reach(await self._now_ts())
 
     async def _now_ts(self) -> int:
-        return (await self._backend.begin_watch(self._backend.deadlines.deadline(None))).timestamp
+        return (await self._backend.begin_watch(self._ranges, self._backend.deadlines.deadline(None))).timestamp
 
     async def _reach(self, timestamp: int) -> None:
         """Wait for a change or until this timestamp is released. The timeout counts from the last sign of progress."""
@@ -213,7 +213,7 @@ class ChangeFeed:
 
     async def _keep_changes(self, after_ts: int) -> None:
         with _ignoring_transient_errors():  # at worst a store reports that the position is too old
-            await self._backend.renew_watch(after_ts, RENEW_S)
+            await self._backend.renew_watch(after_ts, self._ranges, RENEW_S)
 
     async def _begin(self) -> None:
         assert self._start is not None
@@ -224,9 +224,14 @@ class ChangeFeed:
         after_ts = now_ts if self._after is None else self._after
         self._space = await resolve(self._backend, self._family, self._backend.deadlines.deadline(None))
         await self._check_family()
-        self._ranges = own_ranges(*self._space.bounds(self._prefix, successor(self._prefix) or b""))
+        if not isinstance(self._family, Keyspace):  # the request for the first timestamp could not name the keys
+            self._ranges = self._ranges_in(self._space)
+            await self._keep_changes(after_ts)
         self._order, self._released_ts, self._began_ts = ChangeOrder(self._ranges, after_ts), after_ts, now_ts
         self._announce()
+
+    def _ranges_in(self, space: Keyspace) -> list[KeyRange]:
+        return own_ranges(*space.bounds(self._prefix, successor(self._prefix) or b""))
 
     async def _check_history(self, after_ts: int, now_ts: int) -> None:
         """Raise FellBehind if the position is outside the life of this cluster."""

@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
 from nokv.client.routing.sender import Sender
-from nokv.client.transport import FOR_IDS, FOR_WATCH
+from nokv.client.transport import FOR_IDS
 from nokv.client.txn.holds import HOLD_MS, SNAPSHOT_HOLD_MS, Hold, Holds
 from nokv.client.txn.timestamps import AHEAD, Timestamps
 from nokv.errors import DeadlineExceeded, NotTrusted, Unavailable
+from nokv.keyspace import KeyRange
 
 __all__ = ["IDS_S", "Oracle"]
 
@@ -44,12 +45,12 @@ class Oracle:
         self._sender.seen_ts = timestamp
         return timestamp
 
-    async def watch_timestamp(self, deadline: float) -> int:
+    async def watch_timestamp(self, ranges: list[KeyRange], deadline: float) -> int:
         """Return a new timestamp for a watcher. The coordinator grants no write leases while it is held."""
         await self._deadlines.on_loop()
         control = self._sender.control
         first = await self._retried(
-            lambda left_s: control.timestamps(AHEAD + 1, left_s, SNAPSHOT_HOLD_MS, FOR_WATCH), deadline
+            lambda left_s: control.hold_for_watcher(ranges, SNAPSHOT_HOLD_MS, left_s, count=AHEAD + 1), deadline
         )
         self._sender.seen_ts = first + AHEAD
         return first + AHEAD

@@ -11,14 +11,16 @@ replicated and does not outlive its process, because it can always be filled in 
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import TS_MAX, decode_key, encode_key
 from nokv._ext.cluster.sweep import find_commits, index_batch
-from nokv.keyspace import KeyRange, disjoint
+from nokv.keyspace import KeyRange
 from nokv.raftstore.localmeta import FAMILY_LOCAL
 
 if TYPE_CHECKING:
@@ -31,6 +33,8 @@ FILL_BYTES = 256 << 10
 """One step of a fill reads at most FILL_ENTRIES stored versions, and writes about this many bytes of rows."""
 TOUCHED_MAX = 4096
 """A batch that writes more watched keys than this wakes all watchers of its region."""
+IDLE_RANGES_MAX = 64
+"""Maximum number of ranges that stay indexed for watchers that are away. The others need a fill when theirs return."""
 
 _PREFIX = b"commits/"
 _ROW_HEAD_BYTES = len(_PREFIX) + 16
@@ -79,7 +83,7 @@ class CommitIndex:
         self._local = db.family(FAMILY_LOCAL)
         self._prefix = _prefix_of(number)
         self._lock_family, self._write_family, _ = families
-        self._borders: list[bytes] | None = None  # the encoded bounds of all ranges, or None after they have changed
+        self._borders: list[bytes] = []  # the encoded keys at which the indexed keys alternately begin and end
         self._touched: list[bytes] | None = []
         self._oldest_asked_ts = TS_MAX  # since the last `forget`
         self._has_new_rows = False  # since the last `forget`
@@ -87,25 +91,31 @@ class CommitIndex:
     def range_for(self, low: bytes, high: bytes, after_ts: int, max_ts: int) -> IndexedRange:
         """Return the indexed range that serves a watcher. `max_ts` is the largest applied timestamp of the region."""
         indexed = self.ranges.get((low, high))
-        if indexed is None:
+        if indexed is None and bisect_right(self._borders, encode_key(low)) % 2:
             wider = (one for one in self.ranges.values() if one.contains(low, high) and one.will_have(after_ts))
             indexed = next(wider, None)
         if indexed is None:
             indexed = self.ranges[low, high] = IndexedRange(low, high, max_ts)
-            self._borders = None
+            self._add_borders(low, high)
         indexed.is_asked = True
         indexed.position_ts = max(indexed.position_ts, after_ts)
         self._oldest_asked_ts = min(self._oldest_asked_ts, after_ts)
         return indexed
 
+    def _add_borders(self, low: bytes, high: bytes) -> None:
+        if high and high <= low:
+            return
+        borders, start, end = self._borders, encode_key(low), encode_key(high)
+        first = bisect_left(borders, start)
+        last = bisect_right(borders, end) if high else len(borders)
+        added = [] if first % 2 else [start]
+        if high and not last % 2:
+            added.append(end)
+        borders[first:last] = added
+
     # -- new commits --------------------------------------------------------------------------------------------------
     def add_rows(self, batch: WriteBatch) -> None:
         """Add the rows of its own commits to a batch that is about to be applied."""
-        if self._borders is None:
-            ranges = disjoint(list(self.ranges))
-            self._borders = [encode_key(bound) for bounds in ranges for bound in bounds]
-            if ranges and not ranges[-1][1]:  # the last range has no end
-                self._borders.pop()
         count = len(batch)
         touched = index_batch(
             batch, self._write_family, self._lock_family, self._local.id, self._prefix, self._borders, TOUCHED_MAX
@@ -176,12 +186,7 @@ class CommitIndex:
 
         The safe point stays at the position of a watcher that is away. Raises Busy or ReadOnly.
         """
-        for bounds, indexed in list(self.ranges.items()):
-            is_filling = indexed.fill is not None and indexed.fill.running
-            if not (indexed.is_asked or is_filling) and indexed.position_ts < safe_point:
-                del self.ranges[bounds]
-                self._borders = None
-            indexed.is_asked = False
+        self._forget_ranges(safe_point)
         fills = [indexed.fill.after_ts for indexed in self.ranges.values() if indexed.fill is not None]
         until_ts = min(safe_point, self._oldest_asked_ts, *fills)
         self._oldest_asked_ts = TS_MAX
@@ -191,12 +196,28 @@ class CommitIndex:
             for indexed in self.ranges.values():
                 indexed.floor = max(indexed.floor, until_ts)
 
+    def _forget_ranges(self, safe_point: int) -> None:
+        idle = []
+        for indexed in self.ranges.values():
+            is_filling = indexed.fill is not None and indexed.fill.running
+            if not (indexed.is_asked or is_filling):
+                idle.append(indexed)
+            indexed.is_asked = False
+        idle.sort(key=attrgetter("position_ts"), reverse=True)
+        ended = [one for rank, one in enumerate(idle) if rank >= IDLE_RANGES_MAX or one.position_ts < safe_point]
+        for indexed in ended:
+            del self.ranges[indexed.low, indexed.high]
+        if ended:
+            self._borders = []
+            for low, high in sorted(self.ranges):
+                self._add_borders(low, high)
+
 
 def stored_indexes(db: DB) -> list[int]:
-    """Return the numbers of the indexes that have rows in the engine, in rising order."""
+    """Return the numbers of the indexes that have rows in the engine, in rising order. Number 0 is no index."""
     numbers: list[int] = []
     local, end = db.family(FAMILY_LOCAL), _prefix_of(TS_MAX)
-    while rows := list(local.scan(_prefix_of(numbers[-1] + 1 if numbers else 0), end, values=False, limit=1)):
+    while rows := list(local.scan(_prefix_of(numbers[-1] + 1 if numbers else 1), end, values=False, limit=1)):
         numbers.append(int.from_bytes(rows[0][len(_PREFIX) : len(_PREFIX) + 8], "big"))
     return numbers
 

@@ -6,21 +6,27 @@ the sweeps of one store, and records the timestamp below which a region's versio
 A sweep walks a region's commit records in steps. A background thread searches a snapshot, without the GIL, for the next
 key that has garbage. The store's thread then reads from that key again, where no write can come in between, and
 deletes. Every replica sweeps by itself, which does not change what readers see.
+
+Watched ranges may have older safe points than the other keys. A write then becomes due twice: when the safe point of
+the unwatched keys has passed it, and again when that of all keys has.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from copy import deepcopy
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_key
 from nokv._ext.cluster.sweep import sweep
+from nokv.control import Horizon
 from nokv.errors import Busy, ReadOnly
 from nokv.mvcc import FAMILY_LOCK
-from nokv.raftstore.kv.collected import collected_key, encode_collected
+from nokv.raftstore.kv.collected import collected_records
+from nokv.raftstore.kv.horizons import divide, from_pieces, lowest_in
 from nokv.timestamps import LOGICAL_BITS, physical_ms
 
 if TYPE_CHECKING:
@@ -52,18 +58,41 @@ MARKS_MAX = 64
 
 
 @dataclass(slots=True)
+class _Backlog:
+    """Counts the writes of a region that one safe point has passed."""
+
+    old: int = 0
+    """The number of entries that were written before the safe point."""
+    swept: int = 0
+    """The value of `old` when the last sweep began."""
+    marks: list[tuple[int, int]] = field(default_factory=list)
+    """Samples of (newest timestamp, entries written), which tell how much is older than a safe point."""
+    marked_ns: int = 0
+
+    def mark(self, timestamp: int, written: int, now_ns: int) -> None:
+        if now_ns - self.marked_ns >= MARK_NS and (not self.marks or self.marks[-1][1] != written):
+            self.marked_ns = now_ns
+            self.marks.append((timestamp, written))
+            if len(self.marks) > MARKS_MAX:
+                del self.marks[1::2]
+
+    def unswept(self, safe: int) -> int:
+        """Advance to this safe point, and return the number of entries that it has passed since the last sweep."""
+        while self.marks and self.marks[0][0] <= safe:
+            self.old = self.marks.pop(0)[1]
+        return self.old - self.swept
+
+
+@dataclass(slots=True)
 class _Region:
     """The write statistics from which the collector decides when to sweep a region."""
 
     written: int = 0
     """The number of entries written since the store started."""
-    old: int = 0
-    """The number of those entries that were written before the safe point."""
-    swept: int = 0
-    """The value of `old` when the last sweep began."""
-    marks: list[tuple[int, int]] = field(default_factory=list)
-    """Samples of (newest timestamp, `written`), which tell how much is older than a safe point."""
-    marked_ns: int = 0
+    all_keys: _Backlog = field(default_factory=_Backlog)
+    unwatched: _Backlog = field(default_factory=_Backlog)
+    tombstones_ts: int = 0
+    """The range tombstones up to this timestamp need no further sweep of their unwatched keys."""
     seen: int = 0
     """The number of entries that the last sweep examined."""
     rests_until_ns: int = 0
@@ -72,22 +101,17 @@ class _Region:
     """The earliest expiry among the values that the last sweep met, or 0."""
 
     def mark(self, timestamp: int, now_ns: int) -> None:
-        if now_ns - self.marked_ns >= MARK_NS and (not self.marks or self.marks[-1][1] != self.written):
-            self.marked_ns = now_ns
-            self.marks.append((timestamp, self.written))
-            if len(self.marks) > MARKS_MAX:
-                del self.marks[1::2]
+        self.all_keys.mark(timestamp, self.written, now_ns)
+        self.unwatched.mark(timestamp, self.written, now_ns)
 
     def note(self, seen: int, expires_ms: int) -> None:
         """Record the result of one step of a sweep. `seen` is negative for entries that a tombstone has removed."""
         self.seen = max(0, self.seen + seen)
         self.expires_ms = min(filter(None, (self.expires_ms, expires_ms)), default=0)
 
-    def is_due(self, safe: int, now_ns: int) -> bool:
-        while self.marks and self.marks[0][0] <= safe:
-            self.old = self.marks.pop(0)[1]
-        more = self.old - self.swept
-        if now_ns >= self.due_ns and 0 < self.expires_ms <= physical_ms(safe):
+    def is_due(self, safe: int, unwatched_safe: int, now_ns: int) -> bool:
+        more = max(self.all_keys.unswept(safe), self.unwatched.unswept(unwatched_safe))
+        if now_ns >= self.due_ns and 0 < self.expires_ms <= physical_ms(unwatched_safe):
             return True
         return more > 0 and now_ns >= self.rests_until_ns and (more * WORTH >= self.seen or now_ns >= self.due_ns)
 
@@ -97,6 +121,7 @@ class _Part(NamedTuple):
 
     segment: Segment
     floor: int
+    safe: int
 
 
 @dataclass(slots=True)
@@ -106,7 +131,7 @@ class _Sweep:
     peer: StorePeer
     stats: _Region
     view: RegionView
-    safe: int
+    horizon: Horizon
     began_ns: int
     whole: bool
     """False if it covers only the ranges of tombstones."""
@@ -149,13 +174,13 @@ class GarbageCollector:
         """Give the child the parent's statistics, because the garbage may be in either half."""
         region = self._regions.get(parent)
         if region is not None:
-            self._regions[child] = replace(region, marks=region.marks.copy())
+            self._regions[child] = deepcopy(region)
 
     def merged(self, target: StorePeer, source: StorePeer) -> None:
         """Add the source's unswept writes to the statistics of the target."""
         region = self._regions.pop(source, None)
         if region is not None:
-            self.written(target, region.written - region.swept, 0)
+            self.written(target, region.written - region.all_keys.swept, 0)
         if source in self._unknown:
             self.opened(target)
 
@@ -164,19 +189,26 @@ class GarbageCollector:
         self._promises[timestamp >> _SECOND_BITS] = self._store.clock.monotonic_ns() + PROMISE_NS
 
     def writes_kept(self) -> int:
-        """Return the number of entries written after the safe point, whose earlier versions cannot be removed yet."""
-        return sum(region.written - region.old for region in self._regions.values())
+        """Return the number of entries written after the safe point of the unwatched keys."""
+        return sum(region.written - region.unwatched.old for region in self._regions.values())
 
     def safe_point(self, now_ns: int) -> int:
         for second in [second for second, until_ns in self._promises.items() if until_ns <= now_ns]:
             del self._promises[second]
         return min((second << _SECOND_BITS for second in self._promises), default=self._store.timestamps.safe_point)
 
+    def _horizon(self, safe: int) -> Horizon:
+        """Return the safe point of each key. `safe` is the one for all keys."""
+        named = self._store.timestamps.horizon
+        timestamp = min([named.timestamp, *(second << _SECOND_BITS for second in self._promises)])
+        return Horizon(timestamp, named.kept) if timestamp > safe else Horizon(safe)
+
     def tick(self) -> None:
         if not self._regions and not self._unknown:
             return
         now_ns = self._store.clock.monotonic_ns()
         safe = min(self.safe_point(now_ns), self._store.timestamps.safe_point)
+        unwatched_safe = self._horizon(safe).timestamp
         if self._unknown and safe and self._sweep is None and now_ns >= self._unknown_due_ns:
             peer = self._unknown.popleft()  # one at a time, so that a restart does not read the whole store at once
             if peer.hosted and peer.applied.max_ts > 1:  # otherwise the cluster has never written to it
@@ -188,12 +220,12 @@ class GarbageCollector:
             stats.mark(peer.applied.max_ts, now_ns)
             if self._sweep is not None or not safe:
                 continue
-            whole = stats.is_due(safe, now_ns)
-            if whole and _time_of(peer) < stats.expires_ms <= physical_ms(safe):  # an idle region must advance its time
-                if peer.is_leader:
+            whole = stats.is_due(safe, unwatched_safe, now_ns)
+            if whole and _time_of(peer) < stats.expires_ms <= physical_ms(unwatched_safe):
+                if peer.is_leader:  # an idle region must advance its time
                     peer.requests.pass_time()
                     self._store.flush_soon(peer)
-            elif whole or (now_ns >= stats.rests_until_ns and _has_old_tombstone(peer, safe)):
+            elif whole or (now_ns >= stats.rests_until_ns and _has_old_tombstone(peer, stats, safe, unwatched_safe)):
                 self._begin(peer, stats, safe, now_ns, whole=whole)
                 return
 
@@ -221,15 +253,24 @@ class GarbageCollector:
     ) -> None:
         view, region = peer.applier.view, peer.region
         if whole:
-            stats.swept, stats.seen, stats.expires_ms = stats.old, 0, 0
+            stats.seen = stats.expires_ms = 0
+            for backlog in (stats.all_keys, stats.unwatched):
+                backlog.swept = backlog.old
+        named = self._horizon(safe)
+        pieces = divide(region.start_key, region.end_key, named, Horizon(safe))
+        horizon = Horizon(named.timestamp, tuple(piece for piece in pieces if piece.after_ts < named.timestamp))
         parts = deque(
-            _Part(segment, floor)
-            for low, high, floor in view.ranges.pieces(region.start_key, region.end_key, safe)
+            _Part(segment, floor, piece.after_ts)
+            for piece in pieces
+            for low, high, floor in view.ranges.pieces(*piece)
             if whole or floor
             for segment in view.promoted.joined_segments(low, high)
         )
-        tombstones = [key for key, tombstone in view.ranges.tombstones.items() if tombstone.commit_ts <= safe]
-        self._sweep = _Sweep(peer, stats, view, safe, now_ns, whole, parts, tombstones, done)
+        tombstones = [
+            key for key, one in view.ranges.tombstones.items() if one.commit_ts <= lowest_in(one.low, one.high, horizon)
+        ]
+        stats.tombstones_ts = horizon.timestamp
+        self._sweep = _Sweep(peer, stats, view, horizon, now_ns, whole, parts, tombstones, done)
         self._next_part(self._sweep)
 
     def _next_part(self, run: _Sweep) -> None:
@@ -238,7 +279,7 @@ class GarbageCollector:
                 self._remove_tombstones(run)
                 self._end(run)
                 return
-            segment, floor = run.parts[0]
+            segment, floor, _ = run.parts[0]
             if floor and segment.space is not None:
                 batch = WriteBatch()
                 batch.delete_range(*segment.engine_range(), segment.space.id)
@@ -252,13 +293,13 @@ class GarbageCollector:
         self, run: _Sweep, sequence: int, low: bytes, now_ms: int, batch: WriteBatch | None
     ) -> tuple[bytes | None, int, int, int]:
         """Sweep the current part from `low` on. Without a batch it only searches. Any thread may call this."""
-        store, (segment, floor) = self._store, run.parts[0]
+        store, (segment, floor, safe) = self._store, run.parts[0]
         return sweep(
             store.db,
             sequence,
             low,
             encode_key(segment.high) if segment.high else b"",
-            run.safe,
+            safe,
             store.write_family,
             store.default_family,
             promoted=segment.space is not None and not floor,
@@ -325,11 +366,13 @@ class GarbageCollector:
 
     def _write(self, run: _Sweep, batch: WriteBatch, timestamp: int) -> None:
         """Write deletes together with the new collected timestamp, so that a crash undoes both or neither."""
-        applier, count = run.peer.applier, len(batch)
-        timestamp = max(timestamp, applier.collected_ts)
-        batch.put(collected_key(run.peer.region_id), encode_collected(timestamp), self._store.meta.family)
+        applier, region, count = run.peer.applier, run.peer.region, len(batch)
+        before = Horizon(applier.collected_ts, applier.kept)
+        pieces = divide(region.start_key, region.end_key, before, Horizon(timestamp, run.horizon.kept))
+        collected = from_pieces(max(timestamp, before.timestamp), pieces)
+        self._store.meta.put_records(batch, collected_records(region.region_id, collected, had_kept=bool(before.kept)))
         self._store.db.write(batch, log=False)
-        applier.collected_ts = timestamp
+        applier.collected_ts, applier.kept = collected
         self.deletes += count
 
     def _end(self, run: _Sweep, *, finished: bool = True) -> None:
@@ -342,20 +385,26 @@ class GarbageCollector:
             stats.due_ns = max(stats.rests_until_ns, now_ns + REST_MAX_NS)
         if not finished:
             self.opened(run.peer)
-        if stats.swept == stats.written and not stats.expires_ms and not run.peer.applier.view.ranges.tombstones:
+        is_swept = stats.all_keys.swept == stats.written
+        if is_swept and not stats.expires_ms and not run.peer.applier.view.ranges.tombstones:
             self._regions.pop(run.peer, None)  # nothing is left that a later safe point could free
         if run.done is not None:
             run.done()
         self._begin_asked()
 
 
-def _has_old_tombstone(peer: StorePeer, safe: int) -> bool:
-    """Return True if the first range tombstone is at or below `safe`.
+def _has_old_tombstone(peer: StorePeer, stats: _Region, safe: int, unwatched_safe: int) -> bool:
+    """Return True if the first range tombstone is at or below `safe`, or if `unwatched_safe` has just passed one.
 
-    It is the oldest, unless they were just loaded.
+    The first is the oldest, unless they were just loaded.
     """
-    tombstones = peer.applier.view.ranges.tombstones
-    return bool(tombstones) and next(iter(tombstones.values())).commit_ts <= safe
+    tombstones = peer.applier.view.ranges.tombstones.values()
+    if tombstones and next(iter(tombstones)).commit_ts <= safe:
+        return True
+    if unwatched_safe <= max(safe, stats.tombstones_ts):
+        return False
+    checked_ts, stats.tombstones_ts = stats.tombstones_ts, unwatched_safe
+    return any(checked_ts < one.commit_ts <= unwatched_safe for one in tombstones)
 
 
 def _time_of(peer: StorePeer) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from nokv.control import Horizon
 from nokv.env import Clock
 from nokv.errors import Busy, UsageError
 from nokv.timestamps import compose, physical_ms
@@ -26,6 +27,8 @@ class HeardTimestamps:
         self.newest = 0
         self.safe_point = 0
         """The GC safe point. No client reads below this timestamp any more."""
+        self.horizon = Horizon()
+        """The later safe points of the keys that watchers do not keep back. It may be empty."""
         self.ask: Callable[[], None] | None = None
         """Asks the control plane for its newest timestamp soon. It is None if there is no control plane."""
         self._clock = clock

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.base.batch import WriteBatch
-from nokv.raftstore.kv.collected import collected_key
+from nokv.raftstore.kv.collected import removed_records
 from nokv.raftstore.kv.views import region_ranges
 from nokv.region import Peer, Region, RegionState
 
@@ -50,7 +50,7 @@ class RemovedReplicas:
         with self._meta.durably() as batch:
             self._meta.put_region(batch, tombstone)
             self._meta.delete_applied(batch, region_id)
-            batch.delete(collected_key(region_id), self._meta.family)
+            self._meta.put_records(batch, removed_records(self._db, region_id))
         self.found(tombstone, clear=clear)
 
     def clear(self, region: Region) -> None:

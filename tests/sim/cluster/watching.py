@@ -391,7 +391,7 @@ def _keep_repeated(order, change, steps):
 WATCH_MUTANTS = {
     "locks_ignored": (watchers, "_resolved", lambda view, waiter, stored, max_ts: (max_ts, None)),
     "leases_go_on": (WriteLeases, "suspend", lambda self, until_ns: None),
-    "position_not_held": (safepoint.SafePoint, "hold_position", lambda *arguments: None),
+    "position_not_held": (safepoint.SafePoint, "hold_position", lambda self, timestamp, *more: timestamp),
     "only_unfetched_kept": (ChangeFeed, "_keep_changes", _keep_only_unfetched),
     "collection_ignored": (watchers.Watchers, "_check", _ignore_collection),
     "restore_unnoticed": (ClusterBackend, "founded_ts", _never_founded),

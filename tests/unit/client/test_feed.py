@@ -67,14 +67,14 @@ class Stores:
     def keep(self, hold):
         pass
 
-    async def begin_watch(self, deadline):
+    async def begin_watch(self, ranges, deadline):
         self.clock += 1
         return Hold(self.clock)
 
     async def founded_ts(self, deadline):
         return self.founded
 
-    async def renew_watch(self, after_ts, timeout_s):
+    async def renew_watch(self, after_ts, ranges, timeout_s):
         self.renewed.append(after_ts)
 
     async def catalog(self, read_ts, deadline):

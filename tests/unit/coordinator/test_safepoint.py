@@ -2,8 +2,11 @@
 
 from random import Random
 
-from nokv.coordinator.safepoint import HOLD_MS_MAX, SafePoint
+from nokv.coordinator.positions import BOUND_BYTES_MAX, RANGES_MAX
+from nokv.coordinator.safepoint import HOLD_MS_MAX, LAG_RETENTIONS_MAX, SafePoint
+from nokv.raftstore.kv.horizons import highest_in, lowest_in
 
+ALL_KEYS = [(b"", b"")]
 MS = 1_000_000
 TS = 1 << 18  # one millisecond of a timestamp
 
@@ -65,13 +68,13 @@ def test_no_promise_is_broken_whatever_the_order():
 
 
 def test_the_position_of_a_watcher_is_held_for_the_retention_and_across_a_hand_over():
-    point, hour_ms = SafePoint(), 3_600_000
+    point, hour_ms = SafePoint(3600), 3_600_000
     point.begin(fresh=True, now_ns=0)
-    point.hold_position(5000 * TS, 3600, 0)
+    point.hold_position(5000 * TS, ALL_KEYS, 3600, 5000 * TS, 0)
     assert point.advance(9000 * TS, (hour_ms - 1) * MS) == 5000 * TS
     assert point.kept_for_watchers_s(9000 * TS, (hour_ms - 1) * MS) == 4
 
-    successor = SafePoint()
+    successor = SafePoint(3600)
     successor.begin(fresh=False, now_ns=0, longest_hold_s=point.longest_hold_s(0))
     assert successor.advance(9000 * TS, (hour_ms - 1) * MS) == 0
     for one in (point, successor):
@@ -83,5 +86,64 @@ def test_a_position_below_the_safe_point_stops_it():
     point = SafePoint()
     point.begin(fresh=True, now_ns=0)
     point.advance(9000 * TS, 0)
-    point.hold_position(5000 * TS, 60, 0)
+    point.hold_position(5000 * TS, ALL_KEYS, 60, 9000 * TS, 0)
     assert point.advance(20_000 * TS, 59_000 * MS) == 9000 * TS
+
+
+def test_many_watchers_keep_their_own_keys_in_few_ranges_and_spare_other_prefixes():
+    random, point, held = Random(1), SafePoint(), []
+    for _ in range(3 * RANGES_MAX):
+        key = random.choice([b"answer:", b"result:", b"x" * 200]) + random.randbytes(8)
+        held.append((key, key + b"\0", random.randrange(1, 5000) * TS))
+        point.hold_position(held[-1][2], [held[-1][:2]], 60, 5000 * TS, 0)
+    assert point.advance(9000 * TS, 0) == min(position for _, _, position in held)
+    assert len(point.horizon.kept) <= RANGES_MAX
+    assert all(len(one.low + one.high) <= 2 * BOUND_BYTES_MAX for one in point.horizon.kept)
+    assert all(highest_in(low, high, point.horizon) <= position for low, high, position in held)
+    assert lowest_in(b"job:", b"job;", point.horizon) == 9000 * TS
+    assert not point.hold(8000 * TS, 1000, 0)  # The unwatched keys may have lost these versions.
+
+
+def test_a_slow_watcher_keeps_a_limited_history():
+    point = SafePoint(60)
+    for second in range(1, 600):
+        newest, now_ns = second * 1000 * TS, second * 1000 * MS
+        point.hold_position(TS, ALL_KEYS, 60, newest, now_ns)
+        safe = point.advance(newest, now_ns)
+        assert safe == TS or second > LAG_RETENTIONS_MAX * 60
+        assert newest - safe <= (LAG_RETENTIONS_MAX + 1) * 60_000 * TS
+
+
+def test_a_successor_with_a_lower_retention_waits_only_for_the_readers():
+    point, successor = SafePoint(86_400), SafePoint(5)
+    point.hold(TS, 75_000, 0)
+    point.hold_position(TS, ALL_KEYS, 86_400, TS, 0)
+    successor.begin(fresh=False, now_ns=0, longest_hold_s=point.longest_hold_s(0))
+    assert successor.advance(9000 * TS, 75_000 * MS) == 0
+    assert successor.kept_for_watchers_s(9000 * TS, 75_000 * MS) == 75
+    assert successor.advance(9000 * TS, 90_000 * MS) == 9000 * TS
+    successor.begin(fresh=False, now_ns=0, longest_hold_s=86_400)  # as release 0.5.0 says it
+    assert successor.unknown_for_ns(0) == HOLD_MS_MAX * MS
+
+
+def test_the_announced_duration_covers_every_hold_for_any_successor():
+    for seed in range(30):
+        random, point = Random(seed), SafePoint()
+        now_ns = announced_s = readers_ns = watchers_ns = 0
+        for _ in range(100):
+            now_ns += random.randrange(100_000) * MS
+            if random.random() < 0.8:
+                point.hold(TS, for_ms := random.choice([15_000, 75_000, random.randrange(1, HOLD_MS_MAX)]), now_ns)
+                readers_ns = max(readers_ns, now_ns + for_ms * MS)
+            else:
+                point.hold_position(TS, ALL_KEYS, for_s := random.choice([75, 300, 900]), TS, now_ns)
+                watchers_ns = max(watchers_ns, now_ns + for_s * 1000 * MS)
+            wanted_s = point.longest_hold_s(now_ns, announced_s)
+            if wanted_s > announced_s or random.random() < 0.3:  # Only a greater value is announced at once.
+                announced_s = wanted_s
+            assert point.longest_hold_s(now_ns, announced_s) <= announced_s, seed
+            assert now_ns + announced_s * 1000 * MS >= max(readers_ns, watchers_ns), seed  # for release 0.5.0
+            for retention_s, until_ns in ((1, readers_ns), (900, watchers_ns)):
+                successor = SafePoint(retention_s)
+                successor.begin(fresh=False, now_ns=now_ns, longest_hold_s=announced_s)
+                assert now_ns + successor.unknown_for_ns(now_ns) >= until_ns, seed

@@ -3,6 +3,7 @@
 The engine is real. The test runs the store's background work by hand.
 """
 
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -347,3 +348,32 @@ def test_an_index_after_a_restart_sees_none_of_the_rows_of_the_earlier_process(s
         replica.commit(1, b"a")
     store.start()
     assert [replica.rows() for replica in store.replicas] == [[], []]
+
+
+def test_earlier_ranges_add_no_work_to_a_new_one_and_only_the_latest_idle_ones_stay(replica, monkeypatch):
+    for number in range(500):
+        replica.watch(b"%03d" % number, b"%03d." % number, number)
+    encoded, encode = [], commit_index.encode_key
+    monkeypatch.setattr(commit_index, "encode_key", lambda key: encoded.append(key) or encode(key))
+    monkeypatch.setattr(commit_index.IndexedRange, "contains", raising(AssertionError("a range was searched")))
+    replica.watch(b"new", b"nex", 500)
+    replica.commit(501, b"new")
+    assert len(encoded) < 5
+    for _ in range(2):
+        replica.index.forget(0)
+    replica.commit(502, b"000", b"499")
+    assert len(replica.index.ranges) == commit_index.IDLE_RANGES_MAX
+    assert replica.rows() == [(501, b"new"), (502, b"499")]
+
+
+def test_exactly_the_keys_of_overlapping_ranges_are_indexed(replica):
+    keys = [b"", *(b"%d" % number for number in range(10))]
+    for seed in range(60):
+        random, watched = Random(seed), set()
+        replica.applier.index = None
+        for ts in range(1, 6):
+            low, high = random.sample(keys, 2)
+            replica.watch(low, high, 0)
+            watched |= {key for key in keys if low <= key and (not high or key < high)}
+            replica.commit(ts, *keys)
+            assert [key for _, key in replica.rows(ts - 1)] == sorted(watched), seed

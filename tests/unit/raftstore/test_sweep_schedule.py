@@ -8,6 +8,7 @@ import pytest
 
 import nokv
 from nokv._ext.cluster.mvcc import encode_write, split_versioned_key, versioned_key
+from nokv.control import Horizon
 from nokv.errors import Busy
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.mvcc.ranges import RangeKind, RangeRecord, encode_range
@@ -31,7 +32,9 @@ class Replica:
     def __init__(self, store, region):
         self.store, self.region, self.region_id, self.passed = store, region, region.region_id, 0
         self.applied, self.requests = SimpleNamespace(max_ts=1), self
-        self.applier = SimpleNamespace(view=RegionView(store.db, region.start_key, region.end_key), collected_ts=0)
+        self.applier = SimpleNamespace(
+            view=RegionView(store.db, region.start_key, region.end_key), collected_ts=0, kept=()
+        )
 
     def pass_time(self):
         self.passed += 1
@@ -60,7 +63,8 @@ class Store:
     def __init__(self, db, files):
         self.db, self.files, self.clock, self.meta = db, files, FakeClock(), LocalMeta(db, create=True)
         _, self.write_family, self.default_family = (db.family(name, create=True).id for name in MVCC_FAMILIES)
-        self.timestamps, self.jobs, self.flushed, self.cuts = SimpleNamespace(safe_point=0), [], [], 0
+        self.timestamps = SimpleNamespace(safe_point=0, horizon=Horizon())
+        self.jobs, self.flushed, self.cuts = [], [], 0
         self.flush_soon = self.flushed.append
         self.garbage = GarbageCollector(self)
         self.left, self.right = Replica(self, Region(1, b"", b"m")), Replica(self, Region(2, b"m", b""))
@@ -163,8 +167,9 @@ def test_the_samples_of_a_region_are_bounded_and_keep_the_oldest(store):
         store.tick(MARK_NS)
         store.tick(MARK_NS)
         store.left.write(b"a")
-        assert len(store.garbage._regions[store.left].marks) <= garbage.MARKS_MAX
-    assert len(store.garbage._regions[store.left].marks) > garbage.MARKS_MAX // 2 and store.tick(safe=first) == 1
+        assert len(store.garbage._regions[store.left].all_keys.marks) <= garbage.MARKS_MAX
+    assert len(store.garbage._regions[store.left].all_keys.marks) > garbage.MARKS_MAX // 2
+    assert store.tick(safe=first) == 1
 
 
 @pytest.mark.parametrize("leads", [True, False])
@@ -322,6 +327,7 @@ def test_a_whole_sweep_counts_the_entries_that_it_leaves(store):
     stats = store.garbage._regions[store.left]
     assert 100 <= (seen := stats.seen) < 250
     store.left.write(b"b", noted=False)
-    stats.marks.clear()
+    stats.all_keys.marks.clear()
+    stats.unwatched.marks.clear()
     store.tick(REST_MIN_NS, safe=store.left.delete_range(b"b", b"c"))
     assert store.garbage.sweeps == 2 and seen - 5 < stats.seen < seen

@@ -1,0 +1,93 @@
+"""The positions of watchers, each of which keeps the old versions of its own range of keys. Pure."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+from nokv.api.arguments import successor
+from nokv.control import RangeHistory
+from nokv.keyspace import KeyRange
+
+__all__ = ["Holds", "Positions"]
+
+RANGES_MAX = 128
+"""Maximum number of ranges. Beyond it, the most similar neighbours are joined, with the keys between them."""
+BOUND_BYTES_MAX = 128
+"""A range with a longer bound is widened, because every heartbeat carries all ranges."""
+
+
+class Holds:
+    """Timestamps that are held for a time. Those of one bucket count as the oldest of them, until the last one ends."""
+
+    __slots__ = ("_buckets", "_oldest")
+
+    def __init__(self) -> None:
+        self._buckets: dict[int, tuple[int, int]] = {}  # bucket -> (timestamp, until when it is held)
+        self._oldest: tuple[int, int] | None = None
+
+    def add(self, bucket: int, timestamp: int, until_ns: int) -> None:
+        oldest, known_until_ns = self._buckets.get(bucket, (timestamp, 0))
+        held = self._buckets[bucket] = (min(oldest, timestamp), max(known_until_ns, until_ns))
+        if self._oldest is None or held[0] <= self._oldest[0]:
+            self._oldest = held
+
+    def include(self, other: Holds) -> None:
+        for bucket, held in other._buckets.items():
+            self.add(bucket, *held)
+
+    def oldest(self, now_ns: int) -> int | None:
+        """Return the oldest timestamp that is still held, or None."""
+        if self._oldest is not None and self._oldest[1] <= now_ns:
+            self.drop_ended(now_ns)
+        return None if self._oldest is None else self._oldest[0]
+
+    def drop_ended(self, now_ns: int) -> None:
+        self._buckets = {bucket: held for bucket, held in self._buckets.items() if held[1] > now_ns}
+        self._oldest = min(self._buckets.values(), default=None)
+
+
+class Positions:
+    def __init__(self) -> None:
+        self._ranges: dict[KeyRange, Holds] = {}
+
+    def add(self, low: bytes, high: bytes, bucket: int, timestamp: int, until_ns: int) -> None:
+        if high and high <= low:
+            return
+        if len(high) > BOUND_BYTES_MAX:
+            high = successor(high[:BOUND_BYTES_MAX]) or b""
+        self._ranges.setdefault((low[:BOUND_BYTES_MAX], high), Holds()).add(bucket, timestamp, until_ns)
+        if len(self._ranges) > RANGES_MAX:
+            self._join_neighbours()
+
+    def current(self, now_ns: int) -> list[RangeHistory]:
+        """Return the oldest position in each range. The ranges may overlap."""
+        found = []
+        for bounds, holds in list(self._ranges.items()):
+            if (oldest := holds.oldest(now_ns)) is None:
+                del self._ranges[bounds]
+            else:
+                found.append(RangeHistory(*bounds, oldest))
+        return found
+
+    def _join_neighbours(self) -> None:
+        """Halve the number of ranges. Those whose keys have the shortest common prefix stay apart."""
+        ranges = sorted(self._ranges)
+        neighbours = sorted(pairwise(ranges), key=lambda pair: _common_bytes(pair[0][0], pair[1][0]))
+        stay_apart = {right for _, right in neighbours[: RANGES_MAX // 2]}
+        groups: list[list[KeyRange]] = []
+        for bounds in ranges:
+            if not groups or bounds in stay_apart:
+                groups.append([])
+            groups[-1].append(bounds)
+        joined: dict[KeyRange, Holds] = {}
+        for group in groups:
+            highs = [high for _, high in group]
+            holds = joined.setdefault((group[0][0], max(highs) if all(highs) else b""), Holds())
+            for bounds in group:
+                holds.include(self._ranges[bounds])
+        self._ranges = joined
+
+
+def _common_bytes(one: bytes, other: bytes) -> int:
+    shorter = min(len(one), len(other))
+    return next((at for at in range(shorter) if one[at] != other[at]), shorter)

@@ -1,0 +1,53 @@
+"""A watcher keeps the history of its own keys only, while regions split, merge and move, and stores restart."""
+
+import asyncio
+
+import pytest
+
+from nokv.coordinator import safepoint
+from nokv.errors import FellBehind
+from tests.sim.cluster.stage import play
+from tests.sim.test_outages import restart
+
+EVENTS = ["split", "merge", "move", "restart"]
+
+
+async def happen(sim, event):
+    if event == "restart":
+        for store in sim.stores:
+            await restart(sim, store)
+        return
+    before = sim.operator.done[event]
+    while sim.operator.done[event] < before + (8 if event == "move" else 1):
+        await sim.operator.change(event)
+        await asyncio.sleep(0.3)
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("event", EVENTS)
+def test_only_the_watched_keys_keep_their_changes(event, monkeypatch):
+    monkeypatch.setattr(safepoint, "HOLD_MS_MAX", 2000)
+    values = [b"1", b"2", b"3"]
+
+    async def script(stage):
+        db, sim = await stage.client(), stage.sim
+        users = await db.family("users", create=True)
+        watched = [(None, b"%d-watched" % number) for number in range(0, 10, 3)] + [("users", b"watched")]
+        for family, key in watched:
+            async with db.watch(prefix=key, family=family) as watcher:
+                position = watcher.sequence
+        for value in values:
+            for family, key in watched:
+                await (users if family else db).put_many({key: value, key.upper(): value})
+        await asyncio.sleep(6)
+        await happen(sim, event)
+        await asyncio.sleep(4)
+        for family, key in watched:
+            async with db.watch(prefix=key, family=family, after=position) as watcher:
+                assert [(await anext(watcher)).value for _ in values] == values
+            with pytest.raises(FellBehind):
+                await anext(db.watch(prefix=key.upper(), family=family, after=position))
+        swept = [peer for store in sim.stores for peer in store.hosted() if peer.region.contains(watched[0][1])]
+        assert all(peer.applier.kept and peer.applier.collected_ts > position for peer in swept)
+
+    play(script)
