@@ -33,6 +33,7 @@ nav:
           - docs/typed.md
           - docs/recipes.md
           - docs/shared.md
+          - docs/watching.md
           - docs/web.md
           - docs/cache.md
           - docs/diskcache.md

@@ -45,7 +45,8 @@ def blocks(page: str, language: str) -> list[str]:
 def test_the_recipes_are_short_and_run(tmp_path: Path, environment: dict[str, str]) -> None:
     recipes = blocks("recipes.md", "python")
     assert len(recipes) == 5 and all(len(recipe.splitlines()) < 30 for recipe in recipes)
-    for text in [*recipes, "\n".join(blocks("typed.md", "python"))]:
+    pages = ["\n".join(blocks(page, "python")) for page in ("typed.md", "watching.md")]
+    for text in [*recipes, *pages]:
         (tmp_path / "recipe.py").write_text(text)
         subprocess.run([sys.executable, "recipe.py", "file:app"], cwd=tmp_path, env=environment, check=True, timeout=60)
 
