@@ -23,7 +23,7 @@ from nokv.mvcc import FAMILY_LOCK, MvccReader
 from nokv.mvcc.locks import LockedKeys
 from nokv.raftstore.applier import Applier
 from nokv.raftstore.kv import undated
-from nokv.raftstore.kv.collected import collected_key, encode_collected
+from nokv.raftstore.kv.collected import collected_key, encode_collected, kept_key
 from nokv.raftstore.kv.views import region_view
 from nokv.raftstore.localmeta import ApplyState, LocalMeta, versions_record
 from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica, LostReplicas
@@ -232,5 +232,7 @@ def _begin_replica(meta: LocalMeta, batch: WriteBatch, region: Region, sources: 
     meta.put_applied(batch, region.region_id, state)
     if collected_ts := max(one.collected_ts for one in sources):
         batch.put(collected_key(region.region_id), encode_collected(collected_ts), meta.family)
+    if any(one.kept for one in sources):  # The record may name keys that another source has swept further.
+        batch.delete(kept_key(region.region_id), meta.family)
     if any(one.counts_versions for one in sources):
         batch.put(*versions_record(region.region_id, True), meta.family)
