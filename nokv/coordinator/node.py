@@ -348,6 +348,8 @@ class CoordinatorNode:
     def _log_silent_stores(self, now_ns: int) -> None:
         started = self._started_stores()
         silent = self.silent_stores(STORE_SILENCE_NS)
+        if not self.fitness.reach.stores:
+            silent &= self.view.stores.keys()  # The others may be running, and unable to reach this coordinator.
         for store_id in sorted(silent - self._silent_stores):
             address = self.view.truth.stores[store_id].address
             seconds = self._silent_ns(store_id, now_ns) // 1_000_000_000
