@@ -190,6 +190,7 @@ def test_disks_are_serializer_hooks_and_pickle_stays_opt_in(tmp_path, monkeypatc
         assert "c" in cache
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [diskcache.Lock, diskcache.RLock, diskcache.BoundedSemaphore])
 def test_locks_exclude(cache, kind):
     inside = threading.Lock()
@@ -227,6 +228,7 @@ def square(number):
     return number * number
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [peer.Cache, peer.FanoutCache])
 def test_a_directory_of_diskcache_is_imported_on_request(tmp_path, kind):
     plain = {"text": "x" * 40_000, b"bytes": bytes(40_000), 1: 1.5}

@@ -109,6 +109,7 @@ def test_an_older_value_does_not_replace_a_damaged_one(path):
         assert cache.get(0) is None and hits(cache) == 199
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("call", ["large write", "sync", "new holder"])
 def test_an_older_value_does_not_come_back_when_the_newest_log_file_is_removed(tmp_path, call):
     with nokv.Cache(tmp_path, size_limit=64 << 20) as cache:
@@ -142,6 +143,7 @@ def test_a_lost_table_with_other_keys_is_not_taken_for_the_caches(path):
         nokv.Cache(path)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("first", ["newcomer", "member"])
 @pytest.mark.parametrize("remove", [empty, shutil.rmtree, lambda path: path.rename(path.with_name("moved"))])
 def test_all_handles_meet_again_after_the_directory_was_removed(path, remove, first, monkeypatch):

@@ -24,6 +24,7 @@ def assert_refused(path, options):
             nokv.open(path, **arguments)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("damage", ["missing", "empty", "zeros"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_copy_without_the_last_segment_is_refused(tmp_path, kind, damage):

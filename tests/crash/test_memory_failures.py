@@ -46,6 +46,7 @@ def run(operation: str, kind: str, first: int, last: int, step: int, extra: dict
     return done.stdout
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("operation", sampled(OPERATIONS, 10))
 def test_our_own_allocations(shim: Path, operation: str) -> None:
     allocator = "default" if sysconfig.get_config_var("Py_GIL_DISABLED") else "malloc"  # that build needs mimalloc

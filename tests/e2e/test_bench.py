@@ -27,6 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         made.stop_all()
 
 
+@pytest.mark.long(ci=True)
 def test_the_stages_of_an_operation(cluster: LocalCluster) -> None:
     ok("put", "mine", "1", "--dir", cluster.directory)
     found = json.loads(ok("bench", "--dir", cluster.directory, "--callers", 1, "--seconds", 1, "--json"))

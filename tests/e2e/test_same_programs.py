@@ -131,6 +131,7 @@ def test_a_counter(db: Any) -> None:
     assert db[b"n"] == b"40"
 
 
+@pytest.mark.sample(1)
 def test_a_job_queue(db: Any) -> None:
     """Each job is done exactly once, whichever worker takes it."""
     db.update({b"job:%02d" % number: b"work" for number in range(30)})
@@ -344,6 +345,7 @@ async def adb(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[A
         yield db
 
 
+@pytest.mark.sample(1)
 async def test_programs_with_asyncio(adb: Any) -> None:
     db = adb
     await db.put(b"session", b"token", ttl=300)

@@ -84,6 +84,7 @@ def test_to_tikv_and_back(directory: str, tikv: str, tmp_path: Path) -> None:
     assert content(tmp_path / "back") == content(directory)
 
 
+@pytest.mark.sample(1)
 def test_one_moment_while_the_source_is_written(
     address: str, db: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,6 +104,7 @@ def test_one_moment_while_the_source_is_written(
     assert content(tmp_path / "to") == DATA
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("address", ["cluster", "etcd", "tikv"], indirect=True)
 def test_an_interrupted_copy_goes_on_at_its_moment(address: str, db: Any, tmp_path: Path) -> None:
     db.put_many(DATA)
@@ -125,6 +127,7 @@ def test_a_moment_that_is_gone_is_never_mixed_with_a_newer_one(etcd: str, tmp_pa
     assert content(tmp_path / "to") == content(etcd)
 
 
+@pytest.mark.sample(1)
 def test_nothing_is_lost_without_consent(address: str, tmp_path: Path) -> None:
     source, theirs = f"file:{tmp_path}/from", {b"p2": b"theirs", b"p3": b"", b"other": b""}
     fill(source, {b"p1": b"", b"p2": b"ours", b"q": b""})

@@ -119,6 +119,7 @@ def test_more_large_values_than_one_message_holds(db: Any) -> None:
     assert dict(db.scan()) == pairs and db.get_many(pairs) == list(pairs.values())
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("before", "between"), [(b"1", b"2"), (b"1", b"1"), (b"1", None), (None, b"1")])
 def test_a_write_in_between_is_a_conflict(db: Any, before: bytes | None, between: bytes | None) -> None:
     if before:
@@ -158,6 +159,7 @@ def test_values_expire_and_never_early(db: Any) -> None:
     assert time.time() - began >= 0.19
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("address", ["cluster", "etcd"], indirect=True)
 def test_versions(db: Any) -> None:
     assert db.put(b"k", b"1", expect=0) == 1
@@ -190,6 +192,7 @@ async def test_asyncio_and_the_past(address: str) -> None:
         assert (await db.at(then).get(b"k"), await db.get(b"k")) == (b"[1]", b"2")
 
 
+@pytest.mark.sample(1)
 @SERVERS
 def test_the_commands(address: str, tmp_path: Path) -> None:
     there = ("--coordinator", address)

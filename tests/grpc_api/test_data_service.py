@@ -95,6 +95,7 @@ def family(db):
     return db.family(f"family-{next(NUMBERS)}", create=True)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("page_bytes", [1, service.PAGE_BYTES])
 def test_random_calls_agree_with_a_dict(served, family, monkeypatch, page_bytes):
     monkeypatch.setattr(service, "PAGE_BYTES", page_bytes)

@@ -46,6 +46,7 @@ COMMANDS = [
 ]
 
 
+@pytest.mark.sample(13)
 @pytest.mark.parametrize("command", COMMANDS)
 def test_understood(command: str) -> None:
     result = run_text("interaction", f"{GROUP}{command}\n----\n")

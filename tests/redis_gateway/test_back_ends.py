@@ -571,6 +571,7 @@ def test_names_and_elements_may_be_longer_than_a_row(port):
 @pytest.mark.parametrize(
     ("name", "kills"), [("directory", 1), *(pytest.param(name, 2, marks=IN_GATE) for name in ("directory", "cluster"))]
 )
+@pytest.mark.long(ci=True)
 def test_kill_9_of_the_gateway_loses_nothing_and_tears_nothing(request, tmp_path, name, kills):
     options = ["--workdir", tmp_path]
     if name == "cluster":

@@ -64,6 +64,7 @@ def test_handles_that_come_and_go_agree_with_a_dict(join, path, seed):
         alone.check()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("compact", [False, True])
 @pytest.mark.parametrize("change", ["put", "delete", "range", "gap", "elsewhere"])
 def test_a_commit_meets_what_another_handle_wrote(join, change, compact):
@@ -237,6 +238,7 @@ def test_a_family_is_usable_while_the_holder_is_still_making_it(join):
             assert txn.get(b"a", family=jobs.id) is None
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_interleaved_transactions_conflict_exactly_when_a_read_key_was_written(join, seed):
     """The transactions use the compiled methods, and some of them switch to the general ones halfway."""

@@ -21,6 +21,7 @@ def handles(request, join, path, monkeypatch):
             yield db, db
 
 
+@pytest.mark.sample(1)
 def test_changes_come_in_order_over_flushes(handles):
     writer, db = handles
     writer.put(b"a:before", b"")
@@ -45,6 +46,7 @@ def test_changes_come_in_order_over_flushes(handles):
         assert waiting.result() == []
 
 
+@pytest.mark.sample(1)
 def test_a_watcher_may_lag_up_to_the_bound(handles):
     writer, db = handles
 

@@ -85,7 +85,10 @@ def scenario(size: int = 3, **options: Any) -> Callable[[Any], Callable[[], None
             await world.call(1, "Put", key=b"k", value=b"v")
             await steps(world)
 
-        return lambda: World(0, size, **options).run(prepared)
+        def test() -> None:
+            World(0, size, **options).run(prepared)
+
+        return test
 
     return decorate
 

@@ -37,6 +37,7 @@ def test_deeper(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert found.broken is None, str(found.broken)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", VARIANTS)
 def test_each_weakened_protocol_has_a_counterexample(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     found = explore(Setting(), VARIANTS[name], depth=30, states_max=STATES)

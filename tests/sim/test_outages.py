@@ -556,6 +556,7 @@ def test_the_log_that_is_kept_for_a_member_has_a_bound() -> None:
     in_etcd(script, log_bytes_max=10_000)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("others_run", [1, 2])
 def test_a_member_that_was_moved_file_by_file_keeps_its_vote(others_run: int, clean: bool) -> None:

@@ -59,6 +59,7 @@ def play(seed: int) -> None:
     assert report.events > 100
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", sampled(range(SLICE), 4))
 def test_seeds(seed: int) -> None:
     play(seed)

@@ -71,6 +71,7 @@ def arrive(address: str) -> list[Any]:
     return contents(address)
 
 
+@pytest.mark.long(ci=True)
 def test_there_and_back_again(tmp_path: Path) -> None:
     with real_etcd(tmp_path, "--bcrypt-cost=4") as address:
         for line in ("user add root:secret", "role add app", "role grant-permission app write a --prefix"):

@@ -366,6 +366,7 @@ def check_cache(cache, cases):
     tally.finish()
 
 
+@pytest.mark.sample(1)
 # -- the handles ------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("shared", [False, True])
 def test_a_directory(tmp_path, shared):

@@ -130,6 +130,7 @@ def test_an_object_that_was_overwritten_is_not_built_upon(bucket, data):
     check_restore(bucket.url, data)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])
 def test_the_endpoint_in_the_url_wins(bucket, data, monkeypatch, variable):
     with stand_in() as other:

@@ -85,6 +85,7 @@ def test_a_directory_that_is_not_a_whole_database_is_refused(tmp_path, monkeypat
     assert os.listdir() == ["data"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("options", [{}, {"shared": True}, {"read_only": True}])
 def test_a_handle_is_backed_up_after_a_change_of_the_current_directory(tmp_path, monkeypatch, options):
     monkeypatch.chdir(tmp_path)
@@ -101,6 +102,7 @@ def tree(top):
     return {path: (path.lstat().st_mode, path.is_file() and path.read_bytes()) for path in top.rglob("*")}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "names",
     [

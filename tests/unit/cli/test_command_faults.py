@@ -151,6 +151,7 @@ def test_a_key_column(tmp_path):
     assert rows('{"id": 7, "ttl": 1}\n', "jsonl", key_column="id") == [(b"7", b'{"id": 7, "ttl": 1}')]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "start", "piece"),
     [

@@ -31,6 +31,7 @@ def damage(path: Path) -> None:
         file.write(b"\xff" * 8)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("pattern", ["*.sst", "*.val", "MANIFEST-*", "CURRENT", "wal/*.wal"])
 def test_the_dry_run_of_a_repair_is_its_report(data: Path, pattern: str) -> None:
     damage(min(data.glob(pattern)))

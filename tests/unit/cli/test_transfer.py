@@ -73,6 +73,7 @@ def test_bad_rows_are_usage_errors(text: str, kind: str) -> None:
         assert str(error).startswith("x:")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", FORMATS)
 def test_export_import(tmp_path: Path, kind: str, capsys: pytest.CaptureFixture[str]) -> None:
     want = {b"%04d" % i: bytes([i % 256]) * (i % 7) for i in range(2500)}

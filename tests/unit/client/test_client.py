@@ -196,6 +196,7 @@ async def test_a_coordinator_that_is_behind(cluster: Any, db: AsyncClusterClient
     assert cluster.data() == {b"a": b"1", b"z": b"2"}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "kind",
     [

@@ -94,6 +94,7 @@ async def test_stores_of_the_first_release(cluster: Any) -> None:
         assert db.stats["follower_reads"] == 0 and db.stats["retries"] == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("trouble", ["silence", "break", kv_pb2.REGION_ERROR_CORRUPTION, kv_pb2.REGION_ERROR_TOO_OLD])
 async def test_any_trouble_with_a_follower_ends_at_the_leader(
     cluster: Any, monkeypatch: pytest.MonkeyPatch, trouble: Any

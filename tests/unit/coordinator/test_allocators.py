@@ -144,6 +144,7 @@ class Process:
         return self.ids.take(1), self.tso.take(3, now)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_strictly_increasing_over_a_hundred_restarts(seed: int) -> None:
     print(f"seed {seed}")

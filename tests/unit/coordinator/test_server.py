@@ -494,6 +494,7 @@ def test_view_is_pure() -> None:
     assert issubclass(NotLeaseHolder, NoKVError)
 
 
+@pytest.mark.long(ci=True)
 async def test_a_store_learns_addresses_from_a_log_that_has_gone_back(tmp_path) -> None:
     report = StoreReport(Store(1, "127.0.0.1:20001"))
     async with Roots(tmp_path, 1) as roots, Coordinators(roots, 1) as coordinators:

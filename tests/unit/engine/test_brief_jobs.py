@@ -56,6 +56,7 @@ def test_a_nightly_job_stays_near_its_live_data(memory_path, way, shared, size):
         clock.advance_ms(DAY_MS)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, pytest.param(True, marks=LONG)])
 @pytest.mark.parametrize("in_batch", [False, True])
 def test_a_job_that_only_deletes_frees_the_space(memory_path, shared, in_batch):
@@ -80,6 +81,7 @@ def test_a_close_after_small_changes_does_not_measure(memory_path, monkeypatch):
     assert not surveys
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("obstacle", ["CLOSE_BYTES_MAX", "CLOSE_STEP_BYTES_MAX", "full disk"])
 def test_a_close_that_cannot_clean_up_leaves_that_to_a_later_one(memory_path, monkeypatch, obstacle):
     def refuse(*_arguments, **_options):

@@ -106,6 +106,7 @@ def test_a_read_that_must_not_wait_gives_the_right_answer_or_none(tmp_path, seed
     assert outcomes[True] > 20 and outcomes[False] > 20
 
 
+@pytest.mark.sample(1)
 @pytest.mark.skipif(not LINUX, reason="finds the maps of the tables in /proc, which only Linux has")
 def test_a_compaction_does_not_wait_for_each_page_where_the_kernel_reads_nothing_ahead(db, tmp_path):
     for line in Path("/proc/self/maps").read_text().splitlines():
@@ -178,6 +179,7 @@ READS = {
 }
 
 
+@pytest.mark.sample(4)
 @linux
 @pytest.mark.parametrize(("cold", "read"), [*((4, read) for read in READS), (3, "get"), (2, "get")], indirect=["cold"])
 def test_a_read_that_misses_the_page_cache_takes_only_its_own_pages_from_the_disk(cold, read):
@@ -185,6 +187,7 @@ def test_a_read_that_misses_the_page_cache_takes_only_its_own_pages_from_the_dis
     assert bytes_read_by(READS[read](cold, key) for key in keys) <= len(keys) * (32 << 10)
 
 
+@pytest.mark.sample(1)
 @linux
 def test_a_piece_that_keeps_missing_is_read_as_a_whole(cold):
     assert all(map(cold.get, KEYS[0:900:50]))
@@ -275,6 +278,7 @@ with nokv.open(sys.argv[1], read_only=True) as db:
 """
 
 
+@pytest.mark.sample(1)
 @linux
 @pytest.mark.skipif(bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="other threads run at any time")
 @pytest.mark.parametrize("source", ["page cache"], indirect=True)
@@ -319,6 +323,7 @@ def test_the_first_read_of_an_evicted_page_knows_that_it_needs_the_disk(cold, tm
     assert bytes_read_by(evicted() for _ in range(1)) > 0  # its pages were still on the disk
 
 
+@pytest.mark.sample(1)
 @linux
 def test_an_iterator_that_has_rested_knows_that_its_block_was_evicted(cold, tmp_path):
     with cold.iterator() as iterator:
@@ -330,6 +335,7 @@ def test_an_iterator_that_has_rested_knows_that_its_block_was_evicted(cold, tmp_
     assert cold.get(KEYS[1]) and resident_pages(tmp_path, 4 * PIECE_BYTES) > 0
 
 
+@pytest.mark.sample(1)
 @linux
 @pytest.mark.parametrize("start", [0, 3])  # a chunk that ends with its block would prove nothing
 def test_a_scan_that_has_rested_between_two_chunks_knows_that_its_block_was_evicted(cold, tmp_path, start):
@@ -341,6 +347,7 @@ def test_a_scan_that_has_rested_between_two_chunks_knows_that_its_block_was_evic
         assert resident_pages(tmp_path, 4 * PIECE_BYTES) == 0
 
 
+@pytest.mark.sample(1)
 @linux
 def test_reading_a_whole_table_does_not_take_its_pages_from_other_readers(cold):
     """A check and a compaction unmap the pages behind them, unless gets or scans use the table."""
@@ -380,11 +387,13 @@ with nokv.open(sys.argv[1], read_only=True) as db:
 """
 
 
+@pytest.mark.sample(1)
 @linux
 def test_a_daemon_that_closes_all_descriptors_and_forks_keeps_its_files_and_its_cached_pages(cold, tmp_path):
     subprocess.run([sys.executable, "-c", DAEMON, tmp_path], check=True)
 
 
+@pytest.mark.sample(1)
 @linux
 def test_get_many_waits_for_its_pages_together(cold):
     """The disk gets the requests for all keys before the read reaches one that is no key."""
@@ -418,6 +427,7 @@ def test_on_a_slow_file_system_get_many_waits_a_fifth_as_often_as_gets(tmp_path)
         assert 0 < 5 * (rounds() - began - singly) <= singly
 
 
+@pytest.mark.sample(1)
 @linux
 def test_large_values_are_requested_exactly_and_together(tmp_path):
     large = {b"%02d" % number: Random(number).randbytes(70_000) for number in range(60)}
@@ -454,6 +464,7 @@ with nokv.open(sys.argv[1], read_only=True) as db:
 """
 
 
+@pytest.mark.sample(1)
 @linux
 def test_reads_work_where_mincore_kills_the_process(cold, tmp_path):
     """The usual system call filter of systemd does that."""

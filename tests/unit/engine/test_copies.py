@@ -29,6 +29,7 @@ def opens(monkeypatch):
     return paths
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("option", ["shared", "read_only"])
 def test_a_worker_opens_the_directory_once(tmp_path, opens, option):
     def worker():
@@ -141,6 +142,7 @@ def pool(monkeypatch):
         yield pool
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("open_handle", [open_shared, nokv.Cache])
 def test_idle_workers_leave_when_the_sender_closes(tmp_path, pool, open_handle):
     keys = [b"%d" % number for number in range(6)]

@@ -65,6 +65,7 @@ def test_the_library_leaves_the_gil_as_it_is(tmp_path):
     )
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 def test_no_write_is_lost(tmp_path, shared):
     with nokv.open(tmp_path, shared=shared, **SMALL) as db:

@@ -76,6 +76,7 @@ def test_remaining_time_to_live(tmp_path):
             db.delete(b"lock", expect=lock)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("used_before", [True, False])
 def test_no_version_comes_back_after_a_restore(tmp_path, used_before):
     def take_lock(path):

@@ -134,6 +134,7 @@ def test_a_batch_gives_its_payload_without_touching_it() -> None:
     assert batch.payload(9)[12:] == batch.payload(7)[12:]
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("seed", range(20))
 def test_hostile_bytes_end_in_typed_errors(seed: int) -> None:
     import random

@@ -108,6 +108,7 @@ def test_a_rewritten_table_stays_above_older_entries(tmp_path: Path, older_in: s
         assert db.get(first) == expected[first] and dict(db.scan()) == expected
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("history", ["put", "delete", "delete_range"])
 def test_linked_tables_are_refused_beside_any_entry(tmp_path: Path, history: str) -> None:
     groups, _ = export(tmp_path, random.Random(1))

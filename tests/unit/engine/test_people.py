@@ -63,6 +63,7 @@ def add_copies(path: Path) -> None:
             shutil.copy(file, file.with_name(name))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("harmless", [edit_current, strip_current, add_a_line, add_copies])
 def test_harmless(tmp_path: Path, harmless: Callable[[Path], None]) -> None:
     expected = make(tmp_path)
@@ -124,6 +125,7 @@ def test_harm_is_an_error_with_a_next_step(
     assert before == {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file() and file.name != "LOCK"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("older", ["wal", "all but wal", "CURRENT", "manifest and CURRENT"])
 def test_a_backup_that_came_back_in_part_is_refused(tmp_path: Path, older: str) -> None:
     data, backup = tmp_path / "data", tmp_path / "backup"

@@ -83,6 +83,7 @@ MALFORMED: list[tuple[Any, type[Exception], str]] = [
 ]
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(("bad", "kind", "message"), MALFORMED, ids=[message for _, _, message in MALFORMED])
 @pytest.mark.parametrize("shape", ["list", "generator"])
 def test_the_error_names_the_pair(db: nokv.DB, bad: Any, kind: type[Exception], message: str, shape: str) -> None:

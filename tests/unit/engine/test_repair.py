@@ -432,6 +432,7 @@ def write_more(path: Path) -> None:
         db.put(b"log", b"only")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("edits", [1, 2, 3])
 def test_a_manifest_that_lost_its_last_flushes(tmp_path: Path, edits: int) -> None:
     """Regression: repair trusted this manifest, and moved the tables that it no longer named to lost/."""

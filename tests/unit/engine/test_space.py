@@ -140,6 +140,7 @@ def test_large_values_are_freed_while_writes_go_on():
     assert store.size() < 900_000
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 @knobs({"engine.background.reclaim.TICK_S": 0.1})
 def test_a_reopened_database_frees_space_by_itself(tmp_path, shared):
@@ -353,6 +354,7 @@ def test_no_flush_or_merge_can_take_the_room_while_a_delete_or_a_flush_frees_spa
         disk.capacity += 100 * MB
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(8))
 @knobs({"engine.compaction.cleanup.WASTE_BYTES_MIN": 1, "engine.compaction.purge.KEYS_AT_ONCE": 7})
 def test_a_purge_changes_nothing_for_readers_or_after_a_power_loss(seed):

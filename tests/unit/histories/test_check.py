@@ -189,6 +189,7 @@ SAMPLES = {
 ODD = [None, True, -1, 1e400, "", "x", [], [1], [[]], {}, {"a": []}, 1 << 70]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("model", SAMPLES)
 def test_odd_lines_are_an_answer_or_a_usage_error(model: str) -> None:
     rng = random.Random(1)

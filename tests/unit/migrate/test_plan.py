@@ -113,6 +113,7 @@ def add_transactions(workdir: str) -> None:
         db.family("write", create=True).put(b"k", b"?")
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("damage", "blocker"),
     [

@@ -276,6 +276,7 @@ def test_transfer_to_an_unknown_peer_is_refused(picture: Any, workdir: str) -> N
     assert load_checkpoint(workdir, OsFiles()) is None
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("verb", ["transfer-leader", "remove-peer"])
 def test_started_is_written_before_the_call(picture: Any, workdir: str, verb: str) -> None:
     three(picture)

@@ -43,6 +43,7 @@ def spy(node, drop=lambda content: False):
     return sent
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("nodes", [3, 4, 5])
 def test_one_message_to_each_process_of_a_quorum_and_no_group_wakes(nodes):
     cluster = led_by_one(nodes, quiet_after_ticks=3)

@@ -147,6 +147,7 @@ def test_unheard_ticks_are_ticks_since_it_went_quiet() -> None:
     assert pair.sides[1].unheard_ticks(99) == 0
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", range(10))
 def test_random_walk_keeps_the_sums(seed: int) -> None:
     rng = random.Random(seed)

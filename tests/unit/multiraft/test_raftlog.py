@@ -251,6 +251,7 @@ def test_removing_the_last_group_frees_everything(disk: Disk) -> None:
     assert disk.wal.segments() == [disk.wal.active_segment]
 
 
+@pytest.mark.sample(1)
 def test_a_long_log_is_not_written_forward_again_and_again(disk: Disk) -> None:
     """For a large log that is never compacted, rewriting is deferred and costs at most a quarter of the
     appended bytes.

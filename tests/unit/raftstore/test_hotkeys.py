@@ -44,6 +44,7 @@ def test_the_middle_of_a_load(keys: list[bytes], expected: tuple[bytes, str]) ->
     assert load_middle(keys) == expected
 
 
+@pytest.mark.sample(16)
 @pytest.mark.parametrize("seed", range(50))
 def test_each_part_gets_a_quarter_or_one_key_has_half(seed: int) -> None:
     rng = random.Random(seed)

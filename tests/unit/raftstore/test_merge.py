@@ -37,6 +37,7 @@ def agree(sim: Sim, region_id: int, values: dict[bytes, bytes]) -> None:
         assert not len(store.store.lost)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("left", [True, False])
 def test_a_merge_keeps_everything(sim: Sim, left: bool) -> None:
     three(sim)

@@ -191,6 +191,7 @@ def test_forgetting_an_outcome_does_not_keep_other_members_from_its_key(leader, 
     assert settled(leader, group) == [Outcome.DONE] * 2
 
 
+@pytest.mark.sample(6)
 # -- undated spans ----------------------------------------------------------------------------------------------------
 @both_loops
 @pytest.mark.parametrize(

@@ -84,6 +84,7 @@ def test_ranges_follow_a_split_a_merge_a_snapshot_and_a_restart(sim: Sim) -> Non
     assert sim.stores[1].digest() == sim.stores[2].digest()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("by_range", [True, False])
 def test_deleted_data_frees_its_space_after_a_restart_without_writes(
     sim: Sim, monkeypatch: pytest.MonkeyPatch, by_range: bool

@@ -55,6 +55,7 @@ def test_a_read_under_a_lease_needs_no_message(sim: Sim, tmp_path: Path) -> None
     plain.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("read_lease", [True, False])
 def test_a_follower_need_not_wait_for_a_tick(tmp_path: Path, read_lease: bool) -> None:
     sim = started(tmp_path, read_lease=read_lease)

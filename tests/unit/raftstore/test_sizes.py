@@ -25,6 +25,7 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
     sim.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("promoted", [True, False])
 def test_halves_are_about_equal(sim: Sim, promoted: bool) -> None:
     """The last quarter of the keys has most of the bytes. Some values are stored inline and some separately."""

@@ -155,6 +155,7 @@ def test_every_class_is_pinned() -> None:
     assert {cls.__name__ for cls, *_ in SAID} == set(errors.__all__)
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(("cls", "control", "store", "kind"), SAID, ids=lambda value: getattr(value, "__name__", ""))
 def test_what_is_said(cls: type[NoKVError], control: tuple[str, str], store: tuple[str, str], kind: int) -> None:
     error = made(cls)

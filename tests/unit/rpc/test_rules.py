@@ -315,6 +315,7 @@ async def test_long_headers_fail_one_call_and_not_the_connection() -> None:
         assert await channel.unary_unary(ECHO)(b"x") == b"x" and channel.live() is connection
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
 async def test_compressed_messages_of_grpc(compression: grpc.Compression) -> None:
     async with serving() as (_, (host, port)), grpc.aio.insecure_channel(f"{host}:{port}") as theirs:

@@ -94,6 +94,7 @@ async def test_without_tls_nobody_has_a_name() -> None:
         assert await asyncio.to_thread(refusal, address, None, "failed to connect") is None
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("client", ["other/client", "ca/old"])
 async def test_a_client_that_the_server_does_not_trust(identities: Path, client: str, tmp_path: Path) -> None:
     mine = tmp_path / "mine"
@@ -119,6 +120,7 @@ async def test_tls_to_a_plain_text_server(identities: Path) -> None:
         assert "speaks plain text" in str(await why(address, Tls(identities / "ca/client")))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("server", "client", "says"),
     [

@@ -161,6 +161,7 @@ def test_hostile_bytes_never_reach_the_terminal_raw(shell: Shell) -> None:
     assert "\x1b" not in shell("scan") + shell('get b"\\x1b]0;owned\\x07"')
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("line", "hint"),
     [

@@ -81,6 +81,7 @@ def test_rows_are_stored_and_deleted(bulk: BulkRows) -> None:
     assert keys(bulk.pairs(prefix=b"b", limit=2)) == KEYS[1:3]
 
 
+@pytest.mark.sample(1)
 def test_ranges(bulk: BulkRows) -> None:
     bulk.put_many([(key, b"v", None) for key in KEYS])
     for bounds, expected in (
@@ -104,6 +105,7 @@ def test_values_that_expire(bulk: BulkRows) -> None:
     assert bulk.left_out() == []
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("expires_at_ms", [None, LATE])
 def test_writes_during_a_read_do_not_show_in_it(bulk: BulkRows, expires_at_ms: int | None) -> None:
     """`nokv copy` writes to its target while it reads it."""

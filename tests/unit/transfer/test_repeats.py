@@ -34,6 +34,7 @@ def test_the_result_counts_replaced_rows(tmp_path, name, more):
     assert (result["rows"], result["keys"], result["repeated"]) == (5, 3, 2) and "twice" in str(result["repeated_key"])
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("seed", range(30))
 def test_the_count_is_exact_however_far_apart_the_rows_are(monkeypatch, seed):
     rng = random.Random(seed)

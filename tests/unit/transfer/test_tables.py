@@ -109,6 +109,7 @@ def test_a_short_row_is_refused_with_that_cause_or_is_padded():
     assert stored(str, json) == {"1": {"id": "1", "name": "Ada", "note": ""}}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ["f.parquet", "f.json", "f.json.gz"])
 @pytest.mark.parametrize("pairs", [{}, {b"": b"", "é".encode(): b"text"}, {b"a": b"1", b"b": b"2", b"\xff": b"\0\xfe"}])
 def test_an_export_reads_back(name, pairs, monkeypatch):
@@ -206,6 +207,7 @@ def test_a_table_of_one_column():
     assert "--separator tab" in refused.value.hint and cells("note\na;b\n", separator="\t") == ["a;b"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["csv", "tsv"])
 @given(st.lists(st.sampled_from([*',;\t" a', "=a", "+a", "-a", "@a", "\n=a", "-1"]), max_size=5).map("".join))
 def test_no_choice_of_separators_gives_a_formula(kind, text):
