@@ -50,7 +50,9 @@ def processes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster
 REAL = "cluster of processes"
 
 
-@pytest.fixture(params=["directory", "family", "cluster", pytest.param(REAL, marks=pytest.mark.e2e)])
+@pytest.fixture(
+    params=["directory", "family", "cluster", pytest.param(REAL, marks=[pytest.mark.e2e, pytest.mark.long(ci=True)])]
+)
 def bulk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BulkRows]:
     made: BulkRows
     if request.param == "cluster":
@@ -70,7 +72,6 @@ def keys(rows: Iterable[Any]) -> list[bytes]:
     return [row[0] for row in rows]
 
 
-@pytest.mark.sample(1)
 def test_rows_are_stored_and_deleted(bulk: BulkRows) -> None:
     assert list(bulk.pairs()) == []
     bulk.put_many([(b"a", b"", None)])
@@ -81,7 +82,6 @@ def test_rows_are_stored_and_deleted(bulk: BulkRows) -> None:
     assert keys(bulk.pairs(prefix=b"b", limit=2)) == KEYS[1:3]
 
 
-@pytest.mark.sample(1)
 def test_ranges(bulk: BulkRows) -> None:
     bulk.put_many([(key, b"v", None) for key in KEYS])
     for bounds, expected in (
@@ -105,7 +105,6 @@ def test_values_that_expire(bulk: BulkRows) -> None:
     assert bulk.left_out() == []
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("expires_at_ms", [None, LATE])
 def test_writes_during_a_read_do_not_show_in_it(bulk: BulkRows, expires_at_ms: int | None) -> None:
     """`nokv copy` writes to its target while it reads it."""
