@@ -408,8 +408,9 @@ class OsFiles:
 
     def reserved_bytes(self, path: str) -> int:
         """Return the space that shortening a file of `reserve` would free: none for a sparse or hard-linked copy."""
+        at, name = self._place(path)
         try:
-            about = self._stat(path, follow=False)
+            about = os.stat(name, dir_fd=at.fd, follow_symlinks=False)
         except OSError:
             return 0
         # ZFS counts the blocks of a file only some seconds after they were written.
