@@ -90,6 +90,10 @@ class DiskSpace:
         elif not self._thread.is_rewriting:
             sweeper.withhold(db, int(share * FREED_SHARE * limit / 2))
         database_of(db)._compact_garbage(over + margin)
+        if _log_bytes(db) > margin and self._excess(db, limit, needed) > 0:
+            # The segment of a large entry may outlive its flush. Only another flush frees it, which needs a write.
+            sweeper.withhold(db, 0)
+            database_of(db).flush()
         may_evict = overflows or not self._others_bytes  # otherwise the excess may be that of another namespace
         if may_evict and (over := self._excess(db, limit, needed)) > 0 and sweeper.shrink(db, int(share * over)):
             database_of(db)._compact_garbage(over + margin)
