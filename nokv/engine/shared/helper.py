@@ -105,9 +105,10 @@ def _end_with_stopped_starter(member: Member, slot: int) -> None:
 
 def _end_with_members(member: Member, descriptor: Descriptor) -> None:
     outlive_members(member.folder, descriptor)
+    if not member.folder.has_lost_page:
+        member.leave(wait=False)  # This writes to the page, and may be the store that the disk refuses.
     if member.folder.has_lost_page:  # a close would need it, to wake the holder and to find the end of the log
         os._exit(0)
-    member.leave(wait=False)
 
 
 def outlive_members(folder: Folder, descriptor: Descriptor) -> None:

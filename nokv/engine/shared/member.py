@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 __all__ = ["Member", "sleep_on"]
 
 WATCH_S = 0.1  # how often a member's thread looks at the control page while processes write
+SLEEP_S_MAX = 20.0  # a process that has lost the control page on a full disk cannot wake a thread that sleeps on it
 RETRY_S = 2.0  # the pause after a failed takeover, unless a caller is waiting
 PAUSE_S = 0.005
 RESUME_PAUSES = 100  # how long a joining member polls for another one's recovery before it asks for a holder
@@ -228,7 +229,7 @@ class Member:
                 and self._seen == self._look()
                 and not (self.holder and self.holder.retiring)
             ):
-                sleep_on(page, ticket)
+                sleep_on(page, ticket, SLEEP_S_MAX)
         self._wakes.take(pause_s or 0)
 
     def _look(self) -> tuple[int, ...]:
