@@ -35,9 +35,10 @@ def small_disk(mount):  # noqa: F811
     """Return a function that makes a folder of this kind with about ROOM_BYTES free."""
 
     def make(kind):
-        if kind == "sparse":
-            return mount("tmpfs", ROOM_BYTES)
-        folder = mount("ext4", ROOM_BYTES * 5 // 4) if kind == "ext4" else mount("btrfs", 250 * MIB)
+        # tmpfs cannot stand for a sparse file system, because it needs room even to read a hole through a map.
+        if kind in ("ext4", "sparse"):
+            return mount("ext4", ROOM_BYTES * 5 // 4)
+        folder = mount("btrfs", 250 * MIB)
         if kind == "btrfs":
             full_disk.take_space(folder / "ballast", shutil.disk_usage(folder).free - ROOM_BYTES)
         elif kind == "quota":
