@@ -501,7 +501,7 @@ def test_zeros_are_not_waited_for(tmp_path: Path) -> None:
     assert ends[2] == 4 << 20 and ends[0] == ends[3] == ends[1]
 
 
-@pytest.mark.skipif(not LINUX, reason="only Linux counts the page faults of one thread")
+@pytest.mark.skipif(not LINUX or not hasattr(resource, "RUSAGE_THREAD"), reason="counts the page faults of one thread")
 def test_no_page_of_the_next_record_is_write_protected_after_a_sync(tmp_path: Path) -> None:
     """A store to such a page would wait for the file system, and every other thread would wait for that store."""
     wal = Wal(OsFiles(), str(tmp_path / "wal"), 16 << 20)
