@@ -196,7 +196,8 @@ class CoordinatorCalls:
         """Return the rooted log's record of a store id. Raises NotSupported for coordinators of release 0.1.0."""
         request = pb.StoreIdentityRequest(store_id=store_id)
         answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
-        answer: pb.StoreIdentityResponse = max(answers, key=lambda answer: answer.incarnation)
+        # The cluster may have been founded between two answers, so the older one may have no cluster id.
+        answer: pb.StoreIdentityResponse = max(answers, key=lambda one: (one.incarnation, bool(one.cluster_id)))
         heard_ms = min(other.heard_ms for other in answers)
         v3, switches = any(one.format_v3 for one in answers), all(one.switches_formats for one in answers)
         number = max(one.heartbeat_number for one in answers if one.incarnation == answer.incarnation)

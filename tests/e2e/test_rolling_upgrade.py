@@ -23,6 +23,7 @@ from string import Template
 import pytest
 
 import nokv
+from nokv.admin.blocking import CoordinatorAdmin
 from nokv.keyspace import RESERVED
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.operator.check import check_regions
@@ -128,9 +129,13 @@ class Machines:
                         self._patch.setenv(*setting.split("="))
                 case ["ln", *_] as words:
                     subprocess.run(words, check=True)
-                case ["systemctl", "restart" | "start", *units] | ["systemctl", "enable", "--now", *units]:
+                case ["systemctl", "restart", *units]:
                     for unit in units:
                         self.start(node, unit, self._exec_start(unit, node))
+                case ["systemctl", "start", *units] | ["systemctl", "enable", "--now", *units]:
+                    for unit in units:
+                        if (node, unit) not in self._running:
+                            self.start(node, unit, self._exec_start(unit, node))
                 case ["systemctl", "stop", *units]:
                     for unit in units:
                         self.stop(node, unit)
@@ -176,6 +181,21 @@ class Machines:
         logs = list(self._top.glob("nokv-*.log"))
         Waiter(120).until(lambda: " ".join(log.name for log in logs if "\nready " not in "\n" + log.read_text()))
 
+    def found_cluster(self) -> None:
+        """Start the control plane, and wait until the cluster has its id.
+
+        A store of 0.4.0 or 0.5.0 that starts at the same moment can miss the id until its next start.
+        """
+        for node in NODES:
+            self.run(["systemctl start nokv-meta-root nokv-coordinator"], node)
+
+        def cluster_id() -> str:
+            with CoordinatorAdmin(self.meant("10.0.0.1:2379", 1), tls=load_tls("ca/admin")) as coordinator:
+                return coordinator.status().cluster_id
+
+        self.wait_ready()
+        until(cluster_id, "the cluster is founded", retry_on=nokv.Unavailable)
+
     def wait_joined(self) -> None:
         """A store can be ready before the coordinator knows it."""
 
@@ -206,7 +226,11 @@ def machines(tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     subprocess.run([old / "bin/nokv", "migrate", "init", "--store=1", "--region=1", "--peer=101", *seed], check=True)
     try:
         for node in NODES:
-            found.run(["ln -sfn /opt/nokv/old /opt/nokv/current", enable], node)
+            found.run(["ln -sfn /opt/nokv/old /opt/nokv/current"], node)
+        if any(old.glob("lib/*/site-packages/nokv-0.[45].*")):
+            found.found_cluster()
+        for node in NODES:
+            found.run([enable], node)
         found.wait_ready()
         found.wait_joined()
         found.run([expand])
@@ -309,7 +333,7 @@ def test_a_cluster_of_0_3_needs_a_stop_although_it_has_every_format(machines: Ma
     machines.run([settings])
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
     founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
-    until(lambda: subprocess.run(founded, check=False).returncode == 0, "cluster-v3 is on")
+    until(lambda: subprocess.run([*founded, "--wait", "2"], check=False).returncode == 0, "cluster-v3 is on")
     program = "import nokv, sys; nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60).put(b'b', b'1')"
     subprocess.run([old / "bin/python", "-P", "-c", program, *coordinators], check=True)
 
@@ -337,7 +361,7 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
     upgrade = Upgrade(coordinators, load_tls("ca/admin"))
     founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
-    until(lambda: subprocess.run(founded, check=False).returncode == 0, "cluster-v3 is on")
+    until(lambda: subprocess.run([*founded, "--wait", "2"], check=False).returncode == 0, "cluster-v3 is on")
     ok("region", "split", "--key", "o")
     roll = partial(machines.roll, upgrade)
     previous = f"{request.node.callspec.params['old']}.dev0"  # as those commits call themselves
