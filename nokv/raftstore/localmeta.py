@@ -210,7 +210,7 @@ def decode_lost(region_id: int, data: bytes) -> LostReplica:
 
 def encode_identity(identity: StoreIdentity) -> bytes:
     texts = [text.encode("ascii") for text in (identity.cluster_id, identity.token, identity.next_token)]
-    head = _IDENTITY_HEAD.pack(identity.incarnation, identity.stopped, *map(len, texts))
+    head = _IDENTITY_HEAD.pack(identity.incarnation, 0, *map(len, texts))
     return encode_record(_KIND_IDENTITY, head + b"".join(texts))
 
 
@@ -218,14 +218,14 @@ def decode_identity(data: bytes) -> StoreIdentity:
     what = "the identity in its cluster"
     body = decode_record(_KIND_IDENTITY, data, what)
     with _decoding(what):
-        incarnation, stopped, *sizes = _IDENTITY_HEAD.unpack_from(body)
-        if len(body) != _IDENTITY_HEAD.size + sum(sizes) or stopped > 1:
+        incarnation, unused_flag, *sizes = _IDENTITY_HEAD.unpack_from(body)
+        if len(body) != _IDENTITY_HEAD.size + sum(sizes) or unused_flag > 1:
             raise ValueError("wrong size or flag")
         texts, at = [], _IDENTITY_HEAD.size
         for size in sizes:
             texts.append(body[at : at + size].decode("ascii"))
             at += size
-        return StoreIdentity(texts[0], incarnation, texts[1], texts[2], bool(stopped))
+        return StoreIdentity(texts[0], incarnation, texts[1], texts[2])
 
 
 def _encode_merge(kind: int, found: Frozen) -> bytes:

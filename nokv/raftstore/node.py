@@ -309,7 +309,7 @@ class StoreNode:
             wal_retainers=("raft",),
             **config.engine_options,
         )
-        self._closing += [db.close, self._stopped_cleanly, self._tasks.join_thread]
+        self._closing += [db.close, self._flush_at_stop, self._tasks.join_thread]
         db._clean_up_by_itself()
         return RaftLog.open(db._wal)
 
@@ -482,13 +482,11 @@ class StoreNode:
             if (closing := close()) is not None:
                 await closing
 
-    def _stopped_cleanly(self) -> None:
-        """Record a clean stop. This is the last write to the directory."""
-        if self.failure is None and hasattr(self, "link"):
+    def _flush_at_stop(self) -> None:
+        """Flush after a clean stop, so that the next start has little to replay."""
+        if self.failure is None and hasattr(self, "link") and self.host.failure is None:
             with contextlib.suppress(NoKVError):
-                self.link.claim.stopped()
-                if self.host.failure is None:
-                    self.db.flush()  # the next start then has little to replay
+                self.db.flush()
 
     async def _hand_over(self) -> None:
         """Transfer all leaderships to other stores before stopping, so that clients do not wait for an election."""

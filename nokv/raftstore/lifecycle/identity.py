@@ -35,17 +35,16 @@ OWNER_SILENT_MS = 8_000
 
 @dataclass(frozen=True, slots=True)
 class StoreIdentity:
-    """A directory's identity. `next_token` was requested and may have been granted. `stopped` means a clean stop."""
+    """A directory's identity. `next_token` was requested and may have been granted."""
 
     cluster_id: str = ""
     incarnation: int = 0
     token: str = ""
     next_token: str = ""
-    stopped: bool = False
 
     def asking(self, token: str) -> StoreIdentity:
         """Return the identity to save before a request. It keeps an earlier token, which may have been granted."""
-        return replace(self, next_token=self.next_token or token, stopped=False)
+        return replace(self, next_token=self.next_token or token)
 
     def granted(self, cluster_id: str, incarnation: int) -> StoreIdentity:
         return replace(self, cluster_id=cluster_id, incarnation=incarnation, token=self.next_token, next_token="")

@@ -253,8 +253,3 @@ class StoreIdClaim:
             reason = LossReason.EMPTY if mine is None else LossReason.OLDER
             lost.append(LostReplica(region.region_id, own.peer_id, reason))
         return lost
-
-    def stopped(self) -> None:
-        """Record a clean stop, which release 0.3.0 looks for after a downgrade. This is the store's last write."""
-        if self.done:
-            self._store.meta.save_identity(replace(self.identity, stopped=True))

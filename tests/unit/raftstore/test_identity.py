@@ -101,7 +101,7 @@ def test_the_successor_is_alive_a_voter_and_close() -> None:
 
 
 def test_records_come_back_and_damage_is_found() -> None:
-    identity = StoreIdentity("cluster", 1 << 40, "token", "next", True)
+    identity = StoreIdentity("cluster", 1 << 40, "token", "next")
     assert decode_identity(encode_identity(identity)) == identity
     lost = LostReplica(7, 301, LossReason.DIVERGED, "why, in words: é", True)
     data = encode_lost(lost)
