@@ -15,6 +15,7 @@ LEFT_OUT = {
     "pauses": "it needs root",
     "pysyncobj_peer": "it is a process that test_pysyncobj.py starts",
     "report": "it needs a saved run of test_embedded.py",
+    "scale_out": "it needs root",
     "store_instructions": "it needs valgrind and another checkout",
     "suites": "it is a process that bench.compare starts",
 }
