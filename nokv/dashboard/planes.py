@@ -20,10 +20,11 @@ def planes(responses: Responses, regions: RegionTable, now_ms: int, target: str)
         for store in responses.answering("store")
         for lag in store.answer.figures.lags
     ]
-    stores = [_store(store, responses, regions, lags) for store in responses.of("store")]
+    facts = _facts(responses, regions, now_ms)
+    stores = [_store(store, facts.stores[store.id], responses, regions, lags) for store in responses.of("store")]
     return {
         "now_ms": now_ms,
-        "health": _health(responses, regions, stores, now_ms, target),
+        "health": _health(responses, regions, stores, facts, target),
         "truth": _truth(responses),
         "control": _control(responses),
         "execution": {"members": stores, "regions": len(regions.rows), "lags": lags, "routes_ms": responses.routes_ms},
@@ -65,7 +66,9 @@ def _control(responses: Responses) -> Json:
     }
 
 
-def _store(store: Process, responses: Responses, regions: RegionTable, lags: list[tuple[int, int, int]]) -> Json:
+def _store(
+    store: Process, facts: StoreFacts, responses: Responses, regions: RegionTable, lags: list[tuple[int, int, int]]
+) -> Json:
     view = responses.store_views.get(store.id)
     counters = store.answer.figures if store.answer is not None and store.answer.HasField("figures") else None
     has_disk = counters is not None and counters.disk_size_bytes > 0
@@ -80,11 +83,12 @@ def _store(store: Process, responses: Responses, regions: RegionTable, lags: lis
         "memory_bytes": None if counters is None else counters.memory_bytes or None,
         "heartbeat_ms": view.last_heartbeat_ms if view is not None else 0,
         "zone": view.labels.get("zone", "") if view is not None else "",
-        "drains": view is not None and view.drains,
+        "drains": facts.drains,
+        "still_beats": facts.still_beats,
     }
 
 
-def _health(responses: Responses, regions: RegionTable, stores: list[Json], now_ms: int, target: str) -> Json:
+def _health(responses: Responses, regions: RegionTable, stores: list[Json], facts: Facts, target: str) -> Json:
     """Return the level, the problems and the commands to run next.
 
     The level is "loading", "unreachable", "down" (some client requests fail), "weak" or "well".
@@ -102,7 +106,7 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], now_
     grave, slight = regions.problems()
     slight += [f"{store['name']} is {store['lag']:,} entries behind" for store in stores if store["lag"] > LAG_ENTRIES]
     findings = [Finding(Severity.STOPS, text, details) for text in grave]
-    findings += cluster_findings(_facts(responses, regions, now_ms), regions.by_voters, target)
+    findings += cluster_findings(facts, regions.by_voters, target)
     findings += [Finding(Severity.WEAKENS, text, details) for text in slight]
     findings.sort(key=lambda one: one.severity)
     level = "well" if not findings else "down" if findings[0].severity is Severity.STOPS else "weak"

@@ -36,7 +36,8 @@ const version = (member) => member.version || (member.answered_ms ? "before 0.3"
 
 function row(store, now) {
   const field = (name, value, ...extra) => h("div", { class: name.split(" ")[0] }, h("dt", {}, name), h("dd", {}, value, extra));
-  const silence = store.answered_ms ? `down for ${duration(now - store.answered_ms)}` : "down";
+  const absence = store.still_beats ? "unreachable" : "down";
+  const silence = store.answered_ms ? `${absence} for ${duration(now - store.answered_ms)}` : absence;
   const used = store.disk_size_bytes > 0 &&
     h("i.meter", { "--share": 1 - freeShare(store), class: freeShare(store) < LOW_DISK_SHARE && "low" });
   return h("li", { key: store.id, class: store.state, "--accent": `var(${storeColour(store.id)})` },

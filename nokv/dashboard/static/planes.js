@@ -27,7 +27,7 @@ function card(picture, member, { badge, chief, figures, foot, colour }) {
   return h("li.member", { ...props, "--accent": colour && `var(${colour})`, class: `${member.state} ${chief ? "chief" : ""}` },
     h("div.row", {},
       h("h3", {}, colour && h("i.swatch", {}), member.name),
-      h("span.badge", {}, up ? badge : fault || member.state)),
+      h("span.badge", {}, up ? badge : fault || (member.still_beats ? "unreachable" : member.state))),
     h("dl", {}, Object.entries(figures).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
     h("p.foot", {}, member.state === "silent" ? silence : [member.address, foot].filter(Boolean).join(" · ")));
 }

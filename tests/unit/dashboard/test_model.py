@@ -14,7 +14,7 @@ from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
 from nokv.dashboard.regions import UNCLAIMED_MS
 from nokv.dashboard.samples import Sampler
 from nokv.migrate.init import init
-from nokv.pb import admin_pb2
+from nokv.pb import admin_pb2, coordinator_pb2
 from tests.unit.dashboard.scenes import healthy
 
 
@@ -78,6 +78,17 @@ def test_only_a_process_that_is_not_running_needs_a_start() -> None:
     viewer.responses.stopped = frozenset({"store-2"})
     viewer.look()
     assert viewer.frame["picture"]["health"]["next"] == ["nokv cluster start store-2 --db c"]
+
+
+@pytest.mark.parametrize(("silent_ms", "still_beats"), [(100, True), (9_000, False)])
+def test_a_store_behind_a_firewall_is_told_from_a_dead_one(silent_ms: int, still_beats: bool) -> None:
+    viewer = Viewer(1)
+    viewer.stores[2].error = "timed out"
+    viewer.responses.routes_ms = viewer.stores[2].answered_ms + 9_000
+    viewer.responses.store_views[2] = coordinator_pb2.StoreView(store={"store_id": 2}, silent_ms=silent_ms)
+    viewer.look()
+    stores = viewer.frame["picture"]["execution"]["members"]
+    assert [store["still_beats"] for store in stores] == [False, still_beats, False]
 
 
 def test_the_page_shares_the_judgement_of_the_status() -> None:
