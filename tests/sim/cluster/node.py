@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from nokv.admin.coordinator import CoordinatorClient
 from nokv.client.unlocking import Unlocker
-from nokv.engine.db import _open_databases
 from nokv.errors import Busy, MemberRefused, NoKVError
 from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotReceiver, SnapshotStaging
 from nokv.multiraft.wire import GroupMessage
@@ -26,7 +25,7 @@ from nokv.testing.network import SimNetwork
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.streams import StoreChannel
 from tests.sim.control.host import THREAD_HOP_NS, Life, VirtualLoop, unwind
-from tests.sim.control.node import Process
+from tests.sim.control.node import Process, abandon
 from tests.sim.control.transport import RaftPort, RpcNetwork
 
 if TYPE_CHECKING:
@@ -274,7 +273,6 @@ class StoreProcess(Process):
             unwind(life)
         for node in self.dead_nodes:
             if hasattr(node, "db"):
-                node.db.__del__()  # Free the memory without another disk operation.
-                _open_databases.discard(node.db)
+                abandon(node.db)
         self.dead_nodes.clear()
         super().end()

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from nokv.coordinator.node import CoordinatorNode
 from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
+from nokv.engine.db import DB, _open_databases
 from nokv.metaroot.events import RootRecord
 from nokv.metaroot.machine import AppliedBatch, RootMachine
 from nokv.metaroot.server import ROOT_GROUP_ID, RootConfig, RootServer, ServerPorts
 from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles, CrashMode, CrashPoint
+from nokv.testing.files import CrashFiles, CrashMode
 from nokv.testing.network import SimNetwork
 from tests.sim.control.checker import Checker
 from tests.sim.control.host import Life, SimClock, VirtualLoop, discard
 from tests.sim.control.transport import RaftPort, RpcNetwork
 from tests.sim.values import Violation
 
-__all__ = ["CoordinatorProcess", "Process", "RootProcess"]
+__all__ = ["CoordinatorProcess", "Process", "RootProcess", "abandon"]
 
 
 class _WatchedMachine(RootMachine):
@@ -45,6 +45,12 @@ class _WatchedMachine(RootMachine):
         if outcome is not None and outcome.records:
             self._checker.applied(self._who, outcome.records, self.state)
         return outcome
+
+
+def abandon(db: DB) -> None:
+    """Free the database of a dead process. Its disk is gone, so it must not be closed, now or at exit."""
+    db.__del__()
+    _open_databases.discard(db)
 
 
 class Process:
@@ -200,8 +206,7 @@ class RootProcess(Process):
         super().end()
         for server in self.dead_servers:
             if server._db is not None:
-                with suppress(CrashPoint):  # Its disk is gone, so it must not be left to close at exit.
-                    server._db.close()
+                abandon(server._db)
         self.dead_servers.clear()
 
     @property
