@@ -39,8 +39,8 @@ def test_stores_serve_and_restart_after_all_coordinators_have_moved():
         addresses = ["new-1:2379", "new-2:2379"]
         for coordinator, address in zip(sim.coordinators, addresses, strict=True):
             await move(sim, coordinator, address)
-        for store in sim.stores[:2]:
-            await restart(sim, store)
+        for stores in (sim.stores[:1], sim.stores):  # In the second round, no running store knows the new addresses.
+            await asyncio.gather(*(restart(sim, store) for store in stores))
             await asyncio.sleep(12)
             await transact(connect(sim.rpc, sim.judge, addresses, sim._rng()))
             assert (await status(sim, addresses))["problems"] == []
