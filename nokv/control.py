@@ -14,6 +14,7 @@ from nokv.errors import MemberRefused
 from nokv.region import Peer, Region, Store
 
 __all__ = [
+    "DRAINS_TOKEN_SUFFIX",
     "FORMATS",
     "FORMAT_V2",
     "FORMAT_V3",
@@ -38,6 +39,9 @@ STORE_SILENT_MS = 5_000
 LOST_TOKEN_PREFIX = "lost:"
 """The rooted log records a lost store as a new incarnation that no process owns. Its token is the last one with this
 prefix. Every release can read that record, and none lets the store vote in a recovered region after its next start."""
+DRAINS_TOKEN_SUFFIX = ":drains"
+"""The rooted log records a draining store as an incarnation whose token has this suffix. Unlike the event `StoreLeft`,
+that can be undone in a log that release 0.5.0 reads."""
 
 FORMAT_V2 = "cluster-v2"
 """The name of the formats that release 0.1.0 cannot read. They are enabled in a cluster that has an id."""

@@ -29,6 +29,7 @@ __all__ = [
     "replica_step",
     "spreading_step",
     "step_towards",
+    "voters_of",
 ]
 
 TRANSFER_LEADER = "transfer-leader"
@@ -45,7 +46,7 @@ class Candidate:
     zone: str = ""
     live: bool = True
     gone: bool = False
-    """True if the store has been silent for longer than the grace period."""
+    """True if the store has been silent for longer than the grace period, or was declared lost."""
     leaves: bool = False
     load: int = 0
     host: str = ""
@@ -53,6 +54,9 @@ class Candidate:
     disk: Disk = field(default_factory=Disk)
     arriving: int = 0
     """The bytes of the replicas that the store has been given, but that `disk` may not show yet."""
+    replica_count: int = 0
+    removed: bool = False
+    """True if the store has left the cluster permanently."""
 
     def has_room(self, weight: int) -> bool:
         """Return True if the store may get a new replica of `weight` bytes."""
@@ -93,6 +97,10 @@ def host_of(address: str) -> str:
     return address.rpartition(":")[0]
 
 
+def voters_of(region: Region) -> list[Peer]:
+    return [peer for peer in region.peers if peer.role is PeerRole.VOTER]
+
+
 def replica_step(
     region: Region,
     leader_store: int,
@@ -101,39 +109,50 @@ def replica_step(
     *,
     weight: int = 0,
     source: int = 0,
+    successor: int = 0,
+    automatic: bool = True,
     settled: bool = True,
     abandoned: bool = True,
 ) -> ReplicaStep | None:
     """Return the next step towards `wanted` voters in different zones, on stores that stay, or None.
 
     `weight` is the region's size in bytes. `source` is the store from which the current move began, if that is known.
-    `settled` says that the last change was the coordinator's own or is some time ago, so no operator is likely to be at
-    work. `abandoned` says that the region has been left to the coordinator, although it lacks replicas.
+    `successor` is passed to `best_target`. Unless placement is `automatic`, the steps only carry out an operator's
+    decision: they add missing voters, and remove none except from the stores that leave.
+
+    Automatic placement waits for operators. `settled` says that the last change was the coordinator's own or is some
+    time ago. `abandoned` says that the region has been left to the coordinator, although it lacks replicas.
     """
-    voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
+    voters = voters_of(region)
     learners = [peer for peer in region.peers if peer.role is PeerRole.LEARNER]
-    if len(voters) == 1 < wanted and region.epoch.conf_version == RegionEpoch().conf_version:
-        return None  # a promoted directory gets its first replicas from `nokv migrate expand`
-    if len(voters) < wanted and not abandoned:
-        return None  # an operator may be adding or replacing replicas
-    if (learners or len(voters) > wanted) and not settled:
-        return None
+    if automatic:
+        if len(voters) == 1 < wanted and region.epoch.conf_version == RegionEpoch().conf_version:
+            return None  # a promoted directory gets its first replicas from `nokv migrate expand`
+        if len(voters) < wanted and not abandoned:
+            return None  # an operator may be adding or replacing replicas
+        if (learners or len(voters) > wanted) and not settled:
+            return None
+        leaving = [peer for peer in voters if not candidates[peer.store_id].stays]
+    else:
+        leaving = [peer for peer in voters if candidates[peer.store_id].leaves]
+    # If all voters leave, none of them can take the leadership over, so a new one has to be added first.
+    has_spare = len(voters) > wanted and not all(candidates[peer.store_id].leaves for peer in voters)
     if learners:
-        return _settle_learner(learners[0], len(voters), candidates, wanted, weight)
-    if len(voters) > wanted:
-        return _give_up_one(voters, leader_store, candidates, wanted, source)
-    leaving = next((peer for peer in voters if not candidates[peer.store_id].stays), None)
-    if leaving is not None or len(voters) < wanted:
-        members = {peer.store_id for peer in region.peers}
-        target = best_target(members, candidates, weight, replaced=leaving.store_id if leaving else 0)
+        return _settle_learner(learners[0], candidates, weight, automatic=automatic, is_needed=not has_spare)
+    if has_spare:
+        return _give_up_one(voters if automatic else leaving, voters, leader_store, candidates, wanted, source)
+    members = {peer.store_id for peer in voters}
+    if leaving or len(voters) < wanted:
+        replaced = leaving[0].store_id if leaving else 0
+        target = best_target(members, candidates, weight, replaced=replaced, successor=successor)
         if target is None:
             return None
-        if leaving is None:
-            reason = f"the region has {len(voters)} replicas, {wanted} are wanted"
+        if leaving:
+            reason = candidates[replaced].departure
         else:
-            reason = candidates[leaving.store_id].departure
+            reason = f"the region has {len(voters)} replicas, {wanted} are wanted"
         return ReplicaStep(ADD_LEARNER, target.store_id, 0, reason)
-    return spreading_step({peer.store_id for peer in voters}, candidates, weight)
+    return spreading_step(members, candidates, weight) if automatic else None
 
 
 def balance_step(
@@ -202,12 +221,16 @@ def step_towards(region: Region, leader_store: int, stores: Set[int]) -> Replica
 
 
 def best_target(
-    members: Set[int], candidates: Mapping[int, Candidate], weight: int, *, replaced: int = 0
+    members: Set[int], candidates: Mapping[int, Candidate], weight: int, *, replaced: int = 0, successor: int = 0
 ) -> Candidate | None:
     """Return the best store for a new replica of a region on the stores `members`, or None if no store can take it.
 
-    `replaced` is the member whose place the new replica takes, if there is one.
+    `replaced` is the member whose place the new replica takes, if there is one. `successor` is a store that an operator
+    has named. It is the only choice unless it is a member, and may fill more of its disk than other stores.
     """
+    if successor and successor not in members:
+        named = candidates.get(successor)
+        return named if named is not None and named.takes and named.disk.holds(named.arriving + weight) else None
     staying = members - {replaced}
     free = [one for one in candidates.values() if one.has_room(weight) and one.store_id not in members]
 
@@ -235,16 +258,18 @@ def spreading_step(members: Set[int], candidates: Mapping[int, Candidate], weigh
 
 
 def _settle_learner(
-    learner: Peer, voters: int, candidates: Mapping[int, Candidate], wanted: int, weight: int
+    learner: Peer, candidates: Mapping[int, Candidate], weight: int, *, automatic: bool, is_needed: bool
 ) -> ReplicaStep | None:
     candidate = candidates[learner.store_id]
     obstacle = ""
-    if not candidate.stays:
+    if candidate.leaves or (automatic and not candidate.stays):
         obstacle = candidate.departure
+    elif not (candidate.live or automatic):
+        obstacle = f"store {candidate.store_id} is silent"
     elif not candidate.disk.holds(weight):
         obstacle = f"store {candidate.store_id} has no room for the region"
-    elif voters > wanted:
-        obstacle = f"the region has {voters} voters already"
+    elif not is_needed:
+        obstacle = "the region has enough voters already"
     if obstacle:
         return ReplicaStep(REMOVE_PEER, learner.store_id, learner.peer_id, obstacle)
     if not candidate.live:
@@ -253,9 +278,14 @@ def _settle_learner(
 
 
 def _give_up_one(
-    voters: list[Peer], leader_store: int, candidates: Mapping[int, Candidate], wanted: int, source: int
+    choices: list[Peer],
+    voters: list[Peer],
+    leader_store: int,
+    candidates: Mapping[int, Candidate],
+    wanted: int,
+    source: int,
 ) -> ReplicaStep | None:
-    """Return the step that removes the least useful voter, or first moves the leadership away from it.
+    """Return the step that removes the least useful of `choices`, or first moves the leadership away from it.
 
     The preferred voter is on a store that is gone, silent, leaving or nearly full. Next comes one that shares its zone
     with others, and then the one on the fullest store.
@@ -276,7 +306,9 @@ def _give_up_one(
             peer.store_id,
         )
 
-    victim = max(voters, key=uselessness)
+    victim = max(choices, key=uselessness, default=None)
+    if victim is None:
+        return None
     reason = f"the region has {len(voters)} voters, {wanted} are wanted"
     if victim.store_id != leader_store:
         return ReplicaStep(REMOVE_PEER, victim.store_id, victim.peer_id, reason)

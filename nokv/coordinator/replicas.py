@@ -21,8 +21,9 @@ from nokv.coordinator.placement import (
     host_of,
     replica_step,
     spreading_step,
+    voters_of,
 )
-from nokv.coordinator.repairs import RepairRequest, inferred_replicas, repair_step, voters_of
+from nokv.coordinator.repairs import RepairRequest, voter_counts, wanted_replicas
 from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
 from nokv.region import SMALL_REGION_BYTES, PeerRole, Region, StoreState
 
@@ -66,7 +67,8 @@ class ReplicaPlanner:
     replicas are replaced. A region that an operator has changed is left alone for `hands_off_ms`. At most `moves_max`
     regions move at the same time, and at most `arriving_max` of them to one store.
 
-    If `replicas` is 0, and while a repair command runs, the only steps are those of `repairs.py`.
+    If `replicas` is 0, and while a repair command runs, placement is not automatic. The planner then only empties the
+    stores that leave, and adds the replicas that the command asks for.
     """
 
     def __init__(
@@ -116,12 +118,21 @@ class ReplicaPlanner:
         candidates = self._candidates(view, now_ns)
         if now_ns - self._requested_ns >= REQUEST_NS:
             self._request = None
-        if self._request is not None or not self.replicas:
-            return self._plan_repairs(view, candidates, under_way, now_ns)
-        was_recovered = any(view.truth.stores[one].state is not StoreState.TOMBSTONE for one in view.lost_starts())
-        odd, regular, weights = self._classify(view, candidates)
+        automatic = self.replicas > 0 and self._request is None
+        any_leaves = any(one.leaves and not one.removed for one in candidates.values())
+        if not (automatic or any_leaves or self._request or self._ours):
+            self._repair_replicas = 0
+            return []
+        regions = list(view.truth.ranges.overlapping(b"", b""))
+        weights = self._weigh(regions, view, candidates)
+        odd = self._misplaced(regions, candidates) if automatic else self._to_repair(regions, candidates)
         self._forget_all_but(odd, under_way, view)
-        moves = self._project(odd, weights, under_way, candidates, view)
+        wanted = self.replicas if automatic else self._repair_replicas
+        if odd and not wanted:
+            wanted, _ = wanted_replicas(0, voter_counts(regions, candidates), candidates)
+        self._repair_replicas = wanted if odd or self._request else 0
+        was_recovered = any(not candidates[store_id].removed for store_id in view.lost_starts())
+        moves = self._project(odd, wanted, weights, under_way, candidates, view)
         planned: list[PlannedStep] = []
         for region in odd:
             ready = self._leader_of(region, view, candidates, now_ns)
@@ -133,58 +144,28 @@ class ReplicaPlanner:
                 region,
                 ready,
                 candidates,
-                self.replicas,
+                wanted,
                 weight=weights[region.region_id],
                 source=self._sources.get(region.region_id, 0),
+                successor=self._request.successor if self._request else 0,
+                automatic=automatic,
                 settled=self._is_ours(region) or idle_ns >= self.hands_off_ns,
                 abandoned=was_recovered or self._is_ours(region) or idle_ns >= self.grace_ns,
             )
             if step is not None and self._admit(step, weights[region.region_id], moves, candidates):
                 planned.append(PlannedStep(region, ready, step))
+        if not automatic:
+            return planned
         runs = self._dormant_runs(view, now_ns)
         if self._knows_all(view, candidates, now_ns):
+            odd_ids = {region.region_id for region in odd}
+            regular = [region for region in regions if region.region_id not in odd_ids]
             movable = {region.region_id for region in regular} - under_way.keys()
             planned += self._gather(runs, movable, weights, candidates, moves, view, now_ns)
             gathered = {region.region_id for run in runs for region in run}
             regular = [region for region in regular if region.region_id not in gathered]
             planned += self._balance(regular, weights, candidates, moves, view, under_way, now_ns)
         return planned
-
-    def _plan_repairs(
-        self, view: ClusterView, candidates: dict[int, Candidate], under_way: Mapping[int, ReplicaStep], now_ns: int
-    ) -> list[PlannedStep]:
-        """Return the steps for the regions that are on leaving stores, or have fewer voters than a command asks for."""
-        members = (one for one in view.truth.stores.values() if one.state is not StoreState.TOMBSTONE)
-        leaving = {one.store_id for one in members if candidates[one.store_id].leaves}
-        if self._request is None and not (leaving or self._ours):
-            self._repair_replicas = 0
-            return []
-        voters_min = 0 if self._request is None else self._request.replicas
-        regions = list(view.truth.ranges.overlapping(b"", b""))
-        needy = [region for region in regions if self._needs_repair(region, leaving, voters_min)]
-        self._forget_all_but(needy, under_way, view)
-        if not needy:
-            self._repair_replicas = voters_min
-            return []
-        self._repair_replicas = self._repair_replicas or inferred_replicas(regions, leaving)
-        request = self._request or RepairRequest(self._repair_replicas)
-        _, _, weights = self._classify(view, candidates)
-        moving = [region for region in needy if len(voters_of(region)) < len(region.peers)]
-        moves = self._project(moving, weights, under_way, candidates, view)
-        planned = []
-        for region in needy:
-            leader_store = self._leader_of(region, view, candidates, now_ns)
-            if not leader_store or region.region_id in under_way:
-                continue
-            step = repair_step(region, leader_store, candidates, request, weights[region.region_id])
-            if step is not None and self._admit(step, weights[region.region_id], moves, candidates):
-                planned.append(PlannedStep(region, leader_store, step))
-        return planned
-
-    def _needs_repair(self, region: Region, leaving: set[int], voters_min: int) -> bool:
-        voters = len(voters_of(region))
-        has_our_learner = voters < len(region.peers) and self._is_ours(region) and not self.replicas
-        return voters < voters_min or has_our_learner or any(peer.store_id in leaving for peer in region.peers)
 
     def _admit(self, step: ReplicaStep, weight: int, moves: _Moves, candidates: Mapping[int, Candidate]) -> bool:
         """Return False if the step would begin a move beyond the limits. Otherwise count the move that it begins."""
@@ -197,58 +178,78 @@ class ReplicaPlanner:
 
     # -- the current state --------------------------------------------------------------------------------------------
     def _candidates(self, view: ClusterView, now_ns: int) -> dict[int, Candidate]:
-        candidates = {}
+        candidates, lost = {}, view.lost_starts()
         for store_id, store in view.truth.stores.items():
             seen = view.stores.get(store_id)
             silent_ns = now_ns - (self._began_ns if seen is None else max(seen.seen_ns, self._began_ns))
+            is_heard = seen is not None and now_ns - seen.seen_ns < min(DISCONNECTED_AFTER_NS, self.grace_ns)
+            removed = store.state is StoreState.TOMBSTONE
             candidates[store_id] = Candidate(
                 store_id,
                 "" if seen is None else seen.report.labels.get("zone", ""),
-                live=seen is not None and now_ns - seen.seen_ns < min(DISCONNECTED_AFTER_NS, self.grace_ns),
-                gone=store.state is StoreState.TOMBSTONE or silent_ns >= self.grace_ns,
-                leaves=store.state is not StoreState.UP or (seen is not None and seen.report.drains),
+                live=is_heard and store_id not in lost,
+                gone=removed or store_id in lost or silent_ns >= self.grace_ns,
+                leaves=view.leaves(store),
+                removed=removed,
                 host=host_of(store.address),
                 disk=Disk() if seen is None else seen.disk,
             )
         return candidates
 
-    def _classify(
-        self, view: ClusterView, candidates: dict[int, Candidate]
-    ) -> tuple[list[Region], list[Region], dict[int, int]]:
-        """Return the regions that need a step, the other regions, and the weight of each region.
+    def _weigh(self, regions: list[Region], view: ClusterView, candidates: dict[int, Candidate]) -> dict[int, int]:
+        """Return the weight of each region.
 
         This also adds the weights to the loads of `candidates`, and notes the data that their disks do not show yet.
         """
-        odd: list[Region] = []
-        regular: list[Region] = []
         weights: dict[int, int] = {}
-        reports, wanted = view.regions, self.replicas
-        departing = {candidate.store_id for candidate in candidates.values() if not candidate.stays}
         data = dict.fromkeys(candidates, 0)  # the bytes of the replicas that vote
-        can_spread = cache(lambda members: spreading_step(members, candidates, REGION_BYTES) is not None)
-        for region in view.truth.ranges.overlapping(b"", b""):
-            report, peers = reports.get(region.region_id), region.peers
+        for region in regions:
+            report = view.regions.get(region.region_id)
             weights[region.region_id] = weight = REGION_BYTES + (0 if report is None else report.size[0])
-            is_odd = len(peers) != wanted
-            for peer in peers:
-                candidates[peer.store_id].load += weight
+            for peer in region.peers:
+                candidate = candidates[peer.store_id]
+                candidate.load += weight
+                candidate.replica_count += 1
                 if peer.role is PeerRole.LEARNER:
-                    candidates[peer.store_id].arriving += weight
+                    candidate.arriving += weight
                 else:
                     data[peer.store_id] += weight - REGION_BYTES
-                if peer.role is PeerRole.LEARNER or peer.store_id in departing:
-                    is_odd = True
-            if is_odd or can_spread(frozenset(peer.store_id for peer in peers)):
-                odd.append(region)
-            else:
-                regular.append(region)
         for candidate in candidates.values():  # A move may have ended since the store's last heartbeat.
             candidate.arriving += max(0, data[candidate.store_id] - candidate.disk.used_bytes)
-        return odd, regular, weights
+        return weights
+
+    def _misplaced(self, regions: list[Region], candidates: Mapping[int, Candidate]) -> list[Region]:
+        """Return the regions that need a step of automatic placement."""
+
+        @cache
+        def suit(voters: frozenset[int]) -> bool:
+            if len(voters) != self.replicas or not all(candidates[store_id].stays for store_id in voters):
+                return False
+            return spreading_step(voters, candidates, REGION_BYTES) is None
+
+        return [
+            region
+            for region in regions
+            if len(region.peers) != self.replicas or not suit(frozenset(peer.store_id for peer in voters_of(region)))
+        ]
+
+    def _to_repair(self, regions: list[Region], candidates: Mapping[int, Candidate]) -> list[Region]:
+        """Return the regions that are on leaving stores, lack voters that a command asks for, or have our learner."""
+        voters_min = self._request.replicas if self._request else 0
+
+        def needs_step(region: Region) -> bool:
+            voters = len(voters_of(region))
+            has_our_learner = voters < len(region.peers) and self._is_ours(region) and not self.replicas
+            return (
+                voters < voters_min or has_our_learner or any(candidates[one.store_id].leaves for one in region.peers)
+            )
+
+        return list(filter(needs_step, regions))
 
     def _project(
         self,
         odd: list[Region],
+        wanted: int,
         weights: Mapping[int, int],
         under_way: Mapping[int, ReplicaStep],
         candidates: dict[int, Candidate],
@@ -267,9 +268,9 @@ class ReplicaPlanner:
             learners = [peer for peer in region.peers if peer.role is PeerRole.LEARNER]
             if learners:
                 moves.add(learners[0].store_id)
-            elif len(region.peers) > self.replicas:
+            elif len(region.peers) > wanted:
                 moves.count += 1
-            if len(region.peers) > self.replicas:
+            if len(region.peers) > wanted:
                 members = [peer.store_id for peer in region.peers]
                 source = self._sources.get(region.region_id, 0)
                 if source not in members:

@@ -31,7 +31,7 @@ from nokv.coordinator.placement import ADD_LEARNER, REMOVE_PEER, TRANSFER_LEADER
 from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.replicas import ReplicaPlanner
 from nokv.coordinator.view import ClusterView
-from nokv.region import PeerRole, Region, Store, StoreState
+from nokv.region import PeerRole, Region, StoreState
 
 __all__ = ["TRANSFER_LEADER", "Operation", "Scheduler"]
 
@@ -223,7 +223,7 @@ class Scheduler:
             self._saturation.report(store_id, seen.report.cpu_percent, len(view.busy.get(store_id, ())), now_ns)
         mine = self._by_store.setdefault(store_id, {})
         if len(mine) < self.pending_max:
-            self._balance(store_id, _leaves(store, view), view, now_ns, now_ms)
+            self._balance(store_id, view.leaves(store), view, now_ns, now_ms)
         return list(mine.values())
 
     def _plan_replicas(self, view: ClusterView, now_ns: int, now_ms: int) -> None:
@@ -349,7 +349,7 @@ class Scheduler:
         counts = {
             store_id: len(view.leaders.get(store_id, ()))
             for store_id, store in view.truth.stores.items()
-            if not _leaves(store, view) and _is_heard(store_id, view, now_ns)
+            if not view.leaves(store) and _is_heard(store_id, view, now_ns)
         }
         for operation in self._pending.values():
             if operation.kind == TRANSFER_LEADER:
@@ -375,11 +375,6 @@ class Scheduler:
             f"store {source} {'is leaving' if leaving else f'leads {counts.get(source, 0)} regions'}, store {best[1]} "
         )
         return ReplicaStep(TRANSFER_LEADER, best[1], best[2], f"{reason}leads {best[0]}")
-
-
-def _leaves(store: Store, view: ClusterView) -> bool:
-    seen = view.stores.get(store.store_id)
-    return store.state is not StoreState.UP or (seen is not None and seen.report.drains)
 
 
 def _is_heard(store_id: int, view: ClusterView, now_ns: int) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from nokv.control import LOST_TOKEN_PREFIX, LeaderReport, StoreReport
+from nokv.control import DRAINS_TOKEN_SUFFIX, LOST_TOKEN_PREFIX, LeaderReport, StoreReport
 from nokv.coordinator.disks import Disk
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
@@ -163,6 +163,17 @@ class ClusterView:
         """Return the incarnation of each store that was declared lost and has not started since."""
         starts = self.truth.incarnations.items()
         return {store_id: start.number for store_id, start in starts if start.token.startswith(LOST_TOKEN_PREFIX)}
+
+    def drains(self, store_id: int) -> bool:
+        """Return True if the log records that the store drains. One of release 0.5.0 says so only in its heartbeats."""
+        started, seen = self.truth.incarnations.get(store_id), self.stores.get(store_id)
+        if started is not None and started.token.endswith(DRAINS_TOKEN_SUFFIX):
+            return True
+        return seen is not None and seen.report.drains
+
+    def leaves(self, store: Store) -> bool:
+        """Return True if the store is to keep no replica, because it drains, is being replaced or has been removed."""
+        return store.state is not StoreState.UP or self.drains(store.store_id)
 
     def heard_of(self, token: RootToken) -> None:
         self._current = max(self._current, token)

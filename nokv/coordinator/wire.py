@@ -254,5 +254,4 @@ def store_view_to_pb(
         message.stats.CopyFrom(_stats_to_pb(seen.report))
         message.problems.extend(_problems_to_pb(seen.report))
         message.labels.update(seen.report.labels)
-        message.drains = seen.report.drains
     return message

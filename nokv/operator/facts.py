@@ -13,6 +13,7 @@ from nokv.admin.coordinator import CoordinatorCalls
 from nokv.admin.store import RegionStatus
 from nokv.control import Reach
 from nokv.coordinator.disks import Disk
+from nokv.coordinator.placement import Candidate, host_of
 from nokv.coordinator.wire import reach_from_pb
 from nokv.errors import NoKVError, Unavailable
 from nokv.operator.connections import TIMEOUT_S, Connections, connected
@@ -104,6 +105,19 @@ class StoreFacts:
     silent_ms: int | None = None  # the time since its last heartbeat, if the coordinator has measured that
     stall: str = ""  # the reason why its event loop stands still, if it has reported one
     still_beats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
+
+    def candidate(self, *, live: bool) -> Candidate:
+        """Return the store as the planner sees it, without its load."""
+        return Candidate(
+            self.store_id,
+            self.zone,
+            live=live,
+            leaves=self.drains or self.state != "up",
+            removed=self.state == "tombstone",
+            host=host_of(self.address),
+            disk=self.disk,
+            replica_count=len(self.regions) or self.replica_count,
+        )
 
 
 @dataclass(slots=True)

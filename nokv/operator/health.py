@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
-from nokv.coordinator.repairs import USUAL_REPLICAS, prevailing_replicas
+from nokv.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.operator.facts import Facts, OperationFacts, RootFacts, StoreFacts, lease_witness
 from nokv.region import Peer, PeerRole, Region
 
@@ -49,6 +49,13 @@ DEGRADED = {
 }
 """The message for each degraded state of a coordinator (docs/control_plane.md)."""
 
+_BASES = {
+    Basis.OPTION: "although the coordinators ask for {wanted}",
+    Basis.EMPTY_STORES: "while {idle} empty",
+    Basis.LEAVING_STORE: "while a store leaves",
+    Basis.REMOVED_STORE: "after a store was removed",
+    Basis.OTHER_REGIONS: "while others have {wanted}",
+}
 _NEW_STORE = "nokv serve --store-id NEW_ID ...  # start another store"
 _READVERTISE = "nokv coordinator --advertise-addr HOST:PORT ...  # restart it with an address that all can reach"
 
@@ -381,17 +388,11 @@ def _wanted_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> tuple
     asked = max((c.replicas for c in facts.coordinators), default=0)
     if any(c.replicas_up_to for c in facts.coordinators):
         asked = min(asked, len(facts.stores))
-    most = prevailing_replicas(voters)
-    usable = [store for store in _members(facts) if store.state == "up" and not (store.error or store.drains)]
-    empty = [str(store.store_id) for store in usable if not (store.regions or store.replica_count)]
-    if most == 1 and asked != 1 and empty:  # A step of the migration was probably forgotten.
-        idle = f"store {empty[0]} is" if len(empty) == 1 else f"stores {_listed(empty)} are"
-        return asked or min(len(usable), USUAL_REPLICAS), f"while {idle} empty"
-    if asked:
-        return asked, f"although the coordinators ask for {asked}"
-    if most < USUAL_REPLICAS <= len(usable) and any(store.state == "tombstone" for store in facts.stores.values()):
-        return USUAL_REPLICAS, "after a store was removed"
-    return most, f"while others have {most}"
+    candidates = {number: store.candidate(live=not store.error) for number, store in facts.stores.items()}
+    wanted, basis = wanted_replicas(asked, voters, candidates)
+    empty = [str(store_id) for store_id in empty_stores(candidates)]
+    idle = f"stores {_listed(empty)} are" if len(empty) > 1 else f"store {''.join(empty)} is"
+    return wanted, _BASES[basis].format(wanted=wanted, idle=idle)
 
 
 def _have(region_ids: Sequence[int]) -> str:

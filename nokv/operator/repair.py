@@ -1,7 +1,7 @@
 """`nokv store replace` and `nokv region replicate`, which record an operator's decision and show its progress.
 
 The rooted log records that a store leaves, and the coordinator that holds the lease plans the moves
-(`nokv/coordinator/repairs.py`). A command first checks that the repair is possible, because the record is permanent.
+(`nokv/coordinator/replicas.py`). A command first checks that the repair is possible, because the record is permanent.
 """
 
 from __future__ import annotations
@@ -12,8 +12,17 @@ from dataclasses import dataclass, replace
 
 from nokv.admin.store import StoreCalls
 from nokv.control import STORE_SILENT_MS
-from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, REMOVE_PEER, Candidate, ReplicaStep, host_of
-from nokv.coordinator.repairs import RepairRequest, inferred_replicas, repair_step, repair_target, voters_of
+from nokv.coordinator.placement import (
+    ADD_LEARNER,
+    PROMOTE,
+    REMOVE_PEER,
+    Candidate,
+    ReplicaStep,
+    best_target,
+    replica_step,
+    voters_of,
+)
+from nokv.coordinator.repairs import USUAL_REPLICAS, RepairRequest, voter_counts, wanted_replicas
 from nokv.coordinator.view import Route
 from nokv.errors import (
     DeadlineExceeded,
@@ -33,7 +42,7 @@ from nokv.operator.reports import Repaired
 from nokv.operator.witness import CALL_S, ClusterState, Witness
 from nokv.region import Region
 
-__all__ = ["Goal", "Progress", "Repair", "assess"]
+__all__ = ["Goal", "Progress", "Repair", "assess", "default_replicas"]
 
 RENEW_S = 10.0
 """A command repeats its request this often, well before the coordinator forgets it."""
@@ -81,22 +90,28 @@ def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progres
     return progress
 
 
+def default_replicas(state: ClusterState, leaving: int) -> int:
+    """Return the planner's number of replicas once the store `leaving` leaves.
+
+    `leaving` is 0 for `region replicate`, which must not report success merely because too few stores run.
+    """
+    candidates = _candidates(state, leaving)
+    counts = voter_counts((route.region for route in state.routes), candidates)
+    wanted, _ = wanted_replicas(state.status.replicas, counts, candidates)
+    return wanted if leaving or state.status.replicas else max(wanted, USUAL_REPLICAS)
+
+
 def _candidates(state: ClusterState, leaving: int) -> dict[int, Candidate]:
     candidates = {}
     for store_id, view in state.stores.items():
         store = store_facts(view)
         is_heard = store.heard_ms > 0 and view.silent_ms < STORE_SILENT_MS
-        candidates[store_id] = Candidate(
-            store_id,
-            store.zone,
-            live=is_heard and view.liveness in ("up", "offline"),
-            leaves=store.drains or store_id == leaving,
-            host=host_of(store.address),
-            disk=store.disk,
-        )
+        candidates[store_id] = store.candidate(live=is_heard and view.liveness in ("up", "offline"))
+        candidates[store_id].leaves |= store_id == leaving
     for route in state.routes:
         for peer in route.region.peers:
             candidates[peer.store_id].load += route.size[0]
+            candidates[peer.store_id].replica_count += 1
     return candidates
 
 
@@ -115,7 +130,10 @@ def _check_possible(route: Route, candidates: dict[int, Candidate], request: Rep
         )
     staying = {peer.store_id for peer in voters_of(region) if not candidates[peer.store_id].leaves}
     staying |= {peer.store_id for peer in region.peers if candidates[peer.store_id].takes}
-    while len(staying) < request.replicas and (target := repair_target(staying, candidates, request, size)):
+    while len(staying) < request.replicas:
+        target = best_target(staying, candidates, size, successor=request.successor)
+        if target is None:
+            break
         target.receive(size)
         staying.add(target.store_id)
     if len(staying) >= request.replicas:
@@ -167,8 +185,7 @@ class Repair:
             if leaving:
                 state.store(leaving)
             if not self._request.replicas:
-                inferred = inferred_replicas((route.region for route in state.routes), [leaving] if leaving else [])
-                self._request = RepairRequest(state.status.replicas or inferred, self._goal.successor)
+                self._request = RepairRequest(default_replicas(state, leaving), self._goal.successor)
             progress = assess(state, leaving, self._request)
             if progress.possible or not progress.obstacles:
                 return state, progress
@@ -280,7 +297,15 @@ class Repair:
         for route in routes:
             if route.leader is None or route.region.region_id in busy:
                 continue
-            step = repair_step(route.region, route.leader.store_id, candidates, self._request, route.size[0])
+            step = replica_step(
+                route.region,
+                route.leader.store_id,
+                candidates,
+                self._request.replicas,
+                weight=route.size[0],
+                successor=self._request.successor,
+                automatic=False,
+            )
             if step is None:
                 continue
             if step.kind == ADD_LEARNER:

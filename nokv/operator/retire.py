@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from nokv.coordinator.repairs import inferred_replicas
 from nokv.errors import PreconditionFailed
 from nokv.metaroot.events import StoreLeft
+from nokv.operator.repair import default_replicas
 from nokv.operator.reports import Drain
 from nokv.operator.witness import ClusterState, Witness
 from nokv.region import Region
@@ -18,8 +18,8 @@ PUBLISHED_WITHIN_S = 3.0
 async def drain_store(witness: Witness, store_id: int, *, undo: bool = False) -> Drain:
     """Ask the store to give its replicas away or, with `undo`, to keep them.
 
-    Returns what the store still holds, and any obstacle to draining. The store persists the request and reports it to
-    each coordinator, because a departure that is in the rooted log cannot be undone.
+    Returns what the store still holds, and any obstacle to draining. The store records the request in the rooted
+    log, as a part of its incarnation.
     """
     state = await witness.state()
     view = state.store(store_id)
@@ -47,7 +47,7 @@ async def drain_store(witness: Witness, store_id: int, *, undo: bool = False) ->
 def _drain_obstacle(state: ClusterState, store_id: int) -> str:
     if not (state.status.replicas or state.status.plans_repairs):
         return "the coordinators move no replicas: start them with --replicas 3"
-    replicas = state.status.replicas or inferred_replicas((route.region for route in state.routes), [store_id])
+    replicas = default_replicas(state, store_id)
     others = [view for number, view in state.stores.items() if number != store_id]
     staying = sum(view.liveness == "up" and not view.drains for view in others)
     if staying < replicas:

@@ -11,7 +11,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from nokv.control import FORMAT_V3, LOST_TOKEN_PREFIX, StoreRecord, declared_lost, no_rolling_upgrade
+from nokv.control import (
+    DRAINS_TOKEN_SUFFIX,
+    FORMAT_V3,
+    LOST_TOKEN_PREFIX,
+    StoreRecord,
+    declared_lost,
+    no_rolling_upgrade,
+)
 from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
 from nokv.metaroot.events import StoreStarted
 from nokv.raftstore.lifecycle.identity import StartVerdict, in_the_way, judge, owner_may_live
@@ -101,7 +108,7 @@ class StoreIdClaim:
                 store.children.forget_gaps()
         # Save this before asking the meta-root. Once it has granted the token, nothing else shows that these replicas
         # are lost.
-        self.identity = self.identity.asking(self._make_token())
+        self.identity = self.identity.asking(self._make_token() + (DRAINS_TOKEN_SUFFIX if store.drains else ""))
         store.lost.add(*lost)
         store.meta.save_identity(self.identity)
         number = record.incarnation + (record.token != self.identity.next_token)
@@ -181,6 +188,11 @@ class StoreIdClaim:
             logger.debug("the heartbeat keeps the number of the last one: %s", error)
             return
         self.heartbeat_number += 1
+
+    @property
+    def is_drain_recorded(self) -> bool:
+        """True if the granted token says correctly whether the store drains."""
+        return self.identity.token.endswith(DRAINS_TOKEN_SUFFIX) == self._store.drains
 
     def renew(self) -> None:
         """Request a new incarnation for the running process, so that an earlier copy of its directory counts as old."""

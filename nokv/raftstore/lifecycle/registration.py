@@ -48,6 +48,7 @@ class Registrar:
         self._cluster = cluster
         self._refused = refused
         self._said = ""
+        self._drain_changed = asyncio.Event()
 
     async def begin(self) -> None:
         """Run the part of a start that the caller waits for. Raises MemberRefused or WrongCluster."""
@@ -66,8 +67,16 @@ class Registrar:
                 self._refused(error)
             for store_id in self._store.other_stores.known():
                 transport.hang_up(store_id)  # the next stream announces the new incarnation
-            await asyncio.sleep(self._store.options.start_renewal_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._store.options.start_renewal_s):
+                    while self._claim.is_drain_recorded or not self._claim.done:
+                        await self._drain_changed.wait()
+                        self._drain_changed.clear()
             self._claim.renew()
+
+    def record_drain(self) -> None:
+        """Renew the claim now if the store has begun or stopped to drain, so that the truth records that."""
+        self._drain_changed.set()
 
     async def _try(self) -> None:
         """Make one attempt to register the store, and pause afterwards unless the registration is complete."""

@@ -374,6 +374,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         store = self._store
         if store.drains is request.undo:
             store.drain(not request.undo)
+            self._node.link.registrar.record_drain()
             logger.info("the store %s", "keeps its replicas after all" if request.undo else "gives its replicas away")
         return admin_pb2.DrainStoreResponse(
             drains=store.drains, regions=len(store.hosted()), used_bytes=self._store.db.table_bytes()

@@ -24,7 +24,7 @@ from typing import Any
 import nokv
 from nokv.control import LOST_TOKEN_PREFIX
 from nokv.coordinator.node import CoordinatorNode
-from nokv.coordinator.repairs import voters_of
+from nokv.coordinator.placement import voters_of
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.operator.recovery import Recovery
 from nokv.operator.repair import Goal, Repair
@@ -165,6 +165,7 @@ class RepairSim(ClusterSim):
             "replace": partial(self._replace, draw.choice(self.leaving), draw.choice((0, self.stores[4].node_id))),
             "replicate": self._replicate,
             "drain": partial(drain_store, self._witness(), draw.choice(self.leaving).node_id),
+            "undo": partial(drain_store, self._witness(), draw.choice(self.leaving).node_id, undo=True),
             "remove": partial(retire_store, self._witness(), draw.choice(self.stores).node_id),
         }
         name = draw.choice([*commands, "recover", "replace"])

@@ -7,13 +7,22 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from nokv.control import LeaderReport, OperationOutcome, StoreReport
+from nokv.control import LOST_TOKEN_PREFIX, LeaderReport, OperationOutcome, StoreReport
 from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import Candidate, balance_step, replica_step, step_towards
 from nokv.coordinator.replicas import DORMANT_NS
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.view import ClusterView
-from nokv.metaroot.events import PeerAdded, PeerRemoved, RegionBootstrapped, RootEvent, StoreJoined, StoreLeft
+from nokv.metaroot.events import (
+    ClusterNamed,
+    PeerAdded,
+    PeerRemoved,
+    RegionBootstrapped,
+    RootEvent,
+    StoreJoined,
+    StoreLeft,
+    StoreStarted,
+)
 from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
 from tests import counts
 from tests.counts import sampled
@@ -461,6 +470,18 @@ def test_a_store_that_has_left_in_the_truth_is_emptied_too() -> None:
     world.drains.add(1)
     world.settle(2_000)
     assert all(region.peer_on(1) is None for region in world.regions())
+
+
+def test_a_lost_store_is_replaced_without_a_grace_period() -> None:
+    world = World(random.Random(2))
+    world.scheduler = Scheduler(replicas=3, grace_ms=3_600_000)
+    for _ in range(4):
+        world.join()
+    world.bootstrap(2, 60 * MB)
+    world.dead.add(1)
+    world.truth(ClusterNamed("c"), StoreStarted(1, 1, LOST_TOKEN_PREFIX + "token", world.store(1).address))
+    world.settle(500)
+    assert all({peer.store_id for peer in region.peers} == {2, 3, 4} for region in world.regions())
 
 
 @pytest.mark.parametrize(

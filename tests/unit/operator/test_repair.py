@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from nokv.coordinator.disks import Disk
-from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, TRANSFER_LEADER, Candidate
-from nokv.coordinator.repairs import RepairRequest, inferred_replicas, repair_step
+from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, TRANSFER_LEADER, Candidate, replica_step
+from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.view import Route
-from nokv.operator.repair import Goal, assess
+from nokv.operator.repair import Goal, assess, default_replicas
 from nokv.operator.witness import ClusterState
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.region import Peer, PeerRole, Region
@@ -33,7 +33,7 @@ def plan(members, goal, running, *, disks=None):
             last_heartbeat_ms=1,
             stats={"disk_free_bytes": disk.free_bytes, "disk_size_bytes": disk.size_bytes},
         )
-    request = RepairRequest(goal.replicas or inferred_replicas(regions, {goal.leaving} - {0}), goal.successor)
+    request = RepairRequest(goal.replicas or default_replicas(state, goal.leaving), goal.successor)
     progress = assess(state, goal.leaving, request)
     moves = {one.region.region_id: stores_after(one.region, candidates, request) for one in progress.possible}
     return moves, str(next(iter(progress.obstacles.values()), ""))
@@ -42,7 +42,15 @@ def plan(members, goal, running, *, disks=None):
 def stores_after(region, candidates, request):
     leader_store = region.peers[0].store_id
     for _ in range(20):
-        step = repair_step(region, leader_store, candidates, request, SIZE)
+        step = replica_step(
+            region,
+            leader_store,
+            candidates,
+            request.replicas,
+            weight=SIZE,
+            successor=request.successor,
+            automatic=False,
+        )
         if step is None:
             return sorted(peer.store_id for peer in region.peers)
         if step.kind == TRANSFER_LEADER:
@@ -72,6 +80,8 @@ def stores_after(region, candidates, request):
         (["1 2"], Goal(3, 4), [1, 2, 4], {1: [1, 2, 4]}),  # The peer was removed by hand.
         (["1 2 3 4 5"], Goal(3, 6), [1, 2, 4, 6], {1: [1, 2, 4, 5, 6]}),  # Store 5 may come back.
         (["3"], Goal(3, 4), [3, 4], {1: [4]}),  # The leaving store still runs, and leads.
+        (["1"], Goal(3), [1, 4, 5], {1: [1, 4, 5]}),  # The region was recovered without store 3.
+        (["1 2 3"], Goal(3, 4), [1, 3, 4], {1: [1, 2, 4]}),  # Store 2 is silent, but only store 3 leaves.
         (["1", "1 2"], Goal(), [1, 2, 3], {1: [1, 2, 3], 2: [1, 2, 3]}),
         (["1 2 3"], Goal(replicas=5), [1, 2, 3, 4, 5], {1: [1, 2, 3, 4, 5]}),
     ],
