@@ -23,6 +23,7 @@ from grpc_health.v1 import health_pb2
 
 from nokv._ext.cluster.protowire import RegionCommands, RegionReply, decode_response, encode_request
 from nokv.client.routing.routes import Route
+from nokv.client.routing.timestamp_stream import TimestampStream
 from nokv.errors import Busy, DeadlineExceeded, NoKVError, NotTrusted, Unavailable, WrongCluster
 from nokv.pb import coordinator_pb2
 from nokv.rpc.client import ClusterDialer, error_from_rpc, trailers
@@ -498,6 +499,7 @@ class Coordinators:
         self._addresses = list(addresses)
         self._cluster = cluster
         self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
+        self._streams: dict[str, TimestampStream] = {}
 
     def include(self, addresses: Sequence[str]) -> None:
         """Also call the coordinators at these addresses."""
@@ -525,10 +527,10 @@ class Coordinators:
         request = coordinator_pb2.TsoRequest(count=count, hold_ms=hold_ms, purpose=purpose)
         return await self._first_timestamp(request, timeout_s)
 
-    async def renew(self, timestamp: int, hold_ms: int, timeout_s: float) -> None:
-        """Ask the coordinator to keep the versions at `timestamp` for another `hold_ms`."""
+    async def renew(self, timestamp: int, hold_ms: int, timeout_s: float) -> bool:
+        """Keep the versions at `timestamp` and later for another `hold_ms`. Return False if it is too old for that."""
         request = coordinator_pb2.TsoRequest(count=1, hold_ms=hold_ms, held=timestamp)
-        await self._call("GetTimestamp", request, timeout_s)
+        return await self._first_timestamp(request, timeout_s) == timestamp
 
     async def hold_for_watcher(
         self, ranges: Sequence[tuple[bytes, bytes]], hold_ms: int, timeout_s: float, *, count: int = 1, held: int = 0
@@ -548,6 +550,8 @@ class Coordinators:
 
     async def close(self) -> None:
         await self._channels.close()
+        while self._streams:
+            await self._streams.popitem()[1].close()
 
     async def _call(self, name: str, request: Any, timeout_s: float) -> Any:
         """Return the first answer of any coordinator, or None if that answer is NOT_FOUND.
@@ -603,6 +607,8 @@ class Coordinators:
     async def _ask(self, address: str, name: str, request: Any, timeout_s: float) -> Any:
         """Call one coordinator. Return its answer, None for NOT_FOUND, or a `_Refusal`."""
         try:
+            if name == "GetTimestamp" and request.purpose == _FOR_READS and not (request.held or request.relay):
+                return await self._new_timestamps(address, request, timeout_s)
             call = method(self._channels.get(address), coordinator_pb2.DESCRIPTOR, "Coordinator", name)
             answer = await call(request, timeout=timeout_s)
         except RpcError as error:
@@ -621,6 +627,22 @@ class Coordinators:
             self._cluster.learn(answer.view.cluster_id if hasattr(answer, "view") else "")
         except WrongCluster as other:
             return _of_another_cluster(f"{address}: {other}")
+        return answer
+
+    async def _new_timestamps(self, address: str, request: coordinator_pb2.TsoRequest, timeout_s: float) -> Any:
+        """Ask on the coordinator's stream if it has answered lately, and otherwise with a call. Raises RpcError."""
+        loop, channel = asyncio.get_running_loop(), self._channels.get(address)
+        deadline = loop.time() + timeout_s
+        stream = self._streams.get(address)
+        if stream is not None and (answer := await stream.ask(request, timeout_s)) is not None:
+            return answer
+        call = method(channel, coordinator_pb2.DESCRIPTOR, "Coordinator", "GetTimestamp")
+        answer = await call(request, timeout=deadline - loop.time())
+        if (stream := self._streams.get(address)) is not None:
+            if stream.is_usable:
+                return answer
+            stream.end()
+        self._streams[address] = TimestampStream(channel)
         return answer
 
 

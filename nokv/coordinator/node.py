@@ -620,6 +620,13 @@ class CoordinatorNode:
         self._hold(first, hold_ms, self._clock.monotonic_ns())
         return first, era
 
+    def try_read_timestamp(self, count: int, hold_ms: int) -> tuple[int, int] | None:
+        """Like `read_timestamp`, but return None instead of waiting."""
+        found = self.try_tso(count)
+        if found is not None:
+            self._hold(found[0], hold_ms, self._clock.monotonic_ns())
+        return found
+
     async def write_timestamp(self, count: int, lessee: Lessee, *, timeout_s: float = 2.0) -> tuple[int, int]:
         """Return (first timestamp, lease in milliseconds) for a store that dates its writes."""
         first, _ = await self.tso(count, timeout_s=timeout_s, for_writes=True)

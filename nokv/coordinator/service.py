@@ -253,6 +253,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     async def Tso(self, request_iterator: AsyncIterator[pb.TsoRequest], context: Any) -> AsyncIterator[pb.TsoResponse]:
         client = client_of(context)
+        context.take_directly(partial(self._answer_client, context, client))
         try:
             async for request in request_iterator:
                 count = request.count or 1
@@ -261,6 +262,19 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
                 yield pb.TsoResponse(first=first, count=count, era=era)
         except NoKVError as error:
             await _abort(context, error)
+
+    def _answer_client(self, context: Any, client: str, request: pb.TsoRequest) -> bool:
+        """Answer a request at once. Return False to leave it to `Tso`, which waits or reports the error."""
+        count = request.count or 1
+        try:
+            found = self._node.try_read_timestamp(count, request.hold_ms)
+        except NoKVError:
+            return False
+        if found is None:
+            return False
+        first, era = found
+        self._node.note_holder(first, client, request.hold_ms)
+        return bool(context.write_now(pb.TsoResponse(first=first, count=count, era=era)))
 
     async def DateWrites(
         self, request_iterator: AsyncIterator[pb.DateWritesRequest], context: Any

@@ -52,9 +52,13 @@ class Holds:
             timestamps = {(hold.timestamp, hold.renew_ms) for hold in self._holds if not hold.released}
             if not timestamps:
                 return
-            for timestamp, renew_ms in timestamps:
+            renewed_ms: set[int] = set()
+            for timestamp, renew_ms in sorted(timestamps):
+                if renew_ms in renewed_ms:
+                    continue  # The hold on an older timestamp keeps these versions too, and for as long.
                 with contextlib.suppress(NoKVError):  # try again later; at worst a store reports it as too old
-                    await self._control.renew(timestamp, renew_ms, pause_s)
+                    if await self._control.renew(timestamp, renew_ms, pause_s):
+                        renewed_ms.add(renew_ms)
 
     async def close(self) -> None:
         if self._renewing is not None:

@@ -147,6 +147,7 @@ CLIENT: Table = {
 
 # These need virtual time. In real time they would make a test slow, or dependent on the load of the machine.
 CLIENT_TIMES: Table = {
+    "client.routing.timestamp_stream.IDLE_S": (0.0, 0.05, 30.0),
     "client.routing.waves.LINGER_S": (0.0, 0.05),
     "client.routing.waves.RIDE_S": (0.0, 1.0),
     "client.routing.waves.WAIT_S": (0.0, 0.1),

@@ -121,6 +121,24 @@ async def test_holds_are_renewed_while_they_are_in_use():
     assert len(asyncio.all_tasks()) == 1 and (Hold(7 << 18).time_ms, Hold(7, 9).time_ms) == (7, 9)
 
 
+@virtual
+async def test_only_the_oldest_hold_of_each_length_that_the_coordinator_accepts_is_renewed():
+    async def renew(timestamp, hold_ms, timeout_s):
+        asked.append(timestamp)
+        return timestamp > 1
+
+    holds, asked, kept = Holds(SimpleNamespace(renew=renew)), [], [Hold(timestamp) for timestamp in range(1, 9)]
+    kept[5].renew_ms = kept[6].renew_ms = timestamps.FOR_LONG
+    for hold in kept:
+        holds.keep(hold)
+    await asyncio.sleep(6)
+    assert asked == [1, 2, 6]
+    kept[1].released = True
+    await asyncio.sleep(5)
+    assert asked[3:] == [1, 3, 6]
+    await holds.close()
+
+
 def oracle_of(control):
     sender = SimpleNamespace(control=control, deadlines=Deadlines(5, lambda _: 0, (), ""), seen_ts=0)
     return Oracle(sender), sender

@@ -1,0 +1,92 @@
+"""The stream on which a busy client gets its timestamps. A message costs a coordinator a fraction of a call.
+
+The stream reports no failure of its own. Its requests are then repeated as calls, which find out what is wrong. One
+event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from typing import Any
+
+from nokv.pb import coordinator_pb2 as pb
+from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.rpc.methods import method
+
+__all__ = ["TimestampStream"]
+
+IDLE_S = 1.0
+"""A stream takes no request after this long without an answer, and soon ends. An idle client thus keeps none open."""
+
+
+class TimestampStream:
+    """A stream to a coordinator that has just handed out a timestamp. The first request opens it."""
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+        self._loop = asyncio.get_running_loop()
+        self._call: Any = None
+        self._reader: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._answers: deque[asyncio.Future[pb.TsoResponse | None]] = deque()  # in the order of the requests
+        self._heard_s = self._loop.time()
+        self._ended = False
+
+    @property
+    def is_usable(self) -> bool:
+        return not self._ended and self._loop.time() - self._heard_s < IDLE_S
+
+    async def ask(self, request: pb.TsoRequest, timeout_s: float) -> pb.TsoResponse | None:
+        """Return the coordinator's answer, or None if the stream cannot get it. Raise RpcError after `timeout_s`."""
+        if not self.is_usable:
+            return None
+        if self._call is None:
+            self._call = method(self._channel, pb.DESCRIPTOR, "Coordinator", "Tso")()
+            self._reader = self._loop.create_task(self._read())
+            self._timer = self._loop.call_later(IDLE_S, self._end_if_idle)
+        if not self._call.write_now(request):
+            return None
+        answer: asyncio.Future[pb.TsoResponse | None] = self._loop.create_future()
+        self._answers.append(answer)  # It stays if its caller gives up, so that no later request gets its timestamp.
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await answer
+        except TimeoutError:
+            raise RpcError(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded") from None
+
+    async def close(self) -> None:
+        self.end()
+        if self._reader is not None:
+            await asyncio.wait([self._reader])
+
+    async def _read(self) -> None:
+        self._call.take_directly(self._take)
+        with contextlib.suppress(RpcError):  # The calls that repeat the requests report the cause.
+            async for response in self._call:
+                self._take(response)
+        self.end()
+
+    def _take(self, response: pb.TsoResponse) -> bool:
+        self._heard_s = self._loop.time()
+        if self._answers and not (answer := self._answers.popleft()).done():
+            answer.set_result(response)
+        return True
+
+    def _end_if_idle(self) -> None:
+        if self.is_usable or not all(answer.done() for answer in self._answers):
+            self._timer = self._loop.call_later(IDLE_S, self._end_if_idle)
+        else:
+            self.end()
+
+    def end(self) -> None:
+        """End the stream. The requests that wait get no answer from it."""
+        self._ended = True
+        if self._reader is not None and self._timer is not None:
+            self._timer.cancel()
+            self._reader.cancel()
+            self._call.cancel()
+        while self._answers:
+            if not (answer := self._answers.popleft()).done():
+                answer.set_result(None)
