@@ -127,6 +127,7 @@ class EtcdServer:
             tick_interval_s=config.tick_interval_s,
             node_of=lambda _group_id, peer_id: node_of(peer_id),
             on_fatal=ports.on_fatal,
+            lease_clock=ports.clock.monotonic_ns,
         )
         parts.callback(host.stop)
         self.node = node = EtcdNode(config, directory, host, ports)

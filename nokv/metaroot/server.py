@@ -240,6 +240,7 @@ class RootServer:
             tick_interval_s=config.tick_interval_s,
             node_of=lambda _group_id, peer_id: node_of(peer_id),
             on_fatal=ports.on_fatal,
+            lease_clock=ports.clock.monotonic_ns,
             history=LeaderHistory("meta-root", ports.clock.time_ms),
         )
         self._transport.attach(self._host, None)

@@ -20,7 +20,8 @@ leader sends MsgApp before its own sync (thesis, section 10.2.1), but only in a 
 responses always wait for the sync. Before it, a leader may also apply entries that earlier cycles have made durable.
 
 A quiet (hibernating) group costs nothing. It is not ticked, and one store heartbeat per pair of processes replaces the
-Raft heartbeats of all such groups (`RaftConfig.quiet_after_ticks`, `liveness.py`).
+Raft heartbeats of all such groups (`RaftConfig.quiet_after_ticks`, `liveness.py`). Busy groups share their
+heartbeats too (`renewals.py`).
 
 Everything runs on the scheduler's thread. By default that includes the sync, which measured as fast as handing it to
 another thread; pass `offload` to run it elsewhere.
@@ -48,6 +49,7 @@ from nokv.multiraft.history import LeaderHistory
 from nokv.multiraft.liveness import BEAT_GROUP_ID, StoreLiveness, decode_beat
 from nokv.multiraft.ports import GroupCallbacks, Network, Scheduler, TimerHandle
 from nokv.multiraft.raftlog import RaftLog, SaveItem
+from nokv.multiraft.renewals import RENEWAL, RENEWED, answer_renewal, renewals_of, take_renewed
 from nokv.multiraft.wire import GroupMessage
 from nokv.raft.confchange import ConfChange, ConfChangeV2
 from nokv.raft.errors import LogLost, ProposalDropped, StepRejected
@@ -64,8 +66,6 @@ Offload = Callable[[Callable[[], None], Callable[[BaseException | None], None]],
 EXIT_STATUS_FATAL = 70
 REASON_BYTES_MAX = 256
 PULSE_S = 0.002
-PULSE_S_MAX = 0.01
-"""The pulse interval is multiplied by the number of groups in the last sync, which takes longer, up to this limit."""
 # A module global is faster to look up than an enum member.
 _APP, _HEARTBEAT, _AWAKE = MessageType.APP, MessageType.HEARTBEAT, Activity.AWAKE
 
@@ -97,7 +97,7 @@ def fatal_error_text(error: BaseException) -> str:
 
 
 def _between_processes(node_id: int, content: bytes) -> GroupMessage:
-    """Wrap a store heartbeat or a leadership check."""
+    """Wrap a store heartbeat, a renewal or a leadership check."""
     return BEAT_GROUP_ID, Message(_HEARTBEAT, node_id, context=content)
 
 
@@ -135,6 +135,7 @@ class MultiRaftHost(ReadyLoop):
         lease_clock: Callable[[], int] = lambda: 0,
         shared_checks: bool = False,
         pulse_s: float = PULSE_S,
+        pulse_s_max: float = PULSE_S,
         history: LeaderHistory | None = None,
     ) -> None:
         """Create a host without groups.
@@ -144,9 +145,10 @@ class MultiRaftHost(ReadyLoop):
         `on_unknown_group(from_node, group_id, message)` may call `add_group`, and the message is then delivered.
 
         If a process is silent for `silent_ticks` (an election timeout), the quiet groups that it leads wake up. Store
-        heartbeats are sent every `beat_ticks`. `lease_clock` is needed for read leases, and returns nanoseconds that
+        heartbeats are sent every `beat_ticks`. `lease_clock` times commits and read leases, in nanoseconds that
         keep counting while the machine is suspended. With `shared_checks`, the reads of all groups share their
-        leadership checks (`checks.pyx`). `pulse_s` is the interval of `RawNode.pulse`.
+        leadership checks (`checks.pyx`). The interval of `RawNode.pulse` is twice the usual time of a commit, but
+        between `pulse_s` and `pulse_s_max`.
         """
         if tick_interval_s <= 0:
             raise UsageError("tick_interval_s must be positive")
@@ -163,8 +165,9 @@ class MultiRaftHost(ReadyLoop):
         self._pacer = ElectionPacer(self._awake, silent_ticks)
         self._liveness = StoreLiveness(silent_ticks=silent_ticks, beat_ticks=beat_ticks)
         self._shared_checks = shared_checks
+        self._renewal_ticks = max(1, silent_ticks // 5)
         self._pulse_s = pulse_s
-        self._synced_groups = 1  # the number of groups in the last cycle that synced
+        self._pulse_s_max = pulse_s_max
         self._timer: TimerHandle | None = None
         self.ticks = 0
         self.group_ticks = 0
@@ -202,6 +205,8 @@ class MultiRaftHost(ReadyLoop):
         self._pacer.before_tick(self.ticks)
         self.group_ticks += len(self._awake)
         self._tick_groups(self._awake)
+        if self._busy and self.ticks % self._renewal_ticks == 0:
+            self._renew()
         self._refuse(self._checks.tick())
         verdict = self._liveness.tick()
         for node_id, beat in verdict.beats:
@@ -224,18 +229,35 @@ class MultiRaftHost(ReadyLoop):
         except BaseException as error:  # The state may be half changed, so the host must stop.
             self._fail(error)
 
+    # -- busy groups --------------------------------------------------------------------------------------------------
+    def _renew(self) -> None:
+        for group in list(self._busy):
+            if group.removed or not group.node.busy:
+                del self._busy[group]
+        for node_id, renewal in renewals_of(self._busy, self._process_of):
+            self._network.send(node_id, [_between_processes(node_id, renewal)])
+
     def _pulse(self) -> None:
+        """Pulse the leaders that have proposed or wait for a commit, or all busy ones if no group has proposed."""
         appended, self._appended = self._appended, False
-        for group in list(self._pulsing):
-            if group.removed or not group.node.pulse(others_busy=appended):
-                del self._pulsing[group]
-                if not group.removed and group.node.has_ready():
+        for group in list(self._pulsing if appended else self._pulsing | self._busy):
+            node = group.node
+            if group.removed or not node.pulse(others_busy=appended):
+                self._pulsing.pop(group, None)
+                self._busy.pop(group, None)
+                if not group.removed and node.has_ready():
                     self._mark(group)
-        if self._pulsing:
+            elif appended and node.state.log.committed == node.state.log.last_index():
+                del self._pulsing[group]
+        self._pulse_is_scheduled = False
+        if self._pulsing or self._busy:
             self._start_pulses()
 
     def _start_pulses(self) -> None:
-        self._scheduler.call_later(min(self._pulse_s * self._synced_groups, PULSE_S_MAX), self._guarded, self._pulse)
+        # A commit that takes a whole pulse counts as stalled. That must not apply to every commit of a loaded process.
+        interval_s = max(self._pulse_s, min(2 * self.usual_commit_s, self._pulse_s_max))
+        self._scheduler.call_later(interval_s, self._guarded, self._pulse)
+        self._pulse_is_scheduled = True
 
     # -- quiet groups -------------------------------------------------------------------------------------------------
     def _wake(self, group: Group) -> None:
@@ -295,6 +317,10 @@ class MultiRaftHost(ReadyLoop):
                 self._network.send(from_node, [_between_processes(from_node, answer_check(content, self._is_in_term))])
             elif content.startswith(ANSWER):
                 confirmed, refused = self._checks.answered(from_node, content)
+            elif content.startswith(RENEWAL):
+                self._network.send(from_node, [_between_processes(from_node, answer_renewal(content, self._groups))])
+            elif content.startswith(RENEWED):
+                take_renewed(content, self._groups)
             else:
                 self._on_beat(from_node, content)
         except Corruption:
@@ -520,8 +546,6 @@ class MultiRaftHost(ReadyLoop):
 
     def _save(self, items: list[SaveItem], sync: bool) -> None:
         """Write the items of a cycle, and finish it when they are durable."""
-        if sync:
-            self._synced_groups = len(items)
         try:
             for tracer in self.tracers:
                 tracer.saving()

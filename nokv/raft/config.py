@@ -78,7 +78,7 @@ class RaftConfig:
     succession.
     """
     appends_as_heartbeats: bool = False
-    """With `thrifty`, send no heartbeats while every member gets entries in each tick and keeps up with them."""
+    """With `thrifty`, a busy leader sends no heartbeats while every member answers its appends or its driver."""
     reads_ask_quorum: bool = False
     """Confirm leadership for a read with only a minimal quorum. If it does not respond by the next tick, ask all."""
     disable_proposal_forwarding: bool = False

@@ -172,8 +172,7 @@ class RaftCore:
                     return
             # A leader transfer has had a whole election timeout to succeed, so abort it and accept proposals again.
             state.lead_transferee = NO_NODE
-        if state.config.appends_as_heartbeats and self.replication.renew_by_appends():
-            state.heartbeat_elapsed = 0
+        if state.config.appends_as_heartbeats and self.replication.stays_busy():
             return
         if self.replication.thrift.busy:
             self.replication.pause()

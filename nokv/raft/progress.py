@@ -105,6 +105,7 @@ class Progress:
         "recent_active",
         "restoring",
         "sent_commit",
+        "silent_ticks",
         "state",
         "was_active",
     )
@@ -122,6 +123,7 @@ class Progress:
         self.next = next
         self.sent_commit = 0
         self.awaited = 0
+        self.silent_ticks = 0  # since the member last answered; they are counted only with `appends_as_heartbeats`
         self.state = _PROBE
         self.pending_snapshot = 0
         self.restoring = False  # True from a snapshot until the member accepts entries, or the transfer fails
@@ -141,6 +143,7 @@ class Progress:
         )
         other.sent_commit = self.sent_commit
         other.awaited = self.awaited
+        other.silent_ticks = self.silent_ticks
         other.state = self.state
         other.pending_snapshot = self.pending_snapshot
         other.restoring = self.restoring
@@ -188,6 +191,7 @@ class Progress:
         if index <= self.match:
             return False
         self.match = index
+        self.silent_ticks = 0
         if self.next <= index:
             self.next = index + 1
         self.flow_paused = False

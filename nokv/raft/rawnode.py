@@ -151,6 +151,11 @@ class RawNode:
         return state.election_elapsed + 1 >= self.core.elections.timeout_ticks and state.role is not _LEADER
 
     @property
+    def busy(self) -> bool:
+        """True if this is a `thrifty` leader whose proposals have not paused."""
+        return self.core.replication.thrift.busy
+
+    @property
     def quiet(self) -> bool:
         """True if the member is hibernating. It then ignores ticks, so a driver may skip them."""
         return self.state.activity is not _AWAKE
@@ -172,6 +177,24 @@ class RawNode:
         if thrift.busy and thrift.pulse(others_busy=others_busy):
             self.core.replication.pause()
         return thrift.busy
+
+    def hear_leader(self, term: int) -> bool:
+        """Report that the leader of `term` is alive. Return True if this member follows it, and is awake.
+
+        This and `hear_member` let a driver send one heartbeat for many groups. Neither causes a Ready.
+        """
+        state = self.state
+        if state.term != term or state.role is not _FOLLOWER or not state.leader or state.activity is not _AWAKE:
+            return False
+        state.election_elapsed = 0
+        return True
+
+    def hear_member(self, node_id: int, term: int) -> None:
+        """Report that `hear_leader(term)` has returned True on that member."""
+        state = self.state
+        if state.term == term and state.role is _LEADER and (progress := state.progress.get(node_id)) is not None:
+            progress.recent_active = True
+            progress.silent_ticks = 0
 
     def wake(self, unheard_ticks: int = 0) -> None:
         """Wake a quiet member, because the process of its leader, or the processes of a quorum, are silent.

@@ -38,7 +38,6 @@ class Replication:
         "_snapshots",
         "_state",
         "_tells",
-        "_ticked_index",
         "_uncommitted_bytes",
         "thrift",
     )
@@ -49,7 +48,6 @@ class Replication:
         self._reads = reads
         self._snapshots = snapshots
         self._uncommitted_bytes = 0
-        self._ticked_index = 0  # the last index at the previous tick
         self._tells = False  # True while a member may be waiting for a commit index
         self.thrift = Thrift(state)
 
@@ -148,23 +146,37 @@ class Replication:
         if self._state.config.tell_commit_in_pauses:
             self.tell_commit(self._state.progress, self._state.log.last_index())
 
-    def renew_by_appends(self) -> bool:
-        """Handle a tick, and return True if appends make a heartbeat unnecessary. Held-back entries are then sent.
+    def stays_busy(self) -> bool:
+        """Handle a tick, and return True if this leader remains busy and needs no heartbeat.
 
-        That is so if there are new entries, and every member has acknowledged those from before the previous tick.
+        That is so while every member acknowledges entries or the driver's own heartbeats (`RawNode.hear_member`).
+        Entries are then held back for up to an election timeout.
         """
-        state = self._state
-        before, self._ticked_index = self._ticked_index, state.log.last_index()
-        if self._ticked_index <= before or not self.thrift.busy or not self._reads.idle:
+        state, thrift = self._state, self.thrift
+        all_follow = self._count_silence()
+        if not (thrift.busy and all_follow and self._reads.idle) or state.lead_transferee != NO_NODE:
             return False
         if state.config.read_mode is ReadMode.LEASE:
             return False  # Only heartbeats renew the lease.
-        for progress in state.progress.values():
-            if progress.match < before or progress.state is not _REPLICATE or progress.flow_paused:
+        thrift.held_ticks += 1
+        if thrift.held_ticks >= state.config.election_ticks:
+            if thrift.released == state.log.last_index():
                 return False
-        self.thrift.release()
-        self._send_missing()
+            thrift.release()
+            self._send_missing()
         return True
+
+    def _count_silence(self) -> bool:
+        """Count a tick for each member. Return True if all take entries and were heard recently."""
+        state = self._state
+        silent_ticks_max = state.config.election_ticks // 3
+        all_follow = True
+        for node_id, progress in state.progress.items():
+            if node_id != state.id:
+                progress.silent_ticks += 1
+                if progress.silent_ticks > silent_ticks_max or progress.state is not _REPLICATE or progress.flow_paused:
+                    all_follow = False
+        return all_follow
 
     def _send_missing(self) -> None:
         state = self._state
@@ -320,6 +332,7 @@ class Replication:
 
     def handle_heartbeat_response(self, message: Message, progress: Progress) -> None:
         progress.recent_active = True
+        progress.silent_ticks = 0
         progress.flow_paused = False
         # Everything in flight may have been lost, and this append will show that. It is empty if the window is full.
         if progress.match < self._state.log.last_index() or progress.state is _PROBE:

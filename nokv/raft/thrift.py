@@ -41,6 +41,7 @@ class Thrift:
         "_proposed_since_pulse",
         "_state",
         "busy",
+        "held_ticks",
         "released",
         "spared",
     )
@@ -53,6 +54,8 @@ class Thrift:
         """Entries up to this index are sent to every member."""
         self.busy = False
         """True from a proposal until the next pause in proposals."""
+        self.held_ticks = 0
+        """The number of ticks since the last release."""
         self._proposed_since_pulse = False
         self._last_index_at_pulse = 0
         self._held_pulses = 0  # the pulses with proposals since the last release
@@ -117,6 +120,7 @@ class Thrift:
     def release(self) -> None:
         """Let every member have the entries that were held back so far."""
         self.released = self._state.log.last_index()
+        self.held_ticks = 0
         self._held_pulses = 0
         self._held_bytes = 0
 

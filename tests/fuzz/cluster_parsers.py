@@ -16,6 +16,7 @@ from nokv._ext.cluster.raftcodec import OP_CHECKPOINT, OP_COMPACTED, OP_RESET
 from nokv.control import Horizon, RangeHistory
 from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
 from nokv.multiraft.liveness import BUCKETS, Beat, decode_beat, encode_beat
+from nokv.multiraft.renewals import RENEWAL, answer_renewal
 from nokv.multiraft.wire import CODEC, decode_messages, encode_messages
 from nokv.mvcc.changes import decode_page, encode_page
 from nokv.mvcc.locks import Lock, decode_lock, decode_pending, encode_lock, encode_outcome, encode_pending
@@ -390,6 +391,7 @@ def raft_odds() -> list[bytes]:
         encode_conf_change(change),
         encode_beat(Beat(list(range(BUCKETS)), list(range(BUCKETS)))),
         QUESTION + bytes(range(56)),
+        RENEWAL + bytes(range(48)),
     ]
 
 
@@ -399,6 +401,7 @@ def parse_raft_odds(data: memoryview) -> None:
         lambda: decode_conf_change(EntryKind.CONF_CHANGE, whole),
         lambda: decode_conf_change(EntryKind.CONF_CHANGE_V2, whole),
         lambda: decode_beat(whole),
+        lambda: answer_renewal(whole, {}),
         lambda: answer_check(whole, lambda group, member, term: group < term),
     ):
         try:

@@ -28,6 +28,7 @@ class ReadyLoop:
     _scheduler: Any
     _lease_clock: Callable[[], int]
     _appended: bool
+    _pulse_is_scheduled: bool
     _stopped: bool
     cycles: int
     readies: int
@@ -47,7 +48,11 @@ class ReadyLoop:
         observe_commit: Callable[[float], None],
     ) -> None: ...
     @property
+    def usual_commit_s(self) -> float: ...
+    @property
     def _groups(self) -> dict[int, Group]: ...
+    @property
+    def _busy(self) -> dict[Group, None]: ...
     @property
     def _pulsing(self) -> dict[Group, None]: ...
     @property

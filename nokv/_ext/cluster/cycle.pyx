@@ -17,9 +17,7 @@ Python, and is called here once per group and stage. Everything that is rare is 
 """
 
 cimport cython
-from libc.stdint cimport uint64_t
-
-from time import perf_counter
+from libc.stdint cimport int64_t, uint64_t
 
 from nokv.raft.errors import ProposalDropped
 from nokv.raft.types import Activity, MessageType
@@ -28,6 +26,9 @@ cdef object APP = MessageType.APP
 cdef object SNAP = MessageType.SNAP
 cdef object READ_INDEX = MessageType.READ_INDEX
 cdef object AWAKE = Activity.AWAKE
+
+cdef enum:
+    COMMITS_AVERAGED = 16
 
 
 @cython.final
@@ -41,7 +42,7 @@ cdef class Group:
     cdef public object held         # a Ready that waits for its snapshot to be installed
     cdef public bint installed
     cdef public uint64_t timed      # the index of the entry whose commit is being timed, or 0
-    cdef double timed_from_s
+    cdef int64_t timed_from_ns
     cdef object state
     cdef list proposals
     cdef dict processes             # member -> its process, as the owner has named it; a member never moves
@@ -80,12 +81,15 @@ cdef class ReadyLoop:
 
     cdef public object raftlog, failure, _network, _scheduler, _lease_clock
     cdef readonly dict _groups
-    cdef readonly dict _pulsing     # thrifty leaders that have recently appended entries
+    cdef readonly dict _busy        # thrifty leaders that have appended entries since their last pause
+    cdef readonly dict _pulsing     # those that have done so since the last pulse, or still wait for a commit
+    cdef public bint _pulse_is_scheduled
     cdef readonly list _dirty
     cdef public bint _appended      # True if a thrifty leader has appended entries since the last pulse
     cdef public bint _stopped
     cdef public uint64_t cycles, readies, messages_received, messages_rejected, messages_unroutable
     cdef public uint64_t proposals_dropped, snapshots_installed
+    cdef readonly double usual_commit_s     # a moving average of the time from a proposal to its commit
     cdef object node_of, checks, observe_commit
     cdef list batch                 # (group, Ready) of the cycle in flight
     cdef dict late                  # process -> the messages that wait for this cycle's sync
@@ -95,6 +99,7 @@ cdef class ReadyLoop:
 
     def __cinit__(self):
         self._groups = {}
+        self._busy = {}
         self._pulsing = {}
         self._dirty = []
         self.batch = []
@@ -269,10 +274,12 @@ cdef class ReadyLoop:
         entries = ready.entries
         if group.leads and entries:
             if not group.timed:
-                group.timed, group.timed_from_s = entries[len(entries) - 1].index, perf_counter()
+                group.timed = entries[len(entries) - 1].index
+                group.timed_from_ns = self._lease_clock()
             if group.thrifty:
-                if not self._pulsing:
+                if not self._pulse_is_scheduled:
                     self._start_pulses()
+                self._busy[group] = None
                 self._pulsing[group] = None
                 self._appended = True
         if ready.snapshot is not None and not self._install(group, ready):
@@ -355,8 +362,11 @@ cdef class ReadyLoop:
                 self.time_commit(group, committed)
 
     cdef inline int time_commit(self, Group group, list committed) except -1:
+        cdef double took_s
         if group.timed and <uint64_t>committed[len(committed) - 1].index >= group.timed:
-            self.observe_commit(<double>perf_counter() - group.timed_from_s)
+            took_s = (<int64_t>self._lease_clock() - group.timed_from_ns) / 1e9
+            self.observe_commit(took_s)
+            self.usual_commit_s += (took_s - self.usual_commit_s) / COMMITS_AVERAGED
             group.timed = 0
         return 0
 

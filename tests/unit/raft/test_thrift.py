@@ -166,14 +166,51 @@ def test_a_group_stays_busy_with_the_others_unless_it_waits_for_a_commit(busy):
     assert [cluster[1].raw.pulse(others_busy=True) for _ in range(2)] == [True, False]
 
 
-def test_appends_replace_heartbeats_until_the_proposals_stop(busy):
+def renew(cluster, *members):
+    term = cluster[1].term
+    for member in members:
+        assert cluster[member].raw.hear_leader(term)
+        cluster[1].raw.hear_member(member, term)
+
+
+def test_the_drivers_heartbeats_replace_rafts_until_the_proposals_stop(busy):
+    cluster, messages = busy(appends_as_heartbeats=True), 0
+    for _ in range(30):
+        cluster.propose(b"a")
+        renew(cluster, 3)
+        messages += count(cluster, cluster[1].raw.tick)
+        cluster.tick(only=(2, 3))
+        assert max(missing(cluster)) < 10
+    assert messages == 6  # In each election timeout, the spared member gets its entries and responds.
+    assert [member.raw.state.leader for member in cluster.members.values()] == [1, 1, 1]
+    for _ in range(10):
+        renew(cluster, 2, 3)
+        cluster.tick()
+    assert not cluster[1].raw.busy and cluster[1].data == cluster[2].data == cluster[3].data
+
+
+def test_a_member_that_the_driver_does_not_hear_gets_rafts_heartbeats(busy):
     cluster = busy(appends_as_heartbeats=True)
     for _ in range(30):
         cluster.propose(b"a")
-        cluster.propose(b"b")
-        assert missing(cluster) == [0, 2]
-        assert count(cluster, cluster[1].raw.tick) == 2  # the spared member's entries, and its response
-        cluster.tick(only=(2, 3))
-    assert [member.raw.state.leader for member in cluster.members.values()] == [1, 1, 1]
-    cluster.tick()
-    assert cluster[1].data == cluster[2].data == cluster[3].data
+        cluster.tick()
+        assert cluster[3].raw.state.election_elapsed <= 4
+
+
+def test_only_a_follower_of_the_same_term_hears_its_leader(busy):
+    cluster = busy(appends_as_heartbeats=True)
+    term = cluster[1].term
+    assert not any(cluster[2].raw.hear_leader(other) for other in (term - 1, term + 1))
+    assert not cluster[1].raw.hear_leader(term)
+    cluster[3].raw.forget_leader()
+    assert not cluster[3].raw.hear_leader(term)
+
+
+def test_answers_from_an_earlier_term_do_not_keep_a_leader_in_office(busy):
+    cluster = busy(appends_as_heartbeats=True)
+    cluster.crash(2)
+    cluster.crash(3)
+    for _ in range(20):
+        cluster[1].raw.hear_member(2, cluster[1].term - 1)
+        cluster.tick()
+    assert cluster[1].raw.state.leader == 0
