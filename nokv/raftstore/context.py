@@ -27,6 +27,7 @@ from nokv.raftstore.membership.lost_replicas import LostReplicas
 from nokv.raftstore.membership.removal import RemovedReplicas
 from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.peer import StorePeer
+from nokv.raftstore.rounds import Rounds
 from nokv.raftstore.router import Router
 from nokv.raftstore.store_directory import StoreDirectory
 
@@ -60,6 +61,8 @@ class StoreContext:
     load_pages: LoadPages
     options: StoreOptions
     failpoint: Callable[[str], None]
+    busy_clock: Callable[[], int] = lambda: 0
+    """Returns the nanoseconds for which the store's thread has been busy."""
 
     def __post_init__(self) -> None:
         db, clock, store_id = self.db, self.clock, self.store_id
@@ -83,9 +86,8 @@ class StoreContext:
         self.address_of = self.other_stores.address_of
         self.lost = LostReplicas(self.meta)
         self.removed = RemovedReplicas(store_id, db, self.meta)
-        self._waited_for: dict[StorePeer, None] = {}  # peers that have a request or a change with a deadline
-        self._dirty: dict[StorePeer, None] = {}
-        self._scheduled = False
+        self.rounds = Rounds(self._schedule_with_cycle, self.now_ns, self.busy_clock)
+        self.flush_soon, self.leader_applied = self.rounds.flush_soon, self.rounds.applied
         self._long_work: deque[Callable[[], bool]] = deque()
         # Ids of proposals and reads start at a random value, so an entry from before a restart is never mistaken for a
         # new one.
@@ -98,19 +100,8 @@ class StoreContext:
         host.tracers = self.tracers
 
     # -- flushes and deadlines -----------------------------------------------------------------------------------------
-    def flush_soon(self, peer: StorePeer) -> None:
-        self._dirty[peer] = None
-        if not self._scheduled:
-            self._scheduled = True
-            self.schedule(partial(self.host.run_with_cycle, self._flush_dirty))
-
-    def _flush_dirty(self) -> None:
-        self._scheduled = False
-        dirty, self._dirty = self._dirty, {}
-        for peer in dirty:
-            if not peer.removed:
-                self._waited_for[peer] = None
-                peer.flush()
+    def _schedule_with_cycle(self, act: Callable[[], None]) -> None:
+        self.schedule(partial(self.host.run_with_cycle, act))
 
     def in_steps(self, step: Callable[[], bool], /) -> None:
         """Call `step` until it returns False. All such work together gets one call per event-loop iteration."""
@@ -131,16 +122,16 @@ class StoreContext:
 
     def watch_deadlines(self, peer: StorePeer) -> None:
         """Make `expire_requests` check this peer, which now has a request or a change with a deadline."""
-        self._waited_for[peer] = None
+        self.rounds.waited_for[peer] = None
 
     def expire_requests(self) -> None:
         """Answer the requests whose deadline has passed. This costs nothing for a region without requests."""
         now = self.clock.monotonic_ns()
-        for peer in list(self._waited_for):
+        for peer in list(self.rounds.waited_for):
             if peer.waited_for:
                 peer.expire(now)
             else:
-                del self._waited_for[peer]
+                del self.rounds.waited_for[peer]
 
     # -- ids and time --------------------------------------------------------------------------------------------------
     def new_id(self) -> int:

@@ -74,7 +74,7 @@ HAND_OVER_S = 1.5
 FINISH_WRITES_S = 1.5
 CLEANUP_S = 0.2
 PULSE_S = 0.005
-"""The pulse interval (docs/raft.md). It is longer than a commit, so that one steady writer keeps a leader busy."""
+"""The shortest pulse interval (docs/raft.md). It is long enough that one steady writer keeps a leader busy."""
 
 T = TypeVar("T")
 
@@ -332,6 +332,7 @@ class StoreNode:
             load_pages=self._tasks.cold_reads.load,
             options=options,
             failpoint=self._failpoint,
+            busy_clock=self._ports.cpu_clock,
             lease_clock=self._ports.lease_clock,
             # Subtract one tick, because the first tick of an election timeout may come immediately.
             vote_promise_ns=int((options.election_ticks - 1) * config.tick_interval_s * 1e9)
@@ -359,6 +360,7 @@ class StoreNode:
             lease_clock=self._ports.lease_clock,
             shared_checks=True,
             pulse_s=PULSE_S,
+            pulse_s_max=config.tick_interval_s * options.election_ticks / 3,
             history=LeaderHistory("store", self.clock.time_ms),
         )
         self._closing.append(transport.close)

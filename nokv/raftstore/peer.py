@@ -82,7 +82,7 @@ class PeerStore(QueueStore, Protocol):
 
     def resume(self, region_id: int, /) -> None: ...
     def flush_soon(self, peer: StorePeer) -> None:
-        """Call `peer.flush` at the end of this event-loop iteration."""
+        """Call `peer.flush` in the next round, which is usually at the end of this event-loop iteration."""
         ...
 
     def watch_deadlines(self, peer: StorePeer) -> None:
@@ -107,6 +107,7 @@ class PeerStore(QueueStore, Protocol):
         """Called after a watched region has applied entries."""
         ...
 
+    def leader_applied(self, peer: StorePeer, /) -> None: ...
     def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None: ...
     def region_changed(self, peer: StorePeer) -> None:
         """Called after the replica's descriptor has changed."""
@@ -315,8 +316,10 @@ class StorePeer(GroupCallbacks):
             entries = [*done.rest, *later]
         if not self.removed:
             requests.reads.run_confirmed()
-            if self.is_leader and requests.wants_flush:
-                store.flush_soon(self)
+            if self.is_leader:
+                store.leader_applied(self)
+                if requests.wants_flush:
+                    store.flush_soon(self)
 
     def apply_early(self, entries: list[Entry]) -> bool:
         """Apply entries that only write data. A change of the region touches Raft logs, so it waits for their sync."""

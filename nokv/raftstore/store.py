@@ -237,6 +237,7 @@ class RegionStore(StoreContext):
     # -- housekeeping -------------------------------------------------------------------------------------------------
     def tick(self) -> None:
         """Do the periodic work. Call this about once per Raft tick. It costs nothing for an idle region."""
+        self.rounds.tick()
         self.expire_requests()
         self.cleanup.tick()
         self.watchers.tick()

@@ -102,6 +102,10 @@ class WriteQueue:
         return bool(self._gated or self._plain or self._proposed) or self.steps.has_requests
 
     @property
+    def has_proposals(self) -> bool:
+        return bool(self._proposed)
+
+    @property
     def sends_parts(self) -> bool:
         """True while a large batch is under way. Nothing else may come between its parts."""
         return self._parts is not None

@@ -51,6 +51,7 @@ class SimStore:
         self.alive = False
         self.may_die = False
         self.trusted = True
+        self.busy_clock = lambda: 0
         self.options = StoreOptions()
         self.vote_promise_ns = sim.vote_promise_ns
 
@@ -72,6 +73,7 @@ class SimStore:
             load_pages=lambda read, retry: self._background(read, lambda _result, _error: retry()),
             options=self.options,
             failpoint=self._failpoint,
+            busy_clock=lambda: self.busy_clock(),
             lease_clock=sim.loop.clock.monotonic_ns,
             vote_promise_ns=self.vote_promise_ns,
         )

@@ -106,7 +106,7 @@ class OneStore:
         """Ignore a notification that these tests do not need."""
 
     written = keep_versions = leadership_changed = region_changed = watch_deadlines = ignore
-    source_of = ignore
+    source_of = leader_applied = ignore
 
     # -- the test's side ----------------------------------------------------------------------------------------------
     def _append(self, kind: EntryKind, data: bytes) -> None:
