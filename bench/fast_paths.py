@@ -8,11 +8,9 @@ relays of `bench.delay`.
 from __future__ import annotations
 
 import statistics
-import subprocess
-import sys
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,27 +24,15 @@ from nokv.client.routing.waves import NOT_SENT
 from nokv.client.transport import FOR_WATCH
 from nokv.client.txn.commit import Committer
 
-GET = "import sys; from nokv.cli.main import main; {} sys.argv[0] = 'nokv'; main()"
-WITHOUT_ONCE = "import nokv.client.once as once; once.get_once = lambda *_: (False, None);"
 SUSPENDED_MS = 60_000
 
 Row = tuple[Callable[[], object], Callable[[], AbstractContextManager[Any]]]
 """The work, and a block in which its fast path is off."""
 
 
-def rows_on(db: Any, address: str) -> dict[str, Row]:
+def rows_on(db: Any) -> dict[str, Row]:
     backend: ClusterBackend = db._inner.backend
-    both, patches = partial(increment, keys=(b"counter", b"z counter")), [""]
-
-    @contextmanager
-    def without_once() -> Iterator[None]:
-        patches.append(WITHOUT_ONCE)
-        yield
-        patches.pop()
-
-    def command() -> None:
-        words = [sys.executable, "-c", GET.format(patches[-1]), "get", KEYS[0].decode(), "--db", address]
-        subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
+    both = partial(increment, keys=(b"counter", b"z counter"))
 
     async def in_two_phases(committer: Committer, _parts: object, deadline: float) -> None:
         await backend.deadlines.on_loop()
@@ -74,7 +60,6 @@ def rows_on(db: Any, address: str) -> dict[str, Row]:
             lambda: db.get(KEYS[0]),
             lambda: patch.object(backend.waves, "direct", lambda _call: NOT_SENT),
         ),
-        "`nokv/client/once.py` | the command `nokv get`": (command, without_once),
     }
 
 
@@ -82,12 +67,12 @@ def gains(address: str, rounds: int, calls: int) -> dict[str, float]:
     found = {}
     with nokv.connect(address, timeout_s=30) as db:
         db.put_many(dict.fromkeys(KEYS, b"value"))
-        for name, (work, switched_off) in rows_on(db, address).items():
-            ratios, count = [], 3 if "command" in name else calls
-            for _ in range(1 if "command" in name else rounds):
+        for name, (work, switched_off) in rows_on(db).items():
+            ratios = []
+            for _ in range(rounds):
                 with switched_off():
-                    slow_s = median_s(work, count)
-                ratios.append(slow_s / median_s(work, count))
+                    slow_s = median_s(work, calls)
+                ratios.append(slow_s / median_s(work, calls))
             found[name] = statistics.median(ratios)
         # The coordinator grants no lease for a while after a watcher's request, so this cannot alternate.
         put = partial(db.put, KEYS[0], b"value")

@@ -123,9 +123,6 @@ async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
                 _loaded, *arguments, "--coordinator", cluster.coordinator_address
             )
             assert "grpc" not in modules, arguments
-            if arguments[0] == "get":
-                assert "asyncio" not in modules and "engine" not in folders
-                continue
             light = {"_ext", "_platform", "_source", "_version", "cli", "engine", "errors", "literal", "timestamps"}
             assert folders == light | {"api", "client", "env", "keyspace", "keytext", "pb", "region", "rpc"}, arguments
     finally:

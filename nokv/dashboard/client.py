@@ -15,10 +15,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
-from nokv.client.once import get_raw_once
+from nokv.client.client import AsyncClusterClient
 from nokv.dashboard.responses import Process, Responses, Route
 from nokv.errors import NoKVError, Unavailable
-from nokv.keyspace import CATALOG_KEY, PREFIX_BYTES, decode_catalog, in_area
+from nokv.keyspace import PREFIX_BYTES, in_area
 from nokv.keytext import format_raw_key
 from nokv.operator.connections import TIMEOUT_S, connected
 from nokv.operator.facts import coverage_problems, lease_witness
@@ -191,12 +191,11 @@ class Watcher:
         while True:
             source, wanted = self._source(), self._family_prefixes - looked_up
             if wanted and source is not None:
-                read = partial(get_raw_once, source.address, CATALOG_KEY, self._tls, SILENT_S)
                 try:
-                    answered, catalog = await asyncio.to_thread(read)
-                    self._family_names.update((number, name) for name, number in decode_catalog(catalog).ids.items())
-                    if answered:
-                        looked_up |= wanted
+                    async with AsyncClusterClient(source.address, timeout_s=SILENT_S, tls_dir=self._tls) as client:
+                        families = await client.families()
+                    self._family_names.update((number, name) for name, number in families.items())
+                    looked_up |= wanted
                 except NoKVError as error:  # the page shows the ids instead
                     logger.debug("%s", error)
             await asyncio.sleep(POLL_S)

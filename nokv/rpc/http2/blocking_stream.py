@@ -106,9 +106,9 @@ class BlockingStream:
             self._socket.close()
             raise
 
-    def send(self, message: bytes, deadline: float, *, last: bool = False) -> None:
+    def send(self, message: bytes, deadline: float) -> None:
         """Send a message. `deadline` is a value of `time.monotonic`."""
-        sent = self._core.send_message(self._stream, message, last=last)
+        sent = self._core.send_message(self._stream, message)
         self._write(self._core.take(), deadline)
         while not sent:
             self._read(deadline)

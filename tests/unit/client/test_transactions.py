@@ -9,7 +9,6 @@ import pytest
 
 import nokv
 from nokv.client import AsyncClusterClient
-from nokv.client.once import get_once
 from nokv.client.txn.timestamps import Timestamps
 from nokv.coordinator.tso import TsoAllocator
 from nokv.errors import Closed, Conflict, DeadlineExceeded, Indeterminate, NotSupported, UsageError
@@ -191,8 +190,8 @@ async def test_a_single_get_escapes_its_key(cluster: FakeCluster) -> None:
     cluster.versions[key] = [(1, b"of a family")]
     async with connect(cluster) as db:
         await db.put(key, b"plain")
-    answer = await asyncio.to_thread(get_once, cluster.coordinator_address, key, None, 5.0)
-    assert answer in ((True, b"plain"), (False, None))  # it gives up on a busy machine
+        assert await db.get(key) == b"plain"
+    assert cluster.versions[key] == [(1, b"of a family")]
 
 
 async def test_an_answer_that_is_lost(cluster: FakeCluster) -> None:

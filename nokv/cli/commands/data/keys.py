@@ -17,14 +17,7 @@ from nokv.cli.host import Data, current_host
 from nokv.cli.notation import key_fields, key_formatter, key_text, may_be_typed, typed_option
 from nokv.cli.output import counted, emit, emit_rows, note, output_option, size_text
 from nokv.cli.selection import Selection, is_pattern, select
-from nokv.cli.target import (
-    Target,
-    current_tls,
-    parse_bytes,
-    parse_duration_ms,
-    target_options,
-    timeout_option,
-)
+from nokv.cli.target import Target, parse_bytes, parse_duration_ms, target_options, timeout_option
 from nokv.cli.words import readable
 from nokv.errors import Corruption, NotFound, UsageError
 from nokv.keytext import typed_text
@@ -61,23 +54,16 @@ def _note_hint(selection: Selection, key: bytes, command: str = "keys") -> None:
 def _read(target: Target, text: str, timeout_s: float) -> tuple[bytes, bytes]:
     """Return the key that `text` names, and its value. Raise NotFound."""
     key = None if may_be_typed(text, target.family) else parse_bytes(text, "key")
-    plain_cluster = target.coordinators and "://" not in target.coordinators[0] and target.family is None
-    if key is not None and plain_cluster and timeout_s > 0 and current_host() is None:
-        from nokv.client.once import get_once
-
-        began = time.monotonic()
-        answered, value = get_once(target.coordinators[0], key, current_tls(), timeout_s)
-        if value is not None:
-            return key, value
-        if answered and not sys.stderr.isatty():  # A hint needs the full client, for which a script should not wait.
-            raise NotFound(f"no key {key_text(key, limit=80)}")
-        timeout_s = max(timeout_s - round(time.monotonic() - began, 1), timeout_s / 2)
     with select(target, write=False, timeout_s=timeout_s) as selection:
         key = selection.key(text) if key is None else key
         value = selection.data.get(key)
-        if value is None:
-            raise _missing(selection, key)
-        return key, value
+        if value is not None:
+            return key, value
+        is_script = current_host() is None and not sys.stderr.isatty()
+        if is_script and target.coordinators and target.family is None:
+            # A hint reads other regions, which may be unavailable. A script should not wait for them.
+            raise NotFound(f"no key {key_text(key, limit=80)}")
+        raise _missing(selection, key)
 
 
 @click.command()
