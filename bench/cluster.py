@@ -33,6 +33,7 @@ from pathlib import Path
 
 from bench.callers import local_cluster
 from bench.etcd import EtcdCluster, find_leader
+from bench.manual import machine
 from bench.processor import process_seconds
 from bench.shapes import ALL_NUMBERS, INCREMENTS, INITIAL, SLOTS, VALUE, Client, EtcdClient, NoKVClient, check
 from nokv.local.cluster import LocalCluster
@@ -276,10 +277,9 @@ def run(options: argparse.Namespace, directory: Path) -> None:
                 have = regions
                 ours.learn_routes()
             ratios.append(compare((ours, etcd), str(regions), regions, work, callers, options))
-        print(
-            f"\nGeometric mean of the {len(ratios)} rows with default options: {statistics.geometric_mean(ratios):.2f}."
-        )
-        print(f"Leaders on each store at the end: {sorted(leaders(cluster).values(), reverse=True)}.")
+        print(f"\nThe geometric mean of the ratios with default options is {statistics.geometric_mean(ratios):.2f}.")
+        led = leaders(cluster)
+        print(f"At the end, one store led {max(led.values())} of the {led.total()} regions.\n\n{machine()}")
 
 
 def main() -> int:

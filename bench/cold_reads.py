@@ -23,8 +23,7 @@ from typing import Any
 import lmdb
 
 import nokv
-from bench.manual import markdown, publish
-from bench.real_data import machine
+from bench.manual import machine, markdown, publish
 from bench.report import human
 
 KEYS = [b"%08d" % number for number in range(400_000)]

@@ -3,10 +3,13 @@
     python -m bench.compare df4a954                 # a revision, which is built once in build/compare
     python -m bench.compare ../other --only cache   # a checkout whose extensions are built in place
 
-Both builds run on this interpreter, with the workloads of this checkout (bench/suites.py). A ratio is the median of the
-pairs of adjacent turns, so a machine whose speed drifts changes it little. It is above 1 where this build is better.
-Each workload is repeated until it is clear that none of its rows is more than a tenth worse, or until its time is up.
-The exit status is 1 if a row is more than a tenth worse.
+Both builds run on this interpreter, with the workloads of this checkout (bench/suites.py). A ratio is above 1 where
+this build is better. The exit status is 1 if a row differs and is worse.
+
+The suites that only compute run once under valgrind, and a row differs if its instructions differ by a twentieth.
+The others are timed, and a row differs only by a quarter, because times vary that much. Their ratio is the median of
+the pairs of adjacent turns, so a machine whose speed drifts changes it little. A timed workload is repeated until it is
+clear that none of its rows is worse, or until its time is up.
 """
 
 from __future__ import annotations
@@ -28,14 +31,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from bench.instructions import VALGRIND
 from bench.manual import ROOT, markdown
 from bench.report import shown
 
 SUITES = {"small": 6, "real": 6, "steady": 100, "threads": 25, "shared": 14, "cache": 16, "cluster": 7, "redis": 6}
-"""The seconds after which a workload of each suite is no longer repeated. They keep a whole run within 20 minutes."""
+"""The seconds after which a timed workload of each suite is no longer repeated."""
+COUNTED = ("small", "real")
+"""The suites that are bound by the processor, and whose work does not depend on the timing of several callers."""
 PAIRS_MIN = 5
-TOLERANCE = 0.9
-"""A ratio below this, or above its inverse, counts as a difference."""
+COUNTED_FACTOR, TIMED_FACTOR = 1.05, 1.25
+"""A row differs if one build's figure is more than this many times the other's."""
 
 Worker = subprocess.Popen[str]
 
@@ -47,6 +53,7 @@ class Row:
     name: str  # It ends with its unit in parentheses. More is better for a rate per second, and less for all others.
     ours: list[float] = field(default_factory=list)
     theirs: list[float] = field(default_factory=list)
+    counted: bool = False  # If True, it has one pair of figures, which do not depend on time.
 
     def ratios(self) -> list[float]:
         quotients = [ours / theirs for ours, theirs in zip(self.ours, self.theirs, strict=True)]
@@ -67,15 +74,16 @@ class Row:
     def is_clear(self) -> bool:
         """Return True if the row is clearly no loss. Among a hundred rows, five low pairs in a row occur by chance."""
         low, _ = self.interval()
-        return low >= TOLERANCE
+        return low >= 1 / TIMED_FACTOR
 
     def differs(self) -> bool:
-        return not TOLERANCE <= self.ratio() <= 1 / TOLERANCE
+        factor = COUNTED_FACTOR if self.counted else TIMED_FACTOR
+        return not 1 / factor <= self.ratio() <= factor
 
     def cells(self) -> list[str]:
         medians = [shown(self.name, statistics.median(figures)) for figures in (self.ours, self.theirs)]
-        low, high = self.interval()
-        return [self.name, *medians, f"{self.ratio():.2f}", f"{low:.2f} to {high:.2f}", str(len(self.ours))]
+        interval = "-" if self.counted else "{:.2f} to {:.2f}".format(*self.interval())
+        return [self.name, *medians, f"{self.ratio():.2f}", interval, str(len(self.ours))]
 
 
 def find_build(name: str) -> Path:
@@ -98,12 +106,15 @@ def find_build(name: str) -> Path:
 
 
 @contextlib.contextmanager
-def start_suite(build: Path, suite: str) -> Iterator[Worker]:
+def start_suite(build: Path, suite: str, *, counted: bool) -> Iterator[Worker]:
     """Start a process that imports `nokv` from `build`, as its children do, and `bench` from this checkout."""
     with tempfile.TemporaryDirectory(prefix="nokv-compare-") as folder:
         Path(folder, "bench").symlink_to(ROOT / "bench")
         command = [sys.executable, "-m", "bench.suites", suite, str(build)]
         environment = os.environ | {"PYTHONPATH": str(build), "PYTHONDONTWRITEBYTECODE": ""}
+        if counted:
+            command = [*VALGRIND, *command]
+            environment["PYTHONHASHSEED"] = "0"
         with subprocess.Popen(
             command, cwd=folder, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         ) as worker:
@@ -120,7 +131,12 @@ def ask(worker: Worker, request: str) -> Any:
     return json.loads(line)
 
 
-def compare_workload(ours: Worker, theirs: Worker, suite: str, seconds: float) -> list[Row]:
+def count_workload(ours: Worker, theirs: Worker, suite: str) -> list[Row]:
+    our_counts, their_counts = ask(ours, "count"), ask(theirs, "count")
+    return [Row(f"{suite}: {name}", [our_counts[name]], [their_counts[name]], counted=True) for name in our_counts]
+
+
+def time_workload(ours: Worker, theirs: Worker, suite: str, seconds: float) -> list[Row]:
     rows: dict[str, Row] = {}
     order = [ours, theirs]
     deadline = time.monotonic() + seconds
@@ -136,11 +152,11 @@ def compare_workload(ours: Worker, theirs: Worker, suite: str, seconds: float) -
     return list(rows.values())
 
 
-def compare(other: Path, suite: str, seconds: float) -> list[Row]:
+def compare(other: Path, suite: str, seconds: float, *, counted: bool) -> list[Row]:
     rows = []
-    with start_suite(ROOT, suite) as ours, start_suite(other, suite) as theirs:
+    with start_suite(ROOT, suite, counted=counted) as ours, start_suite(other, suite, counted=counted) as theirs:
         while ask(ours, "next") and ask(theirs, "next"):
-            rows += compare_workload(ours, theirs, suite, seconds)
+            rows += count_workload(ours, theirs, suite) if counted else time_workload(ours, theirs, suite, seconds)
     return rows
 
 
@@ -150,21 +166,25 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=SUITES, default=list(SUITES), help="run only these suites")
     parser.add_argument("--time-factor", type=float, default=1.0, help="multiplies the time for unclear rows")
     parser.add_argument("--all", action="store_true", help="also print the rows that do not differ")
+    parser.add_argument("--timed", action="store_true", help="time all suites, and count no instructions")
     options = parser.parse_args()
+    counted = [suite for suite in options.only if suite in COUNTED and not options.timed]
+    if counted and not shutil.which("valgrind"):
+        raise SystemExit("counting instructions needs valgrind; install it, or pass --timed")
     other = find_build(options.other)
     rows: list[Row] = []
     for suite in options.only:
         began = time.monotonic()
-        found = compare(other, suite, SUITES[suite] * options.time_factor)
+        found = compare(other, suite, SUITES[suite] * options.time_factor, counted=suite in counted)
         mean = statistics.geometric_mean(row.ratio() for row in found)
         print(f"{suite}: {len(found)} rows in {time.monotonic() - began:.0f} s, mean {mean:.2f}", file=sys.stderr)
         rows += found
     lines = [row.cells() for row in rows if options.all or row.differs()]
     if lines:
         print(markdown(["row", "this build", options.other, "ratio", "90 % interval", "pairs"], lines), end="\n\n")
-    worse = sum(row.ratio() < TOLERANCE for row in rows)
+    worse = sum(row.differs() and row.ratio() < 1 for row in rows)
     better = sum(row.differs() for row in rows) - worse
-    print(f"Of {len(rows)} rows, {worse} are worse and {better} are better by more than a tenth.")
+    print(f"Of {len(rows)} rows, {worse} are worse and {better} are better.")
     return 1 if worse else 0
 
 

@@ -1,7 +1,8 @@
 """One adapter per embedded engine, with the same durability for all: a finished call survives the death of the process.
 
 Peers are optional: an engine that is not importable is left out. Every engine has its default options, except that
-LevelDB and RocksDB get a Bloom filter, and LevelDB a write buffer that is comparable to the others'.
+LevelDB and RocksDB get a Bloom filter, LevelDB a write buffer that is comparable to the others', LMDB a writable map,
+and SQLite its WAL mode and a mapped file.
 """
 
 from __future__ import annotations
@@ -186,6 +187,7 @@ class SQLite:
         self.db = sqlite3.connect(f"{path}.sqlite", isolation_level=None, cached_statements=64)
         self.db.execute("pragma journal_mode=wal")
         self.db.execute("pragma synchronous=normal")  # survives a killed process
+        self.db.execute(f"pragma mmap_size={1 << 38}")  # SQLite lowers this to its own limit
         self.db.execute("create table if not exists kv (k blob primary key, v blob) without rowid")
         self.execute, self.many = self.db.execute, self.db.executemany
 

@@ -19,6 +19,7 @@ import tempfile
 from pathlib import Path
 
 from bench.etcd import EtcdCluster, find_leader
+from bench.manual import machine
 from bench.processor import process_seconds
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
@@ -98,6 +99,7 @@ def main() -> None:
                 rates = f"{ours['rate']:,.0f} | {peer['rate']:,.0f} | {ours['rate'] / peer['rate']:.2f}"
                 costs = f"{ours['server']:.0f} | {ours['cluster']:.0f} | {peer['etcd']:.0f}"
                 print(f"| {work} | {callers} | {rates} | {costs} | {ours['client']:.0f} / {peer['client']:.0f} |")
+    print(f"\n{machine()}")
 
 
 if __name__ == "__main__":

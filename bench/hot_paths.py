@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from bench.manual import ROOT, markdown, publish
+from bench.manual import ROOT, machine, markdown, publish
 
 
 def table(run: dict[str, Any]) -> str:
@@ -31,12 +31,7 @@ def table(run: dict[str, Any]) -> str:
         for size, ns in sizes.items()
         if len(ns) == 2
     ]
-    machine = run["machine_info"]
-    processor = machine["cpu"].get("brand_raw") or machine["machine"]
-    return (
-        markdown(["path", "entries", "compiled, ns", "model, ns", "model / compiled"], rows)
-        + f"\n\nMeasured on {run['datetime'][:10]}: {processor}, Python {machine['python_version']}."
-    )
+    return markdown(["path", "entries", "compiled, ns", "model, ns", "model / compiled"], rows) + f"\n\n{machine()}"
 
 
 def main() -> int:

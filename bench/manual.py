@@ -11,13 +11,18 @@ The tables and charts of README.md and docs/performance.md are derived from it, 
 from __future__ import annotations
 
 import argparse
+import datetime
 import html
 import math
+import os
+import platform
 import re
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+
+import nokv
 
 ROOT = Path(__file__).resolve().parent.parent
 APPENDIX = "docs/benchmarks.md"
@@ -85,6 +90,16 @@ def markdown(header: list[str], rows: Iterable[list[str]]) -> str:
     return "\n".join([lines[0], "|---|" + "--:|" * (len(header) - 1), *lines[1:]])
 
 
+def machine() -> str:
+    """Return the line below a table that says when and where it was measured."""
+    info = Path("/proc/cpuinfo")
+    model = re.search(r"(?m)^model name\s*: (.+)", info.read_text()) if info.exists() else None
+    return (
+        f"Measured with NoKV {nokv.__version__} on {datetime.date.today()}: "
+        f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}."
+    )
+
+
 def tables_in(text: str) -> list[Rows]:
     """Return the tables of Markdown text. Raise ValueError if one runs into the next, or has a row of another width."""
     tables = []
@@ -122,6 +137,15 @@ def select(appendix: str, excerpt: Excerpt) -> Rows:
     return []
 
 
+def quote(appendix: str, excerpt: Excerpt) -> str:
+    """Return the table of an excerpt, followed by the line of its part that names the machine."""
+    part = _block("bench", excerpt.part).search(appendix)
+    rows = select(appendix, excerpt)
+    if not part or not rows:
+        return ""
+    return "\n\n".join([markdown(rows[0], rows[1:]), *re.findall(r"(?m)^Measured .*", part[2])])
+
+
 def draw(chart: Chart, rows: Rows) -> str:
     """Return an SVG image with a bar for each row. The bars start at the ratio 1, on a logarithmic scale."""
     ratios = [float(row[-1].rstrip("x")) for row in rows]
@@ -153,9 +177,8 @@ def derived(appendix: str, root: Path = ROOT) -> dict[str, str]:
     """Return the content that the pages and charts must have for this appendix, by their paths."""
     files = {name: (root / name).read_text("utf-8") for name in PAGES}
     for name, excerpt in EXCERPTS.items():
-        rows = select(appendix, excerpt)
         for page in PAGES:
-            files[page] = _replaced(files[page], "excerpt", name, markdown(rows[0], rows[1:]) if rows else "")
+            files[page] = _replaced(files[page], "excerpt", name, quote(appendix, excerpt))
     for path, chart in CHARTS.items():
         if rows := select(appendix, chart.excerpt):
             files[path] = draw(chart, rows[1:])

@@ -146,12 +146,13 @@ class SmallStore(Workload):
     def _put_each(self, pairs: Sequence[Pair]) -> Result:
         put, done = self.db.put, 0
         parts = [pairs[at : at + BATCH] for at in range(0, len(pairs), BATCH)]
+        deadline = time.monotonic() + self.PUT_SECONDS_MAX
         began = clock()
         for part in parts:
             for key, value in part:
                 put(key, value)
             done += len(part)
-            if clock() - began > self.PUT_SECONDS_MAX:
+            if time.monotonic() > deadline:
                 break
         return Result((clock() - began) * len(pairs) / done, len(pairs))
 

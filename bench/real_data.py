@@ -13,12 +13,10 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
-import datetime
 import functools
 import itertools
 import json
 import os
-import platform
 import random
 import re
 import statistics
@@ -33,12 +31,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import cpuinfo
 import lmdb
 import rocksdict
 
 import nokv
-from bench.manual import markdown, publish
+from bench.manual import machine, markdown, publish
 from bench.report import human
 
 Rows = list[tuple[bytes, bytes]]
@@ -50,6 +47,9 @@ GETS = 20_000
 READ_BYTES = 100e6  # with large values, a round makes fewer gets
 KEY_BYTES_MAX = 511  # LMDB's limit
 APT_HELPER = "/usr/lib/apt/apt-helper"
+LARGE_CACHE_BYTES = 128 << 20  # each of the sets fits into it without compression
+
+clock = time.process_time
 
 
 # -- data -------------------------------------------------------------------------------------------------------------
@@ -124,22 +124,23 @@ def load(rows: Rows, write: Callable[[Rows], object]) -> None:
 @contextlib.contextmanager
 def open_nokv(path: str, rows: Rows, **options: Any) -> Iterator[Store]:
     with nokv.open(path, **options) as db:
-        began = time.process_time()
+        began = clock()
         load(rows, db.put_many)
         db.compact()
-        seconds = time.process_time() - began
+        seconds = clock() - began
     with nokv.open(path, read_only=True, **options) as db:
         yield Store(seconds, db.get, db.scan)
 
 
 @contextlib.contextmanager
-def open_rocksdb(path: str, rows: Rows, *, zstd: bool) -> Iterator[Store]:
-    """The block cache is off, because these sets would fit into it, and most reads of a large store miss it."""
+def open_rocksdb(path: str, rows: Rows, *, zstd: bool = False, cache_bytes: int | None = None) -> Iterator[Store]:
+    """Without `cache_bytes`, RocksDB has its default block cache."""
     options, table = rocksdict.Options(raw_mode=True), rocksdict.BlockBasedOptions()
     options.set_compression_type(rocksdict.DBCompressionType.zstd() if zstd else rocksdict.DBCompressionType.snappy())
     table.set_bloom_filter(10, False)
     table.set_block_size(16384 if zstd else 4096)
-    table.disable_cache()
+    if cache_bytes is not None:
+        table.set_block_cache(rocksdict.Cache(cache_bytes))
     options.set_block_based_table_factory(table)
 
     def write(part: Rows) -> None:
@@ -149,13 +150,13 @@ def open_rocksdb(path: str, rows: Rows, *, zstd: bool) -> Iterator[Store]:
         db.write(batch)
 
     with contextlib.closing(rocksdict.Rdict(path, options)) as db:
-        ends, began = [min(rows), max(rows)], time.process_time()
+        ends, began = [min(rows), max(rows)], clock()
         load(rows, write)
         db.flush()
         write(ends)  # this table overlaps all others, so the compaction rewrites them
         db.flush()
         db.compact_range(None, None)
-        yield Store(time.process_time() - began, db.get, db.items)
+        yield Store(clock() - began, db.get, db.items)
 
 
 @contextlib.contextmanager
@@ -167,9 +168,9 @@ def open_lmdb(path: str, rows: Rows) -> Iterator[Store]:
             txn.cursor().putmulti(part, append=append)
 
     with tempfile.TemporaryDirectory() as other, lmdb.open(other, map_size=1 << 34, sync=False, writemap=True) as env:
-        began = time.process_time()
+        began = clock()
         load(rows, write)
-        seconds = time.process_time() - began
+        seconds = clock() - began
     with lmdb.open(path, map_size=1 << 34, sync=False) as env:
         write(sorted(rows), append=True)
         with env.begin() as txn:
@@ -178,7 +179,8 @@ def open_lmdb(path: str, rows: Rows) -> Iterator[Store]:
 
 STORES: dict[str, Callable[[str, Rows], contextlib.AbstractContextManager[Store]]] = {
     "NoKV": open_nokv,
-    "RocksDB": functools.partial(open_rocksdb, zstd=False),
+    "RocksDB": open_rocksdb,
+    "RocksDB, 128 MiB": functools.partial(open_rocksdb, cache_bytes=LARGE_CACHE_BYTES),
     "LMDB": open_lmdb,
     "NoKV, zstd": functools.partial(open_nokv, compression="zstd"),
     "RocksDB, zstd": functools.partial(open_rocksdb, zstd=True),
@@ -193,9 +195,9 @@ def megabytes(folder: Path) -> float:
 
 
 def rate(items: Iterable[Any], count: int) -> float:
-    began = time.process_time()
+    began = clock()
     collections.deque(items, 0)
-    return count / (time.process_time() - began)
+    return count / (clock() - began)
 
 
 def measure(rows: Rows, rounds: int) -> Figures:
@@ -221,6 +223,7 @@ def measure(rows: Rows, rounds: int) -> Figures:
 RATIOS = {
     "size / RocksDB": ("MB", "NoKV", "RocksDB"),
     "gets / RocksDB": ("get", "NoKV", "RocksDB"),
+    "gets / RocksDB, 128 MiB": ("get", "NoKV", "RocksDB, 128 MiB"),
     "gets / LMDB": ("get", "NoKV", "LMDB"),
     "scans / LMDB": ("scan", "NoKV", "LMDB"),
     "load / RocksDB": ("load", "NoKV", "RocksDB"),
@@ -246,14 +249,6 @@ def ratio_table(found: dict[str, Figures]) -> str:
 def figure_table(found: dict[str, Figures], what: str) -> str:
     show = "{:.1f}".format if what == "MB" else human
     return markdown([TITLES[what], *STORES], ([name, *map(show, f[what].values())] for name, f in found.items()))
-
-
-def machine() -> str:
-    processor = cpuinfo.get_cpu_info().get("brand_raw") or platform.machine()
-    return (
-        f"Measured on {datetime.date.today()}: {processor}, {os.cpu_count()} cores, "
-        f"Python {platform.python_version()}, load average {os.getloadavg()[1]:.1f}."
-    )
 
 
 def main() -> None:

@@ -1,9 +1,9 @@
 """Turns saved runs of pytest-benchmark into Markdown tables, with a column for each engine and our ratio to the best.
 
     python -m bench.report artifacts/bench.json
-    python -m bench.report artifacts/bench.json --publish
+    python -m bench.report artifacts/bench.json --chart gets.svg
 
-`--publish` also rewrites the tables of generated data in docs/benchmarks.md, and draws the chart.
+The chart shows gets per second against the size of the data.
 """
 
 from __future__ import annotations
@@ -15,11 +15,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from bench.manual import ROOT, markdown, publish
+from bench.manual import markdown
 from bench.measures import Shape
 
 OURS = "nokv"
-CHART = "docs/images/gets-by-size.svg"
 RATE = " (ops/s)"
 GET = "get, random keys" + RATE
 
@@ -117,19 +116,10 @@ def draw_chart(tables: dict[str, Table], path: Path) -> None:
         figure.savefig(path, metadata={"Date": None, "Creator": None, "Format": None, "Type": None})
 
 
-def publish_tables(tables: dict[str, Table], machine: str) -> None:
-    if "small" in tables:
-        publish("small", f"{full_table('small', tables['small'])}\n\n{machine}")
-    if grown := [full_table(name, table) for name, table in tables.items() if name not in ("small", "other")]:
-        draw_chart(tables, ROOT / CHART)
-        chart = f"![Random gets per second against the size of the data](images/{Path(CHART).name})"
-        publish("grown", "\n\n".join([chart, *grown, machine]))
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("files", type=Path, nargs="+", help="saved runs; a later one replaces rows of an earlier one")
-    parser.add_argument("--publish", action="store_true", help="update the manual and the chart")
+    parser.add_argument("--chart", type=Path, help="also draw the chart into this SVG file")
     arguments = parser.parse_args()
     runs = [json.loads(file.read_text()) for file in arguments.files]
     tables = tables_of(entry for run in runs for entry in run["benchmarks"])
@@ -139,8 +129,8 @@ def main() -> int:
         f"{info['cpu'].get('count')} cores, Python {info['python_version']}."
     )
     print("\n\n".join([*(full_table(name, table) for name, table in tables.items()), machine]))
-    if arguments.publish:
-        publish_tables(tables, machine)
+    if arguments.chart:
+        draw_chart(tables, arguments.chart)
     return 0
 
 

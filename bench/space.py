@@ -24,9 +24,8 @@ from typing import Any
 import rocksdict
 
 import nokv
-from bench.manual import markdown, publish
+from bench.manual import machine, markdown, publish
 from bench.measures import process_counter
-from bench.real_data import machine
 
 VALUE_BYTES, BATCH = 1000, 1000
 WRITES_PER_S = 100

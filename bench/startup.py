@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 
 import nokv
+from bench.manual import machine
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
@@ -84,6 +85,7 @@ def main() -> None:
     print("| command | median, ms | best, ms |\n|---|---|---|")
     for line, times in zip(COMMANDS, zip(*rounds, strict=True), strict=True):
         print(f"| `{line}` | {statistics.median(times):.0f} | {min(times):.0f} |")
+    print(f"\n{machine()}")
 
 
 if __name__ == "__main__":

@@ -24,8 +24,8 @@ import lmdb
 import rocksdict
 
 import nokv
-from bench.manual import markdown, publish
-from bench.real_data import machine, source_files
+from bench.manual import machine, markdown, publish
+from bench.real_data import source_files
 from bench.report import shown
 
 RECORDS, VALUE_BYTES = 1_000_000, 1000

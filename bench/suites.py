@@ -8,8 +8,10 @@ must use only what the last release offers too.
 from __future__ import annotations
 
 import contextlib
+import gc
 import itertools
 import json
+import math
 import os
 import random
 import signal
@@ -21,9 +23,11 @@ from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import nokv
 from bench import cache, cluster, interpreters, measures, real_data, redis_gateway, shared, steady
+from bench.instructions import InstructionClock, counting
 from bench.redis_servers import Gateway
 
 Figures = dict[str, float]
@@ -39,6 +43,7 @@ def small_store(folder: Path) -> Workloads:
         return {f"{interpreters.ROWS[method]} (ops/s)": (result.operations or 1) / result.seconds}
 
     with contextlib.closing(measures.SmallStore("nokv", folder)) as store:
+        store.PUT_SECONDS_MAX = math.inf  # Both builds must do the same work, even under valgrind.
         for method in interpreters.ROWS:
             yield partial(turn, method)
 
@@ -240,10 +245,26 @@ def move_to_first_processor() -> None:
     os.sched_setaffinity(0, allowed)
 
 
+def count_instructions(workload: Callable[[], Figures], clock: InstructionClock) -> Figures:
+    """Run a turn with `clock`, and return its figures with the instructions of one operation in place of each rate."""
+    workload()  # The first calls import modules, and the interpreter specializes its code during them.
+    gc.collect()  # A full collection should not fall into the turn of only one build.
+    with patch.object(measures, "clock", clock), patch.object(real_data, "clock", clock), counting():
+        figures = workload()
+    counts = {}
+    for name, figure in figures.items():
+        if name.endswith("/s)"):
+            counts[f"{name.rpartition(' (')[0]} (instructions)"] = 1 / figure
+        else:
+            counts[name] = figure
+    return counts
+
+
 def main() -> None:
     """Answer each line of the standard input with one line of JSON.
 
     "next" prepares the next workload, and answers whether there is one. "turn" runs it, and answers with its figures.
+    "count" does the same in instructions, if the process runs under `bench.instructions.VALGRIND`.
     """
     suite, build = sys.argv[1:]
     if Path(nokv.__path__[0]).parent != Path(build):
@@ -253,10 +274,13 @@ def main() -> None:
         contextlib.closing(SUITES[suite](Path(folder))) as workloads,
     ):
         workload = None
+        clock = InstructionClock()
         for request in sys.stdin:
             if request.strip() == "next":
                 workload = next(workloads, None)
                 print(json.dumps(workload is not None), flush=True)
+            elif request.strip() == "count":
+                print(json.dumps(count_instructions(workload, clock)), flush=True)
             else:
                 move_to_first_processor()
                 print(json.dumps(workload()), flush=True)

@@ -18,6 +18,14 @@ def test_a_machine_that_slows_down_makes_no_difference():
     assert not Row("get (ops/s)", [100, 100, 100, 50, 50], [100, 100, 50, 50, 50]).differs()
 
 
+@pytest.mark.parametrize(
+    ("cost", "counted", "differs"),
+    [(104, True, False), (106, True, True), (94, True, True), (124, False, False), (126, False, True)],
+)
+def test_counts_differ_by_a_twentieth_and_times_by_a_quarter(cost, counted, differs):
+    assert Row("get (cost)", [cost], [100], counted=counted).differs() == differs
+
+
 @pytest.mark.parametrize(("pairs", "ranks"), [(5, (1, 5)), (8, (2, 7)), (20, (6, 15))])
 def test_the_interval_is_that_of_the_sign_test(pairs, ranks):
     assert row_with(list(range(1, pairs + 1))).interval() == ranks
