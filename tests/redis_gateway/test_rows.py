@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from msgspec import msgpack
 
 import nokv
 from nokv._ext.redis.dispatch import PAUSE, Session
@@ -20,7 +21,7 @@ from nokv._ext.redis.ranks import Ranked
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.snapshot import RowsMissing, SnapshotRows
 from nokv._ext.redis.step import Step
-from nokv.errors import ReadOnly
+from nokv.errors import InvariantError, ReadOnly
 from nokv.redis.commands.cursors import CURSOR_PERIOD_MS
 from nokv.redis.core.call import Call
 from nokv.redis.core.settings import Settings
@@ -142,12 +143,42 @@ def test_ranks_are_those_of_a_sorted_list_in_a_deep_tree(steps, seed):
         ranked = Ranked(call, entry)
         ranked.run_max = ranked.children_max = 3
         ranked.change(added=drawn - (set(model) - set(removed)), removed=removed)
+        ranked.check()
         call.write_to(steps.db)
         model = sorted(set(model) - set(removed) | drawn)
         ranked = Ranked(steps.new_call(), entry)
         assert ranked.slice(at, min(at + 9, len(model))) == model[at : at + 9]
         assert all(ranked.rank(item) == bisect_left(model, item) for item in [*drawn, *removed])
     assert len(steps.db) == 0
+
+
+@pytest.mark.parametrize(
+    ("nodes", "invariant"),
+    [
+        ({1: None}, "every child exists"),
+        ({1: [[b"c"], [2, 1], []]}, "counts add up"),
+        ({1: [[b"b"], [2, 2], []]}, "separators divide"),
+        ({1: [[], [2, 2], []]}, "one separator between"),
+        ({1: [[b"c", b"x"], [2, 2, 0], []]}, "empty child"),
+        ({1: [[], [4], []]}, "full run"),
+        ({1: [[b"b", b"c", b"d"], [1, 1, 1, 1], []]}, "full node"),
+        ({1: [[], [4], [1]]}, "one parent"),
+        ({1: [[], [4], [5]], 5: [[b"c"], [2, 2], []]}, "future nodes"),
+        ({1: [[b"c"], [2, 2], [2, 3]], 2: [[], [2], []], 3: [[], [2], [4]], 4: [[], [2], []]}, "same depth"),
+        ({2: [[], [1], []]}, "reachable"),
+    ],
+)
+def test_the_check_notices_a_damaged_tree(steps, nodes, invariant):
+    call, entry = steps.new_call(), Entry(b"k", layout.SET, b"rows")
+    ranked = Ranked(call, entry)
+    ranked.run_max = ranked.children_max = 3
+    ranked.change(added=[b"a", b"b", b"c", b"d"])
+    entry.fields = [4]  # the number of the newest node
+    ranked.check()
+    for number, node in nodes.items():
+        call.step.put(b"rowsn" + number.to_bytes(8), node and msgpack.encode(node))
+    with pytest.raises(InvariantError, match=invariant):
+        ranked.check()
 
 
 async def test_one_member_never_costs_the_whole_collection(steps):

@@ -13,24 +13,35 @@ from libc.stdlib cimport calloc, free
 from libc.string cimport memcpy
 
 from nokv._ext.base.filter cimport key_hash
-from nokv._ext.redis.rows cimport after, joined, load_number, numbered, store_number
+from nokv._ext.redis.rows cimport after, joined, load_number, numbered, part, store_number
 from nokv._ext.redis.step cimport Step
 from nokv._ext.redis.text cimport read_integer
 
 from nokv._ext.redis.replies import CommandError
 from nokv.errors import Corruption
 
-cdef enum:
-    HEAD_BYTES = 13                     # kind, expiry, stamp
+cdef enum:                              # the layout of a head, whose first byte is its kind
+    EXPIRY_AT = 1
+    STAMP_AT = 9
+    HEAD_BYTES = 13                     # A short string's value follows. Other kinds continue with the id of their rows.
     ID_BYTES = 12
+    SIZE_AT = 25
+    FIELDS_AT = 33
+    FIELDS_MAX = 6
+
+cdef enum:                              # the layout of a sorted set's row of bounds, which begins with a stamp
+    LOWEST_SIZE_AT = 4
+    LOWEST_AT = 5                       # the highest bound follows the lowest
+
+cdef enum:
     USES_MAX = 31
     USE_DECAY_MS = 60000
 
 cdef int64_t DELETED_AT_ONCE_MAX = 32
 _KNOBS = {"DELETED_AT_ONCE_MAX": <size_t>&DELETED_AT_ONCE_MAX}
 
-cdef int[8] FIELD_COUNTS = [0, 0, 0, 1, 1, 1, 6, 1]
-cdef tuple EVENT_CLASSES = tuple("$$hszlt")
+cdef int[8] FIELD_COUNTS = [0, 0, 0, 1, 1, 1, 6, 1]     # by stored kind
+cdef tuple EVENT_CLASSES = tuple("$$hszlt")             # by kind
 
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 SPACES = b"\xffRd"
@@ -46,15 +57,20 @@ cdef int64_t parse_integer(bytes word) except? -1:
 
 
 cdef int64_t checked_sum(int64_t before, int64_t change) except? -1:
-    if before > INT64_MAX - change if change > 0 else before < INT64_MIN - change:
+    cdef bint too_high = change > 0 and before > INT64_MAX - change
+    cdef bint too_low = change < 0 and before < INT64_MIN - change
+    if too_high or too_low:
         raise CommandError("ERR increment or decrement would overflow")
     return before + change
 
 
 cdef void index_range(int64_t* start, int64_t* stop, int64_t size) noexcept:
     """Turn two inclusive indexes, which count from the end if negative, into the bounds of a slice."""
-    start[0] = max(start[0] + size, 0) if start[0] < 0 else start[0]
-    stop[0] = min(stop[0] + size if stop[0] < 0 else stop[0], size - 1) + 1
+    if start[0] < 0:
+        start[0] = max(start[0] + size, 0)
+    if stop[0] < 0:
+        stop[0] += size
+    stop[0] = min(stop[0], size - 1) + 1
     if start[0] >= stop[0]:
         start[0] = stop[0] = 0
 
@@ -72,8 +88,11 @@ cdef class Space:
     def __cinit__(self, number):
         self.number = number
         self.prefix = SPACES + number.to_bytes(4, "big")
-        self.counters, self.expiries, self.field_expiries = self.prefix + b"c", self.prefix + b"e", self.prefix + b"f"
-        self.heads, self.members = self.prefix + b"k", self.prefix + b"m"
+        self.counters = self.prefix + b"c"
+        self.expiries = self.prefix + b"e"
+        self.field_expiries = self.prefix + b"f"
+        self.heads = self.prefix + b"k"
+        self.members = self.prefix + b"m"
 
 
 @cython.final
@@ -98,58 +117,123 @@ cdef class Entry:
 
     @fields.setter
     def fields(self, values):
-        for at in range(min(len(values), 6)):
+        for at in range(min(len(values), <Py_ssize_t>FIELDS_MAX)):
             self.numbers[at] = values[at]
 
 
 cdef inline void initialize(Entry entry, bytes key, int kind, bytes rows) noexcept:
-    entry.key, entry.kind, entry.value, entry.rows, entry.stored_expiry = key, kind, b"", rows, NOT_STORED
+    entry.key = key
+    entry.kind = kind
+    entry.value = b""
+    entry.rows = rows
+    entry.stored_expiry = NOT_STORED
     if kind == LIST:
-        entry.numbers[0] = <uint64_t>1 << 63
+        entry.numbers[0] = <uint64_t>1 << 63    # the number of the first element, with room to grow at both ends
+
+
+cdef inline int stored_kind(Entry entry) except -1:
+    if not len(entry.rows):
+        return SHORT_STRING
+    if entry.field_expiry_ms:
+        return EXPIRING_HASH
+    return entry.kind & 7               # Python code can set `kind`, and it is an index into FIELD_COUNTS
+
+
+cdef inline Py_ssize_t field_offset(int index) noexcept:
+    return FIELDS_AT + 8 * index
 
 
 cpdef bytes encode_head(Entry entry):
-    cdef char[HEAD_BYTES + ID_BYTES + 7 * 8] head
-    cdef int at, kind = EXPIRING_HASH if entry.field_expiry_ms else entry.kind & 7
-    cdef Py_ssize_t prefix_bytes = len(entry.rows)
-    head[0] = kind if prefix_bytes else SHORT_STRING
-    store_number(&head[1], entry.expires_ms, 8)
-    store_number(&head[9], entry.stamp, 4)
-    if not prefix_bytes:
+    cdef char[FIELDS_AT + 8 * FIELDS_MAX] head
+    cdef int kind = stored_kind(entry)
+    cdef int at
+    head[0] = kind
+    store_number(&head[EXPIRY_AT], entry.expires_ms, 8)
+    store_number(&head[STAMP_AT], entry.stamp, 4)
+    if kind == SHORT_STRING:
         return joined(b"", head, HEAD_BYTES, entry.value)
-    if prefix_bytes < ID_BYTES:
+    cdef Py_ssize_t id_at = len(entry.rows) - ID_BYTES
+    if id_at < 0:
         raise ValueError("the prefix of a key's rows must end with an id")
-    memcpy(&head[HEAD_BYTES], PyBytes_AS_STRING(entry.rows) + prefix_bytes - ID_BYTES, ID_BYTES)
-    store_number(&head[25], entry.size, 8)
-    for at in range(FIELD_COUNTS[kind]):
-        store_number(&head[33 + 8 * at], entry.field_expiry_ms if kind == EXPIRING_HASH else entry.numbers[at], 8)
-    return PyBytes_FromStringAndSize(head, 33 + 8 * FIELD_COUNTS[kind])
+    memcpy(&head[HEAD_BYTES], PyBytes_AS_STRING(entry.rows) + id_at, ID_BYTES)
+    store_number(&head[SIZE_AT], entry.size, 8)
+    if kind == EXPIRING_HASH:
+        store_number(&head[FIELDS_AT], entry.field_expiry_ms, 8)
+    else:
+        for at in range(FIELD_COUNTS[kind]):
+            store_number(&head[field_offset(at)], entry.numbers[at], 8)
+    return PyBytes_FromStringAndSize(head, field_offset(FIELD_COUNTS[kind]))
 
 
 cpdef Entry decode_head(Space space, bytes key, bytes head):
-    cdef Py_ssize_t size = len(head)
+    """Return the entry of a stored head. Raise Corruption if the head is not valid."""
+    if len(head) < HEAD_BYTES:
+        damaged_head(key)
     cdef const char* data = PyBytes_AS_STRING(head)
-    cdef int at, kind = <uint8_t>data[0]
     cdef Entry entry = Entry.__new__(Entry)
-    cdef bint sound = size >= HEAD_BYTES and kind <= EXPIRING_HASH
-    if sound and kind == SHORT_STRING:
-        entry.kind, entry.value, entry.rows, entry.size = STRING, after(head, HEAD_BYTES), b"", size - HEAD_BYTES
-    elif sound and size == 33 + 8 * FIELD_COUNTS[kind]:
-        entry.kind, entry.value, entry.rows = kind, b"", joined(space.members, data + HEAD_BYTES, ID_BYTES, b"")
-        entry.size = load_number(data + 25, 8)
-        for at in range(FIELD_COUNTS[kind]):
-            entry.numbers[at] = load_number(data + 33 + 8 * at, 8)
-        if kind == EXPIRING_HASH:
-            entry.kind = HASH
-            entry.field_expiry_ms = entry.stored_field_expiry = entry.numbers[0]
-            sound = entry.field_expiry_ms > 0
+    entry.key = key
+    entry.stamp = load_number(data + STAMP_AT, 4)
+    entry.expires_ms = load_number(data + EXPIRY_AT, 8)
+    if entry.expires_ms < 0:
+        damaged_head(key)
+    entry.stored_expiry = entry.expires_ms
+    if data[0] == SHORT_STRING:
+        entry.kind = STRING
+        entry.value = after(head, HEAD_BYTES)
+        entry.rows = b""
+        entry.size = len(head) - HEAD_BYTES
     else:
-        sound = False
-    if not sound or entry.size < 0 or <uint8_t>data[1] > 127:
-        raise Corruption(f"the head of the Redis key {key[:64]!r} is damaged")
-    entry.key, entry.stamp = key, load_number(data + 9, 4)
-    entry.expires_ms = entry.stored_expiry = load_number(data + 1, 8)
+        decode_head_with_rows(entry, space, data, len(head))
     return entry
+
+
+cdef inline int decode_head_with_rows(Entry entry, Space space, const char* head, Py_ssize_t size) except -1:
+    """Fill in the kind, the rows, the size and the fields of a collection or a long string."""
+    cdef int kind = <uint8_t>head[0]
+    cdef int at
+    if kind > EXPIRING_HASH or size != field_offset(FIELD_COUNTS[kind]):
+        damaged_head(entry.key)
+    entry.kind = kind
+    entry.value = b""
+    entry.rows = joined(space.members, head + HEAD_BYTES, ID_BYTES, b"")
+    entry.size = load_number(head + SIZE_AT, 8)
+    if entry.size < 0:
+        damaged_head(entry.key)
+    for at in range(FIELD_COUNTS[kind]):
+        entry.numbers[at] = load_number(head + field_offset(at), 8)
+    if kind == EXPIRING_HASH:
+        entry.kind = HASH
+        entry.field_expiry_ms = entry.numbers[0]
+        if entry.field_expiry_ms <= 0:
+            damaged_head(entry.key)
+        entry.stored_field_expiry = entry.field_expiry_ms
+    return 0
+
+
+cdef int damaged_head(bytes key) except -1:
+    raise Corruption(f"the head of the Redis key {key[:64]!r} is damaged")
+
+
+cdef inline bytes bounds_row(Entry entry):
+    return entry.rows + b"l"
+
+
+cdef bytes encode_bounds(Entry entry):
+    cdef char[LOWEST_AT] header
+    store_number(header, entry.stamp, 4)
+    header[LOWEST_SIZE_AT] = <char>len(entry.lowest)
+    return joined(b"", header, LOWEST_AT, entry.lowest + entry.highest)
+
+
+cdef int decode_bounds(Entry entry, bytes bounds) except -1:
+    """Set the entry's bounds, unless they were written for another version of its head."""
+    if len(bounds) <= LOWEST_AT or load_number(bounds, 4) != entry.stamp:
+        return 0
+    cdef const uint8_t* header = bounds
+    cdef Py_ssize_t highest_at = LOWEST_AT + header[LOWEST_SIZE_AT]
+    entry.lowest = part(bounds, LOWEST_AT, highest_at)
+    entry.highest = after(bounds, highest_at)
+    return 0
 
 
 @cython.final
@@ -163,10 +247,13 @@ cdef class Stats:
 
     def record(self, unsigned int index, *, uint64_t ns=0, bint rejected=False, bint failed=False):
         cdef CommandCounts* counts = &self.commands[index % COMMANDS_MAX]
-        counts.calls += not rejected
         counts.ns += ns
-        counts.rejected += rejected
-        counts.failed += failed
+        if rejected:
+            counts.rejected += 1
+        else:
+            counts.calls += 1
+        if failed:
+            counts.failed += 1
 
     def add(self, Stats other not None):
         cdef int at
@@ -179,8 +266,35 @@ cdef class Stats:
             self.commands[at].failed += other.commands[at].failed
 
 
+cdef inline uint64_t new_slot(int64_t used_ms, uint64_t uses) noexcept nogil:
+    """Return a slot of a UseTable. The time is in the high bits, so an older slot is a smaller number."""
+    return <uint64_t>used_ms << 8 | uses
+
+
+cdef inline int64_t idle_ms(uint64_t slot, int64_t now_ms) noexcept nogil:
+    cdef int64_t used_ms = slot >> 8
+    return max(now_ms - used_ms, 0)
+
+
 cdef inline uint64_t decayed_uses(uint64_t slot, int64_t now_ms) noexcept nogil:
-    return max(<int64_t>(slot & 255) - max(now_ms - <int64_t>(slot >> 8), 0) // USE_DECAY_MS, 0)
+    """Return the slot's count, less one for each USE_DECAY_MS since its last use."""
+    cdef int64_t uses = slot & 255
+    cdef int64_t decay = idle_ms(slot, now_ms) // USE_DECAY_MS
+    return max(uses - decay, 0)
+
+
+cdef inline uint64_t first_index(uint64_t digest, uint64_t mask) noexcept nogil:
+    return digest & mask
+
+
+cdef inline uint64_t second_index(uint64_t digest, uint64_t mask) noexcept nogil:
+    return (digest >> 32) & mask
+
+
+cdef inline void record_use(uint64_t* slot, int64_t now_ms, uint64_t uses) noexcept nogil:
+    """Set the slot's time and count. It keeps a higher count, which belongs to another key."""
+    uses = max(uses, decayed_uses(slot[0], now_ms))
+    slot[0] = new_slot(now_ms, uses)
 
 
 cdef inline uint64_t digest_of(bytes head_row) except? 0:
@@ -194,31 +308,49 @@ cdef inline int duration_rank(int64_t ms) noexcept nogil:
 
 
 cdef inline int slot_rank(uint64_t slot, int64_t now_ms, bint by_count) noexcept nogil:
-    cdef int recency = 255 - duration_rank(now_ms - <int64_t>(slot >> 8)) if slot else 0
-    return decayed_uses(slot, now_ms) * 8 + recency // 32 if by_count else recency
+    if not slot:
+        return 0
+    cdef int recency = 255 - duration_rank(idle_ms(slot, now_ms))
+    if by_count:                        # five bits of the count, and three of the recency to break ties
+        return decayed_uses(slot, now_ms) * 8 + recency // 32
+    return recency
+
+
+cdef inline int random_rank(uint64_t digest, int64_t now_ms) noexcept nogil:
+    """Return one of only 16 ranks, so that a step finds many keys with a low one."""
+    cdef uint64_t mixed = (digest ^ <uint64_t>now_ms) * 0x9E3779B97F4A7C15ULL
+    return mixed >> 60
+
+
+cdef inline int peer_rank(bytes slot_ranks, uint64_t digest) except -1:
+    """Return a key's rank in a result of `UseTable.ranks`."""
+    cdef uint64_t mask = len(slot_ranks) - 1
+    cdef uint8_t first = slot_ranks[first_index(digest, mask)]
+    cdef uint8_t second = slot_ranks[second_index(digest, mask)]
+    return min(first, second)
 
 
 def eviction_ranks(Space space not None, list page not None, str policy not None, int64_t now_ms, UseTable uses, peer_ranks):
     """Return the rank of each (row, head) of a page. It is a number from 0 to 255, and lower ones are evicted first.
 
     `peer_ranks` are results of `UseTable.ranks` at other gateways."""
-    cdef bint by_expiry = policy.endswith("ttl"), by_count = policy.endswith("lfu")
+    cdef bint by_expiry = policy.endswith("ttl")
+    cdef bint by_count = policy.endswith("lfu")
     cdef bint by_chance = uses is None or policy.endswith("random")
     cdef list ranks = []
     cdef bytes row, head, theirs
-    cdef uint64_t digest, mask
+    cdef uint64_t digest
     cdef int rank
     for row, head in page:
         digest = digest_of(row)
         if by_expiry:
             rank = duration_rank(decode_head(space, row, head).expires_ms - now_ms)
-        elif by_chance:                 # There are few ranks, so that a step finds many keys with a low one.
-            rank = (digest ^ <uint64_t>now_ms) * 0x9E3779B97F4A7C15ULL >> 60
+        elif by_chance:
+            rank = random_rank(digest, now_ms)
         else:
             rank = slot_rank(uses.last_use(digest), now_ms, by_count)
             for theirs in peer_ranks:
-                mask = len(theirs) - 1
-                rank = max(rank, min(<uint8_t>theirs[digest & mask], <uint8_t>theirs[digest >> 32 & mask]))
+                rank = max(rank, peer_rank(theirs, digest))
         ranks.append(rank)
     return ranks
 
@@ -231,7 +363,8 @@ cdef class UseTable:
     estimate: a key can look more recently used than it is, but never less."""
 
     def __cinit__(self, unsigned int bits):
-        self.mask, self.random = (<uint64_t>1 << min(bits, 30u)) - 1, 0x9E3779B97F4A7C15
+        self.mask = (<uint64_t>1 << min(bits, 30u)) - 1
+        self.random = 0x9E3779B97F4A7C15
         self.slots = <uint64_t*>calloc(self.mask + 1, sizeof(uint64_t))
         if self.slots == NULL:
             raise MemoryError()
@@ -243,17 +376,21 @@ cdef class UseTable:
         return self.mask + 1
 
     cdef uint64_t last_use(self, uint64_t digest) noexcept:
-        return min(self.slots[digest & self.mask], self.slots[digest >> 32 & self.mask])
+        cdef uint64_t first = self.slots[first_index(digest, self.mask)]
+        cdef uint64_t second = self.slots[second_index(digest, self.mask)]
+        return min(first, second)
 
     cdef int touch(self, bytes head_row, int64_t now_ms) except -1:
-        cdef uint64_t digest = digest_of(head_row), uses = decayed_uses(self.last_use(digest), now_ms)
-        cdef uint64_t* slot
-        cdef int shift
+        """Record a use of a key. The chance that its count rises halves with every second rise."""
+        cdef uint64_t digest = digest_of(head_row)
+        cdef uint64_t uses = decayed_uses(self.last_use(digest), now_ms)
+        cdef uint64_t one_in = 1 << (uses // 2)
         self.random = self.random * 6364136223846793005ULL + 1442695040888963407ULL
-        uses += uses < USES_MAX and (self.random >> 40) & ((1 << uses // 2) - 1) == 0
-        for shift in range(0, 64, 32):
-            slot = &self.slots[digest >> shift & self.mask]
-            slot[0] = <uint64_t>now_ms << 8 | max(uses, decayed_uses(slot[0], now_ms))
+        cdef uint64_t drawn = (self.random >> 40) & (one_in - 1)
+        if drawn == 0 and uses < USES_MAX:
+            uses += 1
+        record_use(&self.slots[first_index(digest, self.mask)], now_ms, uses)
+        record_use(&self.slots[second_index(digest, self.mask)], now_ms, uses)
         return 0
 
     def ranks(self, int64_t now_ms, bint by_count):
@@ -279,14 +416,20 @@ cdef class SharedState:
     `held_keys` are those of a directory's long command that writes, while there is one."""
 
     def __init__(self, first_id, *, bint has_peers):
-        self.id_high, self.id_low, self.stamp = first_id >> 64, first_id & 0xFFFFFFFFFFFFFFFF, first_id & 0xFFFFFFFF
-        self.has_peers, self.events, self.stats, self.slow_ns = has_peers, "", Stats(), -1
+        self.id_high = first_id >> 64
+        self.id_low = first_id & 0xFFFFFFFFFFFFFFFF
+        self.stamp = first_id & 0xFFFFFFFF
+        self.has_peers = has_peers
+        self.events = ""
+        self.stats = Stats()
+        self.slow_ns = -1
         self.room_bytes = INT64_MAX
 
     cdef bytes next_id(self):
         cdef char[ID_BYTES] digits
         self.id_low += 1
-        self.id_high += self.id_low == 0
+        if self.id_low == 0:
+            self.id_high += 1
         store_number(digits, self.id_high, 4)
         store_number(&digits[4], self.id_low, 8)
         return PyBytes_FromStringAndSize(digits, ID_BYTES)
@@ -294,13 +437,6 @@ cdef class SharedState:
     def new_id(self):
         """Return 12 bytes that no gateway has used before."""
         return self.next_id()
-
-
-cdef bytes new_prefix(Keyspace keyspace):
-    cdef bytes prefix = keyspace.space.members + keyspace.state.next_id()
-    if keyspace.step.source_prefetch is not None:       # Each dry run draws another id, so fetching its rows would never end.
-        keyspace.step.source.unused_prefixes.add(prefix)
-    return prefix
 
 
 cdef class Keyspace:
@@ -314,8 +450,15 @@ cdef class Keyspace:
     """
 
     def __init__(self, SharedState state not None, Step step not None):
-        self.state, self.step, self.stats, self.spaces, self.events = state, step, state.stats, state.spaces, state.events
-        self.slot, self.changed, self.expired, self.messages = b"\0", [], [], []
+        self.state = state
+        self.step = step
+        self.stats = state.stats
+        self.spaces = state.spaces
+        self.events = state.events
+        self.slot = b"\0"
+        self.changed = []
+        self.expired = []
+        self.messages = []
         self.use(0)
 
     @property
@@ -323,7 +466,8 @@ cdef class Keyspace:
         return self.step.now_ms
 
     cdef int use(self, int db) except -1:
-        self.space, self.db = <Space?>self.spaces[db], db
+        self.space = <Space?>self.spaces[db]
+        self.db = db
         return 0
 
     def select(self, int db):
@@ -343,20 +487,14 @@ cdef class Keyspace:
                 self.heads_read[row] = head
         elif self.state.held_keys is not None and not self.counts_hits and key in self.state.held_keys:
             raise KeyHeld
-        if entry is not None and 0 < entry.expires_ms < self.step.now_ms:
-            self.needs_write = True
-            self.remove_key(entry)
-            self.expired.append(self.changed.pop())     # not a change for WATCH: clients saw the key as absent before
-            self.emit("x", b"expired", key)
-            entry = None
-        elif entry is not None and 0 < entry.field_expiry_ms < self.step.now_ms:
-            self.needs_write = True
-            self.expire_fields(entry)
-            entry = entry if entry.size else None
+        if entry is not None and (entry.expires_ms or entry.field_expiry_ms):
+            entry = without_expired(self, entry)
         if entry is None:
-            self.stats.misses += self.counts_hits
+            if self.counts_hits:
+                self.stats.misses += 1
             return None
-        self.stats.hits += self.counts_hits
+        if self.counts_hits:
+            self.stats.hits += 1
         if self.state.uses is not None:
             self.state.uses.touch(row, self.step.now_ms)
         if kind != ANY_KIND and entry.kind != kind:
@@ -369,7 +507,9 @@ cdef class Keyspace:
 
     cdef Entry open_key(self, bytes key, int kind):
         cdef Entry entry = self.lookup_key(key, kind)
-        return self.replace_key(key, kind, None) if entry is None else entry
+        if entry is None:
+            return self.replace_key(key, kind, None)
+        return entry
 
     def lookup(self, Entry entry not None, bytes tag not None, names):
         """Return the values of these rows of a collection, with None for those that do not exist."""
@@ -387,15 +527,14 @@ cdef class Keyspace:
         A cluster keeps deleted rows for a while, and a scan has to step over them. The bounds let the scan of a queue
         skip its finished jobs. They count only if their row has the stamp of the head, because a directory and a gateway
         of release 0.2.0 change the set without updating them."""
-        cdef bytes row
-        cdef Py_ssize_t middle
         if entry.lowest is not None:
             return 0
         entry.lowest = entry.highest = b""
-        row = self.step.get(entry.rows + b"l") if entry.size else None
-        if row is not None and len(row) > 5 and load_number(row, 4) == entry.stamp:
-            middle = 5 + <uint8_t>row[4]
-            entry.lowest, entry.highest = row[5:middle], row[middle:]
+        if not entry.size:
+            return 0
+        cdef bytes bounds = self.step.get(bounds_row(entry))
+        if bounds is not None:
+            decode_bounds(entry, bounds)
         return 0
 
     # -- writing ------------------------------------------------------------------------------------------------------
@@ -405,10 +544,12 @@ cdef class Keyspace:
 
     cdef Entry replace_key(self, bytes key, int kind, Entry old):
         cdef Entry entry = Entry.__new__(Entry)
-        initialize(entry, key, kind, b"" if kind == STRING else new_prefix(self))
+        cdef bytes rows = b"" if kind == STRING else new_prefix(self)
+        initialize(entry, key, kind, rows)
         if old is not None:
             self.free_rows(old)
-            entry.stored_expiry, entry.stored_field_expiry = old.stored_expiry, old.stored_field_expiry
+            entry.stored_expiry = old.stored_expiry
+            entry.stored_field_expiry = old.stored_field_expiry
         return entry
 
     def new_rows(self):
@@ -422,27 +563,20 @@ cdef class Keyspace:
     cdef int save_key(self, Entry entry, bytes event, bint restamp) except -1:
         cdef bint emptied = not entry.size and STRING < entry.kind < STREAM
         cdef bint bounded = entry.kind == ZSET and self.state.has_peers
-        cdef char[5] stamp
         if bounded:
             self.load_bounds(entry)
         if not emptied:
             if restamp:
                 self.state.stamp += 1
                 entry.stamp = self.state.stamp
-            self.step.put(joined(self.space.heads, b"", 0, entry.key), encode_head(entry))
-            self.changed.append((self.db, entry.key))
-            if entry.expires_ms != entry.stored_expiry:
-                self.account(entry, entry.expires_ms)
-            if entry.field_expiry_ms != entry.stored_field_expiry:
-                self.index_field_expiry(entry, entry.field_expiry_ms)
+            write_head(self, entry)
             if bounded and entry.highest:
-                store_number(stamp, <uint64_t>entry.stamp << 8 | len(entry.lowest), 5)
-                self.step.put(entry.rows + b"l", joined(b"", stamp, 5, entry.lowest + entry.highest))
+                self.step.put(bounds_row(entry), encode_bounds(entry))
         if self.events and event:
             self.emit(EVENT_CLASSES[entry.kind], event, entry.key)
         if emptied and entry.stored_expiry != NOT_STORED:
             if bounded:
-                self.step.put(entry.rows + b"l", None)
+                self.step.put(bounds_row(entry), None)
             self.drop_head(entry)
             self.emit("g", b"del", entry.key)
         return 0
@@ -489,32 +623,21 @@ cdef class Keyspace:
         self.step.put(numbered(TRASH, self.step.now_ms + after_ms, prefix), b"")
 
     cdef int account(self, Entry entry, int64_t expiry) except -1:
-        """Keep the expiry index and the counts of the database in step with the head."""
+        """Keep the expiry index and the counts of the database in step with the head.
+
+        `expiry` is that of the new head, or NOT_STORED if the head has been removed."""
         cdef int64_t before = entry.stored_expiry
-        cdef uint64_t keys = (expiry >= 0) - (before >= 0), expiring = (expiry > 0) - (before > 0)
-        cdef bytes row, old
-        cdef char[16] counts
+        cdef int added_keys = key_count(expiry) - key_count(before)
+        cdef int added_expiring = expiring_count(expiry) - expiring_count(before)
         entry.stored_expiry = expiry
         if before > 0:
             self.step.put(numbered(self.space.expiries, before, entry.key), None)
         if expiry > 0:
             self.step.put(numbered(self.space.expiries, expiry, entry.key), b"")
-        if keys or expiring:
-            row = joined(self.space.counters, b"", 0, self.slot)
-            old = self.step.get(row) or bytes(16)
-            if len(old) != 16:
-                raise Corruption("the key count of a Redis database is damaged")
-            store_number(counts, load_number(old, 8) + keys, 8)
-            store_number(&counts[8], load_number(PyBytes_AS_STRING(old) + 8, 8) + expiring, 8)
-            self.step.put(row, PyBytes_FromStringAndSize(counts, 16))
+        if added_keys or added_expiring:
+            add_to_counts(self, added_keys, added_expiring)
         if before == NOT_STORED:
-            if self.state.uses is not None:
-                self.state.uses.touch(self.space.heads + entry.key, self.step.now_ms)
-            if self.has_watch_markers:
-                row = WATCH_MARKERS + bytes([self.db]) + entry.key
-                if self.step.get(row) is not None:
-                    self.step.put(row, None)
-            self.emit("n", b"new", entry.key)
+            announce_new_key(self, entry.key)
         return 0
 
     cdef int index_field_expiry(self, Entry entry, int64_t expiry) except -1:
@@ -536,3 +659,75 @@ cdef class Keyspace:
             if "E" in self.events:
                 self.publish(b"c__keyevent@%d__:%b" % (self.db, event), key)
         return 0
+
+
+# -- the private steps of a Keyspace ----------------------------------------------------------------------------------
+cdef bytes new_prefix(Keyspace keyspace):
+    cdef bytes prefix = keyspace.space.members + keyspace.state.next_id()
+    if keyspace.step.source_prefetch is not None:       # Each dry run draws another id, so fetching its rows would never end.
+        keyspace.step.source.unused_prefixes.add(prefix)
+    return prefix
+
+
+cdef inline Entry without_expired(Keyspace keyspace, Entry entry):
+    """Remove the key or those of its fields that have expired. Return the entry, or None if nothing is left."""
+    if 0 < entry.expires_ms < keyspace.step.now_ms:
+        keyspace.needs_write = True
+        keyspace.remove_key(entry)
+        removal = keyspace.changed.pop()    # not a change for WATCH: clients saw the key as absent before
+        keyspace.expired.append(removal)
+        keyspace.emit("x", b"expired", entry.key)
+        return None
+    if 0 < entry.field_expiry_ms < keyspace.step.now_ms:
+        keyspace.needs_write = True
+        keyspace.expire_fields(entry)
+        if not entry.size:
+            return None
+    return entry
+
+
+cdef inline int write_head(Keyspace keyspace, Entry entry) except -1:
+    """Write the head, and update the indexes and counts that depend on it."""
+    cdef bytes row = joined(keyspace.space.heads, b"", 0, entry.key)
+    keyspace.step.put(row, encode_head(entry))
+    keyspace.changed.append((keyspace.db, entry.key))
+    if entry.expires_ms != entry.stored_expiry:
+        keyspace.account(entry, entry.expires_ms)
+    if entry.field_expiry_ms != entry.stored_field_expiry:
+        keyspace.index_field_expiry(entry, entry.field_expiry_ms)
+    return 0
+
+
+cdef inline int key_count(int64_t stored_expiry) noexcept:
+    return 1 if stored_expiry >= 0 else 0
+
+
+cdef inline int expiring_count(int64_t stored_expiry) noexcept:
+    return 1 if stored_expiry > 0 else 0
+
+
+cdef inline int add_to_counts(Keyspace keyspace, int added_keys, int added_expiring) except -1:
+    """Change the numbers of keys and of expiring keys in this step's counter row. They wrap around below zero."""
+    cdef bytes row = joined(keyspace.space.counters, b"", 0, keyspace.slot)
+    cdef bytes old = keyspace.step.get(row) or bytes(16)
+    if len(old) != 16:
+        raise Corruption("the key count of a Redis database is damaged")
+    cdef uint64_t keys = load_number(old, 8)
+    cdef uint64_t expiring = load_number(PyBytes_AS_STRING(old) + 8, 8)
+    cdef char[16] counts
+    store_number(counts, keys + added_keys, 8)
+    store_number(&counts[8], expiring + added_expiring, 8)
+    keyspace.step.put(row, PyBytes_FromStringAndSize(counts, 16))
+    return 0
+
+
+cdef inline int announce_new_key(Keyspace keyspace, bytes key) except -1:
+    """Make a new key known to eviction, to clients that WATCH its absence, and to subscribers."""
+    cdef bytes marker
+    if keyspace.state.uses is not None:
+        keyspace.state.uses.touch(keyspace.space.heads + key, keyspace.step.now_ms)
+    if keyspace.has_watch_markers:
+        marker = WATCH_MARKERS + bytes([keyspace.db]) + key
+        if keyspace.step.get(marker) is not None:
+            keyspace.step.put(marker, None)
+    return keyspace.emit("n", b"new", key)

@@ -7,34 +7,55 @@ like the score, followed by the member; a second row leads from the member to th
 Above more than `run_max` items stands a B-tree of counts, whose leaves count runs of neighbouring items. Finding a rank
 costs one path through the tree and a scan of one run. Nodes are split when they are full and removed when they are empty.
 A node is the MessagePack array [separators, counts, children]. Lookups and count updates work on these bytes directly.
+Child `i` holds `counts[i]` items, from `separators[i - 1]` up to but excluding `separators[i]`. A leaf lists no children.
+`Ranked.check` states the invariants.
 """
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.math cimport isnan
-from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.string cimport memcmp, memcpy
+from libc.stdint cimport UINT8_MAX, UINT16_MAX, UINT32_MAX, int64_t, uint8_t, uint64_t
+from libc.string cimport memcmp, memcpy, memset
 
 from nokv._ext.redis.keyspace cimport SET, ZSET, Entry, Keyspace, index_range, parse_integer
 from nokv._ext.redis.rows cimport after, is_word, joined, load_number, numbered, part, store_number
 from nokv._ext.redis.step cimport Step
 from nokv._ext.redis.text cimport read_integer
 
+from itertools import accumulate
+
 from msgspec.msgpack import decode as unpack, encode as pack
 
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import to_float
-from nokv.errors import Corruption
+from nokv.errors import Corruption, InvariantError
 
 cdef enum:
     ROOT = 1
     DEPTH_MAX = 32
     BOUND_BYTES = 255
+    SCORE_BYTES = 8
+    LAST_NODE = 0                       # `Entry.numbers[LAST_NODE]` is the number of the newest node, or 0 without a tree
+
+cdef enum:                              # the first bytes of MessagePack values
+    FIXINT_MAX = 0x7F                   # up to here, the byte is the number itself
+    FIXARRAY = 0x90                     # the low four bits are the length
+    BIN8 = 0xC4                         # from here to BIN32, a length of 1, 2 or 4 bytes follows
+    BIN32 = 0xC6
+    UINT8 = 0xCC                        # from here to UINT64, a number of 1, 2, 4 or 8 bytes follows
+    UINT16 = 0xCD
+    UINT32 = 0xCE
+    UINT64 = 0xCF
+    ARRAY16 = 0xDC
+
+cdef uint64_t COUNT_MASK = 0xFFFFFFFFFFFFULL    # keeps damaged counts from being negative
+cdef uint64_t SIGN_BIT = 1ULL << 63
 
 ITEMS = b"o"
 SCORES = b"s"
 
 cdef struct Reader:
+    const uint8_t* start
     const uint8_t* at
     const uint8_t* end
 
@@ -45,7 +66,11 @@ cdef struct Branch:                     # the child of a node that a path takes
     Py_ssize_t count_start, count_end   # where `count` is encoded in the node
     Py_ssize_t low_start, low_end       # where the separator before this child is; both 0 for the first child
 
+cdef struct ZaddOptions:
+    bint nx, xx, gt, lt, ch, incr
 
+
+# -- encoded nodes ----------------------------------------------------------------------------------------------------
 cdef int damaged() except -1:
     raise Corruption("a node in the index of a Redis set is missing or damaged")
 
@@ -58,77 +83,186 @@ cdef inline uint64_t read_number(Reader* r, int size) except? 0xFFFFFFFFFFFFFFFF
 
 
 cdef inline Py_ssize_t read_array(Reader* r) except -1:
+    """Move past the header of an array and return its length."""
     cdef uint64_t first = read_number(r, 1)
-    return first & 15 if first >> 4 == 9 else read_number(r, 2) if first == 0xDC else damaged()
+    if first & 0xF0 == FIXARRAY:
+        return first & 0x0F
+    if first != ARRAY16:
+        damaged()
+    return read_number(r, 2)
+
+
+cdef inline int expect_array(Reader* r, Py_ssize_t length) except -1:
+    if read_array(r) != length:
+        damaged()
+    return 0
 
 
 cdef inline int64_t read_count(Reader* r) except -1:
     cdef uint64_t first = read_number(r, 1)
-    if first < 128:
+    if first <= FIXINT_MAX:
         return first
-    return read_number(r, 1 << (first - 0xCC)) & 0xFFFFFFFFFFFFULL if 0xCC <= first <= 0xCF else damaged()
+    if first < UINT8 or first > UINT64:
+        damaged()
+    return read_number(r, 1 << (first - UINT8)) & COUNT_MASK
 
 
 cdef inline Py_ssize_t skip_bytes(Reader* r) except -1:
     """Move past a byte string and return its length."""
     cdef uint64_t first = read_number(r, 1)
-    cdef Py_ssize_t size = read_number(r, 1 << (first - 0xC4)) if 0xC4 <= first <= 0xC6 else damaged()
+    if first < BIN8 or first > BIN32:
+        damaged()
+    cdef Py_ssize_t size = read_number(r, 1 << (first - BIN8))
     if r.end - r.at < size:
         damaged()
     r.at += size
     return size
 
 
-cdef int choose_branch(bytes node, bytes item, int64_t rank, Branch* branch) except -1:
-    """Find the child that holds `item`, or the item with this rank if `item` is None."""
-    cdef const uint8_t* start = <const uint8_t*>PyBytes_AS_STRING(node)
-    cdef Reader r = Reader(start, start + len(node)), separators
-    cdef Py_ssize_t at, size, count, item_size = 0 if item is None else len(item)
-    cdef int order
-    if read_array(&r) != 3:
-        damaged()
-    count, branch.index, branch.before, branch.child = read_array(&r), 0, 0, 0
-    separators, branch.low_start, branch.low_end = r, 0, 0
-    for at in range(count):
+cdef inline Py_ssize_t open_node(Reader* r, bytes node) except -1:
+    """Point the reader at the node's first separator, and return the number of separators."""
+    r.start = <const uint8_t*>PyBytes_AS_STRING(node)
+    r.at = r.start
+    r.end = r.start + len(node)
+    expect_array(r, 3)
+    return read_array(r)
+
+
+cdef int branch_of_item(bytes node, bytes item, Branch* branch) except -1:
+    """Describe the child that holds `item` in `branch`, which must be zeroed."""
+    cdef Reader r
+    cdef Py_ssize_t separator_count = open_node(&r, node)
+    cdef Py_ssize_t unread = separator_count
+    cdef Py_ssize_t size, _
+    while unread:
         size = skip_bytes(&r)
-        if item is not None and branch.index == at:
-            order = memcmp(r.at - size, PyBytes_AS_STRING(item), min(size, item_size))
-            if order < 0 or (order == 0 and size <= item_size):
-                branch.index, branch.low_start, branch.low_end = at + 1, r.at - size - start, r.at - start
-    if read_array(&r) != count + 1:
-        damaged()
-    for at in range(count + 1):
-        if at > branch.index:
-            read_count(&r)
-            continue
-        branch.count_start = r.at - start
-        branch.count = read_count(&r)
-        branch.count_end = r.at - start
-        branch.index += item is None and at < count and rank >= branch.before + branch.count
-        if at < branch.index:
-            branch.before += branch.count
-    if read_array(&r):
-        for at in range(branch.index + 1):
-            branch.child = read_count(&r)
-    for at in range(branch.index if item is None else 0):
+        unread -= 1
+        if sorts_after(r.at - size, size, item):
+            break
+        pass_separator(branch, &r, size)
+    for _ in range(unread):
+        skip_bytes(&r)
+    return read_child(&r, separator_count + 1, branch)
+
+
+cdef int branch_of_rank(bytes node, int64_t rank, Branch* branch) except -1:
+    """Describe the child that holds the node's item with this rank in `branch`, which must be zeroed."""
+    cdef Reader separators
+    cdef Py_ssize_t separator_count = open_node(&separators, node)
+    cdef Reader counts = separators
+    cdef Py_ssize_t size, _
+    for _ in range(separator_count):
+        skip_bytes(&counts)
+    cdef Py_ssize_t index = index_of_rank(counts, separator_count + 1, rank)
+    for _ in range(index):
         size = skip_bytes(&separators)
-        branch.low_start, branch.low_end = separators.at - size - start, separators.at - start
+        pass_separator(branch, &separators, size)
+    return read_child(&counts, separator_count + 1, branch)
+
+
+cdef inline bint sorts_after(const uint8_t* separator, Py_ssize_t size, bytes item) except -1:
+    cdef Py_ssize_t item_size = len(item)
+    cdef int order = memcmp(separator, PyBytes_AS_STRING(item), min(size, item_size))
+    if order == 0:
+        return size > item_size
+    return order > 0
+
+
+cdef inline void pass_separator(Branch* branch, const Reader* r, Py_ssize_t size) noexcept:
+    """Move `branch` to the next child. The reader has just passed the `size` bytes of the separator before that child."""
+    branch.index += 1
+    branch.low_end = r.at - r.start
+    branch.low_start = branch.low_end - size
+
+
+cdef inline Py_ssize_t index_of_rank(Reader counts, Py_ssize_t child_count, int64_t rank) except -1:
+    """Return the index of the child that holds the item with this rank, or of the last child if none does."""
+    cdef Py_ssize_t index
+    cdef int64_t total = 0
+    expect_array(&counts, child_count)
+    for index in range(child_count):
+        total += read_count(&counts)
+        if rank < total:
+            return index
+    return child_count - 1
+
+
+cdef inline int read_child(Reader* r, Py_ssize_t child_count, Branch* branch) except -1:
+    """Fill in the counts and the node number of the child `branch.index`. The reader is at the array of counts."""
+    cdef Py_ssize_t _
+    expect_array(r, child_count)
+    for _ in range(branch.index):
+        branch.before += read_count(r)
+    branch.count_start = r.at - r.start
+    branch.count = read_count(r)
+    branch.count_end = r.at - r.start
+    for _ in range(branch.index + 1, child_count):
+        read_count(r)
+    cdef bint is_leaf = read_array(r) == 0
+    if is_leaf:
+        return 0
+    for _ in range(branch.index):
+        read_count(r)
+    branch.child = read_count(r)
     return 0
 
 
+cdef inline int write_count(char* out, uint64_t count) noexcept:
+    """Write the shortest encoding of `count`, which has at most nine bytes, and return its size."""
+    cdef int first
+    if count <= FIXINT_MAX:
+        out[0] = <char>count
+        return 1
+    if count <= UINT8_MAX:
+        first = UINT8
+    elif count <= UINT16_MAX:
+        first = UINT16
+    elif count <= UINT32_MAX:
+        first = UINT32
+    else:
+        first = UINT64
+    cdef int size = 1 << (first - UINT8)
+    out[0] = <char>first
+    store_number(out + 1, count, size)
+    return 1 + size
+
+
 cdef bytes with_count(bytes node, Branch* branch, uint64_t count):
+    """Return a copy of the node in which the branch has this count."""
     cdef char[9] code
-    cdef int width = 0 if count < 256 else 1 if count < 65536 else 2 if count >> 32 == 0 else 3
-    cdef int size = 1 if count < 128 else 1 + (1 << width)
-    code[0] = count if count < 128 else 0xCC + width
+    cdef int size = write_count(code, count)
     cdef Py_ssize_t behind = len(node) - branch.count_end
     cdef bytes result = PyBytes_FromStringAndSize(NULL, branch.count_start + size + behind)
     cdef char* out = PyBytes_AS_STRING(result)
-    store_number(&code[1], count, size - 1)
     memcpy(out, PyBytes_AS_STRING(node), branch.count_start)
     memcpy(out + branch.count_start, code, size)
     memcpy(out + branch.count_start + size, PyBytes_AS_STRING(node) + branch.count_end, behind)
     return result
+
+
+cdef bytes without_child(bytes node, Py_ssize_t index):
+    """Return a copy of the node without this child, or None if it has no other. A neighbour takes over the child's range."""
+    separators, counts, children = unpack(node)
+    del counts[index]
+    if not counts:
+        return None
+    del separators[max(index - 1, 0)]
+    if children:
+        del children[index]
+    return pack([separators, counts, children])
+
+
+# -- the tree ---------------------------------------------------------------------------------------------------------
+cdef int require(bint holds, str invariant) except -1:
+    if not holds:
+        raise InvariantError(f"the index of a Redis set breaks an invariant: {invariant}")
+    return 0
+
+
+cdef bytes prefix_end(bytes prefix):
+    """Return the lowest row above all rows with this prefix."""
+    cdef bytes stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1])
 
 
 cpdef Py_ssize_t shared_length(bytes left, bytes right) except -1:
@@ -148,15 +282,18 @@ cdef class Ranked:
     cdef Entry entry
     cdef bytes prefix
     cdef dict changed                   # nodes that `change` has not written yet, by number; None is a removed one
-    cdef bint bounded
+    cdef bint bounded                   # the entry keeps bounds of its items; see Keyspace.load_bounds
     cdef Branch[DEPTH_MAX] path
     cdef int depth
     cdef bytes low                      # the lower bound of the run at the end of the path
     cdef public Py_ssize_t run_max, children_max
 
     def __cinit__(self, Keyspace call not None, Entry entry not None):
-        self.step, self.entry, self.prefix = call.step, entry, joined(entry.rows, b"o", 1, b"")
-        self.run_max, self.children_max = 128, 48
+        self.step = call.step
+        self.entry = entry
+        self.prefix = joined(entry.rows, b"o", 1, b"")
+        self.run_max = 128
+        self.children_max = 48
         self.bounded = entry.kind == ZSET and call.state.has_peers
         if self.bounded:
             call.load_bounds(entry)
@@ -165,10 +302,14 @@ cdef class Ranked:
         """Return the items with low <= item < high, without their first `skip` bytes."""
         if not self.entry.size:
             return []
-        cdef bytes end = joined(self.entry.rows, b"p", 1, b"") if high is None else self.prefix + high, highest
+        cdef bytes end
+        if high is None:
+            end = joined(self.entry.rows, b"p", 1, b"")     # the tag after that of the items
+        else:
+            end = self.prefix + high
         if self.bounded and self.entry.highest:
-            highest = (self.prefix + self.entry.highest).rstrip(b"\xff")
-            low, end = max(low, self.entry.lowest), min(end, highest[:-1] + bytes([highest[-1] + 1]))
+            low = max(low, self.entry.lowest)
+            end = min(end, prefix_end(self.prefix + self.entry.highest))
         return self.step.scan_names(self.prefix + low, end, reverse, limit, len(self.prefix) + skip)
 
     def rank(self, bytes item not None):
@@ -185,8 +326,9 @@ cdef class Ranked:
             return self.between(b"", None, False, count, skip)
         if stop == self.entry.size:
             return self.between(b"", None, True, count, skip)[::-1]
-        start -= self.descend(None, start)
-        return self.between(self.low, None, False, start + count, skip)[start:]
+        cdef int64_t before = self.descend(None, start)
+        cdef list from_run_start = self.between(self.low, None, False, stop - before, skip)
+        return from_run_start[start - before:]
 
     def pick(self, ranks):
         """Return the items with these ranks."""
@@ -200,7 +342,9 @@ cdef class Ranked:
         self.changed = {}
         for item in removed:
             self.remove(item)
-        for item in sorted(added) if len(added) > 1 else added:
+        if len(added) > 1:
+            added = sorted(added)
+        for item in added:
             self.add(item)
         for number, node in self.changed.items():
             self.step.put(self.row(number), node)
@@ -210,19 +354,23 @@ cdef class Ranked:
         return 0
 
     cdef int tighten_bounds(self, bytes lowest_removed, bytes highest_removed) except -1:
-        cdef bytes lowest = self.entry.lowest, highest = self.entry.highest
+        """Read each bound from the items again if it is unknown, or if its item may have been removed."""
+        cdef bytes lowest = self.entry.lowest
+        cdef bytes highest = self.entry.highest
         if not highest or lowest_removed <= lowest:
             lowest = self.between(b"", None, False, 1)[0][:BOUND_BYTES]
         if not highest or highest_removed >= highest:
             highest = self.between(lowest, None, True, 1)[0][:BOUND_BYTES]
-        self.entry.lowest, self.entry.highest = lowest, highest
+        self.entry.lowest = lowest
+        self.entry.highest = highest
         return 0
 
     cdef int add(self, bytes item) except -1:
         cdef Entry entry = self.entry
         if self.bounded and entry.highest:
-            entry.lowest, entry.highest = min(entry.lowest, item[:BOUND_BYTES]), max(entry.highest, item[:BOUND_BYTES])
-        if entry.size == self.run_max and not entry.numbers[0]:
+            entry.lowest = min(entry.lowest, item[:BOUND_BYTES])
+            entry.highest = max(entry.highest, item[:BOUND_BYTES])
+        if entry.size == self.run_max and not self.has_tree():
             self.new_node([[], [entry.size], []])
         self.step.put(joined(self.prefix, b"", 0, item), b"")
         entry.size += 1
@@ -232,77 +380,101 @@ cdef class Ranked:
         return 0
 
     cdef int remove(self, bytes item) except -1:
-        cdef Py_ssize_t at
+        cdef Branch* branch
         cdef int level
         self.step.put(joined(self.prefix, b"", 0, item), None)
         self.entry.size -= 1
         self.descend(item, 0, -1)
         for level in range(self.depth):
-            if self.path[level].count == 1:
-                at = self.path[level].index
-                separators, counts, children = node = unpack(self.changed[self.path[level].node])
-                del counts[at], children[at:at + 1], separators[max(at - 1, 0):max(at, 1)]
-                self.changed[self.path[level].node] = pack(node) if counts else None
+            branch = &self.path[level]
+            if branch.count == 1:       # the item was the child's last one
+                self.changed[branch.node] = without_child(self.changed[branch.node], branch.index)
         if not self.entry.size:
-            self.entry.numbers[0] = 0
+            self.entry.numbers[LAST_NODE] = 0
         return 0
 
     cdef int64_t descend(self, bytes item, int64_t rank, int change=0) except -1:
-        """Set `path` and `low` for the run of an item or a rank, and return the number of items before that run.
+        """Set `path` and `low` for the run of `item`, or of `rank` if `item` is None. Return the number of items before it.
 
         `change` is added to the counts in the nodes. `path` has the counts from before."""
-        cdef uint64_t number = ROOT if self.entry.numbers[0] else 0
+        cdef uint64_t number = ROOT if self.has_tree() else 0
         cdef int64_t before = 0
         cdef Branch* branch
         cdef bytes node
-        self.depth, self.low = 0, b""
+        self.depth = 0
+        self.low = b""
         while number:
-            node = self.changed.get(number) if self.changed else None
-            if node is None and (node := self.step.get(self.row(number))) is None and change and self.is_dry_run():
+            node = self.read_node(number)
+            if node is None and change and self.is_dry_run():
                 self.depth = 0          # its result is discarded anyway, and an exception costs more than the command
                 break
             if node is None or self.depth == DEPTH_MAX:
                 damaged()
             branch = &self.path[self.depth]
-            choose_branch(node, item, rank - before, branch)
+            memset(branch, 0, sizeof(Branch))
+            branch.node = number
+            if item is None:
+                branch_of_rank(node, rank - before, branch)
+            else:
+                branch_of_item(node, item, branch)
             if branch.index:
                 self.low = part(node, branch.low_start, branch.low_end)
             if change:
                 self.changed[number] = with_count(node, branch, branch.count + change)
-            branch.node, number = number, branch.child
             before += branch.before
+            number = branch.child
             self.depth += 1
         return before
+
+    cdef inline bint has_tree(self) noexcept:
+        return self.entry.numbers[LAST_NODE] != 0
+
+    cdef inline bytes read_node(self, uint64_t number):
+        """Return the node with the changes so far, or None if it is missing."""
+        cdef bytes node = self.changed.get(number) if self.changed else None
+        if node is None:
+            node = self.step.get(self.row(number))
+        return node
 
     cdef bint is_dry_run(self) except -1:
         return self.step.source_prefetch is not None and self.step.source.lacks_rows
 
     cdef int split_run(self, Branch* branch) except -1:
-        cdef int64_t half = (branch.count + 1) // 2
-        left, right = self.between(self.low, None, False, half + 1)[-2:]
-        cdef list node = unpack(self.changed[branch.node])
-        node[0].insert(branch.index, right[:shared_length(left, right) + 1])
-        node[1][branch.index:branch.index + 1] = half, branch.count + 1 - half
-        return self.store_or_split(self.depth - 1, node)
+        """Halve the run at the end of the path, to which an item has just been added."""
+        cdef int64_t size = branch.count + 1
+        cdef int64_t half = size // 2
+        last_left, first_right = self.between(self.low, None, False, half + 1)[-2:]
+        separator = first_right[:shared_length(last_left, first_right) + 1]
+        separators, counts, children = unpack(self.changed[branch.node])
+        separators.insert(branch.index, separator)
+        counts[branch.index] = half
+        counts.insert(branch.index + 1, size - half)
+        return self.store_or_split(self.depth - 1, separators, counts, children)
 
-    cdef int store_or_split(self, int level, list node) except -1:
-        cdef list separators = node[0], counts = node[1], children = node[2], parent
-        cdef Py_ssize_t at, half = len(counts) // 2
+    cdef int store_or_split(self, int level, list separators, list counts, list children) except -1:
+        """Replace the node at this level of the path. If it has too many children, halve it and update its parent."""
+        cdef uint64_t number = self.path[level].node
         if len(counts) <= self.children_max:
-            self.changed[self.path[level].node] = pack(node)
+            self.changed[number] = pack([separators, counts, children])
             return 0
+        cdef Py_ssize_t half = len(counts) // 2
+        middle = separators[half - 1]
         left = [separators[:half - 1], counts[:half], children[:half]]
         right = [separators[half:], counts[half:], children[half:]]
         totals = [sum(counts[:half]), sum(counts[half:])]
-        if not level:
-            self.changed[self.path[0].node] = pack([[separators[half - 1]], totals, [self.new_node(left), self.new_node(right)]])
+        if level == 0:                  # the root keeps its number, so both halves move to new nodes
+            left_number = self.new_node(left)
+            right_number = self.new_node(right)
+            self.changed[number] = pack([[middle], totals, [left_number, right_number]])
             return 0
-        self.changed[self.path[level].node] = pack(left)
-        parent, at = unpack(self.changed[self.path[level - 1].node]), self.path[level - 1].index
-        parent[0].insert(at, separators[half - 1])
-        parent[1][at:at + 1] = totals
-        parent[2].insert(at + 1, self.new_node(right))
-        return self.store_or_split(level - 1, parent)
+        self.changed[number] = pack(left)
+        right_number = self.new_node(right)
+        cdef Branch* parent = &self.path[level - 1]
+        parent_separators, parent_counts, parent_children = unpack(self.changed[parent.node])
+        parent_separators.insert(parent.index, middle)
+        parent_counts[parent.index:parent.index + 1] = totals
+        parent_children.insert(parent.index + 1, right_number)
+        return self.store_or_split(level - 1, parent_separators, parent_counts, parent_children)
 
     cdef bytes row(self, uint64_t number):
         cdef char[9] name
@@ -311,32 +483,82 @@ cdef class Ranked:
         return joined(self.entry.rows, name, 9, b"")
 
     cdef object new_node(self, list node):
-        self.entry.numbers[0] += 1
-        self.changed[self.entry.numbers[0]] = pack(node)
-        return self.entry.numbers[0]
+        """Add a node and return its number."""
+        self.entry.numbers[LAST_NODE] += 1
+        number = self.entry.numbers[LAST_NODE]
+        self.changed[number] = pack(node)
+        return number
+
+    def check(self):
+        """Raise InvariantError unless the entry, the tree and the items agree. This reads all rows, and is for tests."""
+        cdef bytes nodes_prefix = self.entry.rows + b"n"
+        cdef dict unvisited = dict(self.step.scan(nodes_prefix, prefix_end(nodes_prefix)))
+        cdef list items = self.step.scan_names(self.prefix, prefix_end(self.prefix), False, None, len(self.prefix))
+        require(len(items) == self.entry.size, "the entry's size is the number of items")
+        require(items == self.between(), "the bounds include every item")
+        if self.has_tree():
+            self.check_node(ROOT, items, unvisited)
+        else:
+            require(len(items) <= self.run_max, "a set of several runs has a tree")
+        require(not unvisited, "every node is reachable")
+
+    cdef int check_node(self, uint64_t number, list items, dict unvisited) except -1:
+        """Check the subtree that should hold `items`, remove its rows from `unvisited`, and return its height."""
+        node = unvisited.pop(self.row(number), None)
+        require(node is not None, "every child exists, and has one parent")
+        require(number <= self.entry.numbers[LAST_NODE], "the numbers of future nodes are unused")
+        separators, counts, children = unpack(node)
+        require(len(separators) == len(counts) - 1, "there is one separator between two children")
+        require(len(counts) <= self.children_max, "a full node is split")
+        require(min(counts) > 0, "an empty child is removed")
+        require(sum(counts) == len(items), "the counts add up")
+        starts = list(accumulate(counts, initial=0))
+        for separator, start in zip(separators, starts[1:]):
+            require(items[start - 1] < separator <= items[start], "the separators divide the items as the counts do")
+        if not children:
+            require(max(counts) <= self.run_max, "a full run is split")
+            return 1
+        require(len(children) == len(counts), "every child has a count")
+        heights = set()
+        for child, start, stop in zip(children, starts, starts[1:]):
+            heights.add(self.check_node(child, items[start:stop], unvisited))
+        require(len(heights) == 1, "all leaves have the same depth")
+        return 1 + heights.pop()
 
 
 # -- sorted sets ------------------------------------------------------------------------------------------------------
 cpdef bytes item_of(double score, bytes member):
+    """Return the item of a member. Its first bytes are those of the score, changed so that they sort like the number."""
     cdef uint64_t bits = 0
     if score != 0:                      # -0 is stored as 0
-        memcpy(&bits, &score, 8)
-    return numbered(b"", ~bits if bits >> 63 else bits | <uint64_t>1 << 63, member)
+        memcpy(&bits, &score, SCORE_BYTES)
+    if bits & SIGN_BIT:
+        bits = ~bits
+    else:
+        bits |= SIGN_BIT
+    return numbered(b"", bits, member)
 
 
 cpdef double score_of(bytes item) except? -1:
     cdef double score
-    if len(item) < 8:
+    if len(item) < SCORE_BYTES:
         raise Corruption("a score of a Redis sorted set is damaged")
-    cdef uint64_t bits = load_number(item, 8)
-    bits = bits ^ <uint64_t>1 << 63 if bits >> 63 else ~bits
-    memcpy(&score, &bits, 8)
+    cdef uint64_t bits = load_number(item, SCORE_BYTES)
+    if bits & SIGN_BIT:
+        bits ^= SIGN_BIT
+    else:
+        bits = ~bits
+    memcpy(&score, &bits, SCORE_BYTES)
     return score
+
+
+cdef inline bytes score_row(Entry entry, bytes member):
+    return joined(entry.rows, b"s", 1, member)
 
 
 def scored(items):
     """Return (member, score) for each item."""
-    return [(after(item, 8), score_of(item)) for item in items]
+    return [(after(item, SCORE_BYTES), score_of(item)) for item in items]
 
 
 cpdef int zset_change(Keyspace call, Entry entry, list added, list removed) except -1:
@@ -344,9 +566,9 @@ cpdef int zset_change(Keyspace call, Entry entry, list added, list removed) exce
     cdef bytes item
     Ranked(call, entry).change(added, removed)
     for item in removed:
-        call.step.put(joined(entry.rows, b"s", 1, after(item, 8)), None)
+        call.step.put(score_row(entry, after(item, SCORE_BYTES)), None)
     for item in added:
-        call.step.put(joined(entry.rows, b"s", 1, after(item, 8)), part(item, 0, 8))
+        call.step.put(score_row(entry, after(item, SCORE_BYTES)), part(item, 0, SCORE_BYTES))
     return 0
 
 
@@ -354,7 +576,9 @@ cpdef int zset_change(Keyspace call, Entry entry, list added, list removed) exce
 def sadd(Keyspace call not None, bytes key not None, *members):
     cdef Entry entry = call.open_key(key, SET)
     if len(members) == 1:
-        new = () if entry.size and call.step.get(joined(entry.rows, b"o", 1, members[0])) is not None else members
+        new = members
+        if entry.size and call.step.get(joined(entry.rows, b"o", 1, members[0])) is not None:
+            return 0
     else:
         new = set(members).difference(call.present(entry, b"o", members))
     if new:
@@ -363,74 +587,109 @@ def sadd(Keyspace call not None, bytes key not None, *members):
     return len(new)
 
 
-def zadd(Keyspace call not None, bytes key not None, *words):
-    cdef bint nx = False, xx = False, gt = False, lt = False, ch = False, incr = False
-    cdef Py_ssize_t at, first = 0, added = 0, updated = 0
-    cdef double score, old
-    cdef bytes word, member, item
+cdef Py_ssize_t parse_zadd_options(tuple words, ZaddOptions* options) except -1:
+    """Fill in `options`, check that pairs of score and member follow, and return the index of the first score."""
+    cdef Py_ssize_t first = 0
+    cdef bytes word
+    memset(options, 0, sizeof(ZaddOptions))
     for word in words:
         if is_word(word, b"nx"):
-            nx = True
+            options.nx = True
         elif is_word(word, b"xx"):
-            xx = True
+            options.xx = True
         elif is_word(word, b"gt"):
-            gt = True
+            options.gt = True
         elif is_word(word, b"lt"):
-            lt = True
+            options.lt = True
         elif is_word(word, b"ch"):
-            ch = True
+            options.ch = True
         elif is_word(word, b"incr"):
-            incr = True
+            options.incr = True
         else:
             break
         first += 1
-    if first == len(words) or (len(words) - first) % 2:
+    cdef Py_ssize_t remaining = len(words) - first
+    if not remaining or remaining % 2:
         raise CommandError("ERR syntax error")
-    if nx and xx:
+    if options.nx and options.xx:
         raise CommandError("ERR XX and NX options at the same time are not compatible")
-    if <int>nx + <int>gt + <int>lt > 1:
+    if <int>options.nx + <int>options.gt + <int>options.lt > 1:
         raise CommandError("ERR GT, LT, and/or NX options at the same time are not compatible")
-    if incr and len(words) - first > 2:
+    if options.incr and remaining > 2:
         raise CommandError("ERR INCR option supports a single increment-element pair")
-    cdef list scores = [], removed = []
+    return first
+
+
+cdef inline bint may_replace(const ZaddOptions* options, double old, double score) noexcept:
+    if options.gt:
+        return score > old
+    if options.lt:
+        return score < old
+    return True
+
+
+def zadd(Keyspace call not None, bytes key not None, *words):
+    cdef ZaddOptions options
+    cdef Py_ssize_t first = parse_zadd_options(words, &options)
+    cdef Py_ssize_t at, added = 0, updated = 0
+    cdef double score, old
+    cdef bytes member, current
+    cdef list scores = []
     for at in range(first, len(words), 2):
         scores.append(to_float(words[at]))
     if None in scores:
         raise CommandError("ERR value is not a valid float")
+
     cdef Entry entry = call.open_key(key, ZSET)
-    cdef dict new = {}
-    result = None
     if len(scores) > 1 and entry.size and call.state.has_peers:
-        call.step.prefetch([joined(entry.rows, b"s", 1, member) for member in words[first + 1::2]])
+        call.step.prefetch([score_row(entry, member) for member in words[first + 1::2]])
+
+    cdef dict new = {}                  # the items to add, by member; a member may be named twice
+    cdef list removed = []
+    accepted_score = None
     for at in range(len(scores)):
-        score, member = scores[at], words[first + 2 * at + 1]
-        item = new.get(member)
-        if item is None and entry.size:
-            item = call.step.get(joined(entry.rows, b"s", 1, member))
-        if xx if item is None else nx:
+        score = scores[at]
+        member = words[first + 2 * at + 1]
+        current = new.get(member)
+        if current is None and entry.size:
+            current = call.step.get(score_row(entry, member))
+        if current is None:
+            if not options.xx:
+                accepted_score = score
+                new[member] = item_of(score, member)
+                added += 1
             continue
-        if item is not None:
-            old = score_of(item)
-            if incr and isnan(score := score + old):
+        if options.nx:
+            continue
+        old = score_of(current)
+        if options.incr:
+            score += old
+            if isnan(score):
                 raise CommandError("ERR resulting score is not a number (NaN)")
-            if (gt and score <= old) or (lt and score >= old):
-                continue
-        result = score
-        if item is None or score != old:
-            if item is not None and member not in new:
-                removed.append(item + member)
+        if not may_replace(&options, old, score):
+            continue
+        accepted_score = score
+        if score != old:
+            if member not in new:
+                removed.append(current + member)
             new[member] = item_of(score, member)
-            added += item is None
-            updated += item is not None
+            updated += 1
+
     if new:
         zset_change(call, entry, list(new.values()), removed)
-        call.save_key(entry, b"zincr" if incr else b"zadd", True)
-    return result if incr else added + (updated if ch else 0)
+        call.save_key(entry, b"zincr" if options.incr else b"zadd", True)
+    if options.incr:
+        return accepted_score
+    if options.ch:
+        return added + updated
+    return added
 
 
 def zscore(Keyspace call not None, bytes key not None, bytes member not None):
     cdef Entry entry = call.lookup_key(key, ZSET)
-    cdef bytes score = None if entry is None else call.step.get(joined(entry.rows, b"s", 1, member))
+    if entry is None:
+        return None
+    cdef bytes score = call.step.get(score_row(entry, member))
     if score is None:
         return None
     return score_of(score)
@@ -440,29 +699,41 @@ def zrange_shortcut(Keyspace call not None, bytes key not None, bytes first not 
     """Run ZRANGE without options. Return NotImplemented if it has any."""
     if options:
         return NotImplemented
-    cdef int64_t start = parse_integer(first), stop = parse_integer(last)
+    cdef int64_t start = parse_integer(first)
+    cdef int64_t stop = parse_integer(last)
     cdef Entry entry = call.open_key(key, ZSET)
     index_range(&start, &stop, entry.size)
-    return Ranked(call, entry).slice(start, stop, 8)
+    return Ranked(call, entry).slice(start, stop, SCORE_BYTES)
 
 
 cpdef bytes score_bound(bytes word, bint upper):
     """Return the lowest item of a range of scores that begins with this word, or the first one beyond its `upper` end."""
     cdef bint excluded = word.startswith(b"(")
-    if (score := to_float(after(word, excluded), False)) is None:
+    if excluded:
+        word = after(word, 1)
+    score = to_float(word, False)
+    if score is None:
         raise CommandError("ERR min or max is not a float")
     cdef bytes item = item_of(score, b"")
-    return numbered(b"", load_number(item, 8) + (upper != excluded), b"")
+    cdef uint64_t bound = load_number(item, SCORE_BYTES)
+    if upper != excluded:               # an included upper end and an excluded lower end are both just above the score
+        bound += 1
+    return numbered(b"", bound, b"")
 
 
 def zrangebyscore_shortcut(Keyspace call not None, bytes key not None, bytes first not None, bytes last not None, *words):
     """Run `ZRANGEBYSCORE key min max [LIMIT 0 count]`. Return NotImplemented for other options."""
     cdef int64_t count = -1
-    if words and not (
-        len(words) == 3 and is_word(words[0], b"limit") and words[1] == b"0"
-        and read_integer(<bytes?>words[2], len(words[2]), &count)
-    ):
-        return NotImplemented
-    cdef bytes low = score_bound(first, False), high = score_bound(last, True)
+    if words:
+        if len(words) != 3 or not is_word(words[0], b"limit") or words[1] != b"0":
+            return NotImplemented
+        if not read_integer(<bytes?>words[2], len(words[2]), &count):
+            return NotImplemented
+    cdef bytes low = score_bound(first, False)
+    cdef bytes high = score_bound(last, True)
     cdef Entry entry = call.lookup_key(key, ZSET)
-    return [] if entry is None else Ranked(call, entry).between(low, high, False, count if 0 <= count else entry.size, 8)
+    if entry is None:
+        return []
+    if count < 0:
+        count = entry.size
+    return Ranked(call, entry).between(low, high, False, count, SCORE_BYTES)
