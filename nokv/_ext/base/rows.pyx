@@ -6,6 +6,7 @@ there are also deletes of consecutive keys, which are (first key, None, last key
 
 from bisect import bisect_left, bisect_right
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcpy
@@ -18,7 +19,9 @@ from nokv.errors import UsageError
 cdef enum:
     PUT = 1
     EXPIRING_PUT = 2
-    ROW_HEADER_BYTES = 16
+    LENGTH_BYTES = 4
+    ROW_HEADER_BYTES = 16   # the lengths of the key and the value as u32, and the expiry as u64
+    SALT_BYTES = 16
     FINGERPRINT_BYTES = 8
     RANGE_DELETE_KEYS_MIN = 3
 
@@ -28,18 +31,34 @@ cdef struct Sip:
     uint64_t v0, v1, v2, v3
 
 
-def take_rows(uint8_t family, source, list rows not None, bytes high not None, Py_ssize_t size, Py_ssize_t rows_max, Py_ssize_t bytes_max):
+cdef inline uint8_t* _data(bytes string) noexcept:
+    return <uint8_t*>PyBytes_AS_STRING(string)
+
+
+cdef inline bytes _with_family(uint8_t family, bytes user_key):
+    cdef bytes key = PyBytes_FromStringAndSize(NULL, 1 + len(user_key))
+    cdef uint8_t* out = _data(key)
+    out[0] = family
+    memcpy(out + 1, _data(user_key), len(user_key))
+    return key
+
+
+cdef inline uint8_t _family_of(bytes key) noexcept:
+    return _data(key)[0]
+
+
+def take_rows(uint8_t family, source, list rows not None, bytes high not None, Py_ssize_t size, Py_ssize_t rows_max,
+              Py_ssize_t bytes_max):
     """Move (key, value) or (key, value, expiry) of a family from the iterator `source` to `rows`, which have `size` bytes.
 
     Return the first row that is not below `high` or finds `rows` full, or None at the end, and the new size."""
-    cdef bytes own, key, value
+    cdef bytes key, value
     cdef tuple item
     for item in source:
-        own, value = item[0], item[1]
-        key = PyBytes_FromStringAndSize(NULL, len(own) + 1)
-        PyBytes_AS_STRING(key)[0] = <char>family
-        memcpy(PyBytes_AS_STRING(key) + 1, PyBytes_AS_STRING(own), len(own))
-        row = key, value, item[2] if len(item) > 2 else None
+        key = _with_family(family, item[0])
+        value = item[1]
+        expiry = item[2] if len(item) > 2 else None
+        row = (key, value, expiry)
         if key >= high or len(rows) >= rows_max or size >= bytes_max:
             return row, size
         rows.append(row)
@@ -59,23 +78,27 @@ def rows_size(list rows not None):
 
 def join_parts(list parts not None):
     """Return the length of each part as a u32, followed by the parts."""
-    cdef bytes part, lengths = PyBytes_FromStringAndSize(NULL, 4 * len(parts))
+    cdef Py_ssize_t count = len(parts)
+    cdef bytes lengths = PyBytes_FromStringAndSize(NULL, LENGTH_BYTES * count)
+    cdef bytes part
     cdef Py_ssize_t at
-    for at in range(len(lengths) // 4):
+    for at in range(count):
         part = parts[at]
-        put_fixed32(<uint8_t*>PyBytes_AS_STRING(lengths) + 4 * at, len(part))
+        put_fixed32(_data(lengths) + LENGTH_BYTES * at, len(part))
     return lengths + b"".join(parts)
 
 
 def split_parts(bytes data not None, size_t count):
     """Return the `count` parts that `join_parts` has joined, or None if `data` is anything else."""
     cdef const char* p = PyBytes_AS_STRING(data)
-    cdef size_t at, size, total = len(data), offset = 4 * count
+    cdef size_t total = len(data)
+    cdef size_t offset = LENGTH_BYTES * count
+    cdef size_t at, size
     cdef list parts = []
-    if count > total // 4:
+    if count > total // LENGTH_BYTES:
         return None
     for at in range(count):
-        size = get_fixed32(<const uint8_t*>p + 4 * at)
+        size = get_fixed32(<const uint8_t*>p + LENGTH_BYTES * at)
         if size > total - offset:
             return None
         parts.append(PyBytes_FromStringAndSize(p + offset, size))
@@ -87,19 +110,22 @@ def pack_rows(list rows not None):
     """Return the rows as the digest of a range hashes them."""
     cdef bytes key, value
     cdef Py_ssize_t total = 0
-    cdef tuple frozen = tuple(rows)
+    cdef tuple frozen = tuple(rows)     # both passes must see the same rows
     for row in frozen:
         key, value, _ = <tuple?>row
         total += ROW_HEADER_BYTES + len(key) + len(value)
     cdef bytes packed = PyBytes_FromStringAndSize(NULL, total)
-    cdef uint8_t* p = <uint8_t*>PyBytes_AS_STRING(packed)
+    cdef uint8_t* p = _data(packed)
     for row in frozen:
         key, value, expiry = <tuple?>row
-        put_fixed64(p, <uint64_t>len(key) | <uint64_t>len(value) << 32)
-        put_fixed64(p + 8, expiry or 0)
-        memcpy(p + ROW_HEADER_BYTES, PyBytes_AS_STRING(key), len(key))
-        memcpy(p + ROW_HEADER_BYTES + len(key), PyBytes_AS_STRING(value), len(value))
-        p += ROW_HEADER_BYTES + len(key) + len(value)
+        put_fixed32(p, len(key))
+        put_fixed32(p + LENGTH_BYTES, len(value))
+        put_fixed64(p + 2 * LENGTH_BYTES, expiry or 0)
+        p += ROW_HEADER_BYTES
+        memcpy(p, _data(key), len(key))
+        p += len(key)
+        memcpy(p, _data(value), len(value))
+        p += len(value)
     return packed
 
 
@@ -109,17 +135,23 @@ def changed_rows(list rows not None, dict old not None, bytes salt not None):
     The keys of all `rows` are removed from `old`, which leaves the keys that have been deleted."""
     cdef list changed = [], fingerprints = []
     cdef bytes value, fingerprint
-    cdef uint8_t[8] out
-    if len(salt) != 16:
+    if len(salt) != SALT_BYTES:
         raise UsageError("a salt has 16 bytes")
     for row in rows:
         key, value, expiry = <tuple?>row
-        put_fixed64(out, _siphash(<const uint8_t*>PyBytes_AS_STRING(salt), expiry or 0, <const uint8_t*>PyBytes_AS_STRING(value), len(value)))
-        fingerprint = PyBytes_FromStringAndSize(<const char*>out, 8)
-        if old.pop(key, None) != fingerprint:
+        fingerprint = _fingerprint(salt, value, expiry or 0)
+        old_fingerprint = old.pop(key, None)
+        if fingerprint != old_fingerprint:
             changed.append(row)
             fingerprints.append(fingerprint)
     return changed, fingerprints
+
+
+cdef inline bytes _fingerprint(bytes salt, bytes value, uint64_t expiry):
+    cdef uint8_t[FINGERPRINT_BYTES] out
+    cdef uint64_t digest = _siphash(_data(salt), expiry, _data(value), len(value))
+    put_fixed64(out, digest)
+    return PyBytes_FromStringAndSize(<const char*>out, FINGERPRINT_BYTES)
 
 
 def apply_entries(dict fingerprints not None, list keys not None, list items not None, bytes low not None):
@@ -142,37 +174,66 @@ def apply_entries(dict fingerprints not None, list keys not None, list items not
                 fingerprints.pop(known[at], None)
 
 
+@cython.final
+cdef class _RunBuilder:
+    """Collects the entries and items of a run in key order, and joins consecutive deleted keys into one delete."""
+
+    cdef list entries, items
+    cdef bytes first, last      # the keys at both ends of the pending delete
+    cdef Py_ssize_t count       # the number of its keys, or 0 if no delete is pending
+
+    def __cinit__(self, tuple pending):
+        self.entries = []
+        self.items = []
+        if pending is not None:
+            self.first, _, self.last, self.count = pending
+
+    cdef inline int add(self, entry, item) except -1:
+        self.entries.append(entry)
+        self.items.append(item)
+        return 0
+
+    cdef inline int delete_key(self, bytes key) except -1:
+        if self.count and _family_of(key) != _family_of(self.first):
+            self.end_delete()
+        if not self.count:
+            self.first = key
+        self.last = key
+        self.count += 1
+        return 0
+
+    cdef inline int end_delete(self) except -1:
+        if self.count:
+            self.add(self.pending_delete(), DELETED + self.last)
+            self.count = 0
+        return 0
+
+    cdef tuple pending_delete(self):
+        if not self.count:
+            return None
+        return (self.first, None, self.last, self.count)
+
+
 def add_deletes(list rows not None, list changed not None, list fingerprints not None, list gone not None, tuple pending):
     """Merge the result of `changed_rows` with the sorted keys that are `gone`, and return a run's entries and items.
 
     Keys of one family that no row separates become one delete. A delete after the last row may go on in the next call,
     so it is not among the entries: it is the third result, or None, and that call takes it as `pending`."""
-    cdef list entries = [], items = []
-    cdef bytes first = None, last = None, key
-    cdef Py_ssize_t count = 0, row_at = 0, changed_at = 0, gone_at = 0
-    cdef bint is_gone
-    if pending is not None:
-        first, _, last, count = pending
-    while row_at < len(rows) or gone_at < len(gone):
-        is_gone = gone_at < len(gone) and (row_at == len(rows) or <bytes?>gone[gone_at] < <bytes?>rows[row_at][0])
-        key = gone[gone_at] if is_gone else rows[row_at][0]
-        if count and (not is_gone or PyBytes_AS_STRING(key)[0] != PyBytes_AS_STRING(first)[0]):
-            entries.append((first, None, last, count))
-            items.append(DELETED + last)
-            count = 0
-        if is_gone:
-            if not count:
-                first = key
-            last = key
-            count += 1
+    cdef _RunBuilder run = _RunBuilder(pending)
+    cdef Py_ssize_t changed_at = 0, gone_at = 0
+    cdef bytes key
+    for row in rows:
+        key = row[0]
+        while gone_at < len(gone) and <bytes?>gone[gone_at] < key:
+            run.delete_key(gone[gone_at])
             gone_at += 1
-            continue
-        if changed_at < len(changed) and changed[changed_at] is rows[row_at]:
-            entries.append(changed[changed_at])
-            items.append(fingerprints[changed_at])
+        run.end_delete()
+        if changed_at < len(changed) and changed[changed_at] is row:
+            run.add(row, fingerprints[changed_at])
             changed_at += 1
-        row_at += 1
-    return entries, items, (first, None, last, count) if count else None
+    for key in gone[gone_at:]:
+        run.delete_key(key)
+    return run.entries, run.items, run.pending_delete()
 
 
 def delete_item(bytes last not None):
@@ -180,38 +241,61 @@ def delete_item(bytes last not None):
     return DELETED + last
 
 
-def add_rows(add, list ranges not None, list entries not None, Py_ssize_t start, sequence, uint64_t size, tuple table_bytes not None):
+def add_rows(add, list ranges not None, list entries not None, Py_ssize_t start, sequence, uint64_t size,
+             tuple table_bytes not None):
     """Pass the entries from `start` on to `TableBuilder.add` until its table, which has `size` bytes, should end.
     Range deletes are appended to `ranges` instead.
 
     Return the index of the next entry, the new size, and True if the table ends. `table_bytes` is (minimum, average
     excess, maximum). Above the minimum, an entry's key and size decide whether it is the last one."""
-    cdef uint64_t least, more, most, row_bytes
-    cdef bytes key, value
+    cdef uint64_t size_min, average_excess, size_max, entry_bytes
     cdef tuple entry
     cdef Py_ssize_t at
-    least, more, most = table_bytes
+    size_min, average_excess, size_max = table_bytes
     for at in range(start, len(entries)):
         entry = entries[at]
-        key, value, expiry = entry[0], entry[1], entry[2]
-        if value is None:
-            value = entry[2]  # the last key counts towards the size of the table
-            if entry[3] >= RANGE_DELETE_KEYS_MIN:
-                ranges.append((key, value, sequence))
-            elif entry[3] > 1:
-                add(key, None, sequence)
-            add(value, None, sequence)
-        elif expiry is None:
-            add(key, value, sequence, PUT)
+        if entry[1] is None:
+            entry_bytes = _add_delete(add, ranges, entry, sequence)
         else:
-            add(key, expiry.to_bytes(8, "little") + value, sequence, EXPIRING_PUT)
-        row_bytes = len(key) + len(value)
-        size += row_bytes
-        if size >= most or (size >= least and crc32c(0, <const uint8_t*>PyBytes_AS_STRING(key), len(key)) * more < row_bytes << 32):
+            entry_bytes = _add_put(add, entry, sequence)
+        size += entry_bytes
+        if size >= size_max:
+            return at + 1, size, True
+        if size >= size_min and _is_boundary(entry[0], entry_bytes, average_excess):
             return at + 1, size, True
     return len(entries), size, False
 
 
+cdef inline Py_ssize_t _add_put(add, tuple row, sequence) except -1:
+    """Add a row to a table, and return the bytes that count towards the table's size."""
+    cdef bytes key, value
+    key, value, expiry = row
+    if expiry is None:
+        add(key, value, sequence, PUT)
+    else:
+        add(key, expiry.to_bytes(8, "little") + value, sequence, EXPIRING_PUT)
+    return len(key) + len(value)
+
+
+cdef inline Py_ssize_t _add_delete(add, list ranges, tuple entry, sequence) except -1:
+    """Add a delete of consecutive keys to a table, and return the bytes that count towards the table's size."""
+    cdef bytes first, last
+    first, _, last, count = entry
+    if count >= RANGE_DELETE_KEYS_MIN:
+        ranges.append((first, last, sequence))
+    elif count > 1:
+        add(first, None, sequence)
+    add(last, None, sequence)   # a range excludes its end
+    return len(first) + len(last)
+
+
+cdef inline bint _is_boundary(bytes key, uint64_t entry_bytes, uint64_t average_excess) except -1:
+    """Return True with a chance of `entry_bytes / average_excess`. The key decides, so equal data is cut at equal keys."""
+    cdef uint64_t drawn = crc32c(0, _data(key), len(key))   # a fraction of 2 ** 32
+    return drawn * average_excess < entry_bytes << 32
+
+
+# -- SipHash ----------------------------------------------------------------------------------------------------------
 cdef inline uint64_t _load(const uint8_t* p, size_t n) noexcept nogil:
     cdef uint64_t number = 0
     cdef size_t i
@@ -246,13 +330,21 @@ cdef inline void _absorb(Sip* s, uint64_t word) noexcept nogil:
 cdef uint64_t _siphash(const uint8_t* key, uint64_t first, const uint8_t* p, size_t n) noexcept nogil:
     """Return SipHash-2-4 of the word `first` followed by `n` bytes. Without `key`, no client can choose two values with
     one fingerprint, which would hide a change from the backup."""
-    cdef uint64_t k0 = get_fixed64(key), k1 = get_fixed64(key + 8)
-    cdef Sip s = Sip(k0 ^ 0x736F6D6570736575ULL, k1 ^ 0x646F72616E646F6DULL, k0 ^ 0x6C7967656E657261ULL, k1 ^ 0x7465646279746573ULL)
+    cdef uint64_t k0 = get_fixed64(key)
+    cdef uint64_t k1 = get_fixed64(key + 8)
+    cdef size_t words = n // 8
     cdef size_t i
+    cdef Sip s
+    s.v0 = k0 ^ 0x736F6D6570736575ULL
+    s.v1 = k1 ^ 0x646F72616E646F6DULL
+    s.v2 = k0 ^ 0x6C7967656E657261ULL
+    s.v3 = k1 ^ 0x7465646279746573ULL
     _absorb(&s, first)
-    for i in range(n >> 3):
+    for i in range(words):
         _absorb(&s, get_fixed64(p + 8 * i))
-    _absorb(&s, _load(p + (n & ~<size_t>7), n & 7) | <uint64_t>(n + 8) << 56)
+    cdef uint64_t rest = _load(p + 8 * words, n % 8)
+    cdef uint64_t message_bytes = 8 + n
+    _absorb(&s, message_bytes << 56 | rest)
     s.v2 ^= 0xFF
     for i in range(4):
         _round(&s)
