@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import initialize, rule
+from hypothesis.stateful import initialize, invariant, rule
 
 import nokv
 from nokv.testing.clock import FakeClock
@@ -118,6 +118,12 @@ class EngineModel(StoreModel):
             for family, state in self.expected.items():
                 target = reader.family(family) if family else reader
                 assert list(target.scan(reverse=True)) == sorted(state.items(), reverse=True)
+
+    @invariant()
+    def memtables_are_sound(self) -> None:
+        view = self.db._view
+        for memtable in (view.mem, *view.immutables):
+            memtable.check()
 
     @rule()
     def verify(self) -> None:

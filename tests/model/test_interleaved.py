@@ -59,8 +59,10 @@ class Program:
         self.steps = [step for step, weight in weights.items() for _ in range(weight)]
 
     def run(self, steps):
-        for step in self.rng.choices(self.steps, k=steps):
+        for number, step in enumerate(self.rng.choices(self.steps, k=steps)):
             step(*self.spaces[self.rng.random() < 0.2])
+            if number % 20 == 0:
+                self.db._view.mem.check()
         for target, _, held in self.spaces:
             assert list(target.scan()) == self.pairs(held)
         self.db.close()

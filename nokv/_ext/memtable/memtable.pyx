@@ -55,6 +55,7 @@ from nokv._ext.memtable.skiplist cimport (
     HEIGHT_BITS,
     HEIGHT_MAX,
     KEY_BITS,
+    ORDER_LEVEL,
     PIECES_MAX,
     RECENT,
     Entry,
@@ -72,6 +73,7 @@ from nokv._ext.memtable.skiplist cimport (
     node_height,
     node_key,
     node_key_size,
+    node_next,
     nokv_load_acquire,
     nokv_prefetch,
     nokv_store_release,
@@ -88,6 +90,8 @@ from nokv._ext.threads.mutex cimport (
     pthread_mutex_unlock,
 )
 from nokv._ext.threads.scheduling cimport nokv_pass
+
+from nokv.errors import InvariantError
 
 cdef extern from *:
     """
@@ -259,6 +263,79 @@ cdef bint _grow(Table* t) noexcept nogil:
     t.slots = slots
     t.slot_count = count
     return True
+
+
+# -- invariants -------------------------------------------------------------------------------------------------------
+cdef struct Totals:
+    uint64_t nodes, entries, deletes
+
+cdef int _require(bint holds, str invariant) except -1:
+    if not holds:
+        raise InvariantError(f"a memtable breaks an invariant: {invariant}")
+    return 0
+
+cdef bytes _key_of(Node* node):
+    return node_key(node)[:node_key_size(node)]
+
+cdef int _check_node(Table* t, Node* node, Totals* totals) except -1:
+    """Check the node's versions and its slot in the hash index, and add it to `totals`."""
+    cdef uint64_t hash = filter_hash(node_key(node), node_key_size(node))
+    cdef uint64_t newer = t.largest_sequence + 1
+    cdef Entry* entry = node.newest
+    _require(find_node(t, node_key(node), node_key_size(node), hash) == node, "the hash index finds every key")
+    totals.nodes += 1
+    while entry != NULL:
+        _require(entry.packed >> 8 < newer, "the sequences of a key descend")
+        newer = entry.packed >> 8
+        totals.entries += 1
+        if entry.packed & 255 == KIND_DELETE:
+            totals.deletes += 1
+        entry = entry_older(entry)
+    return 0
+
+cdef int _check_skiplist(Table* t, Totals* totals) except -1:
+    cdef Node* last[HEIGHT_MAX]         # the last node so far on each level
+    cdef Node* node = node_next(t.head, 0)
+    cdef int level
+    for level in range(HEIGHT_MAX):
+        last[level] = t.head
+    while node != NULL:
+        _require(last[0] == t.head or _key_of(last[0]) < _key_of(node), "the keys ascend")
+        _require(node.previous == last[0], "every node links back to the one before it")
+        _require(1 <= node_height(node) <= t.height, "every node's height is within that of the list")
+        for level in range(node_height(node)):
+            _require(node_next(last[level], level) == node, "a level links exactly the nodes that reach it")
+            last[level] = node
+        _check_node(t, node, totals)
+        node = node_next(node, 0)
+    for level in range(HEIGHT_MAX):
+        _require(node_next(last[level], level) == NULL, "a level links exactly the nodes that reach it")
+        _require(t.tails[level] == last[level], "the tail of a level is its last node")
+    return 0
+
+cdef int _check_pending(Table* t, Totals* totals) except -1:
+    cdef Node* node = t.pending
+    cdef uint64_t _
+    for _ in range(t.pending_count):
+        _require(node != NULL, "the pending keys are counted")
+        _require(node_next(node, 0) == NULL, "a pending key is not linked")
+        _check_node(t, node, totals)
+        node = node.previous
+    return 0
+
+cdef int _check_order(Table* t, Order* order) except -1:
+    cdef Node* node = t.head
+    cdef uint64_t i
+    for i in range(order.count):
+        node = node_next(node, ORDER_LEVEL)
+        while node != NULL and node != order.nodes[i]:      # these were linked after the sample was taken
+            node = node_next(node, ORDER_LEVEL)
+        _require(node != NULL, "the sample lists nodes of its level in their order")
+        key = _key_of(node)
+        head = key[order.common:order.common + 8].ljust(8, b"\0")
+        _require(key.startswith(order.prefix[:order.common]), "the sample's keys have its prefix")
+        _require(int.from_bytes(head, "big") == order.heads[i], "the sample's heads are those of its keys")
+    return 0
 
 
 # -- the table --------------------------------------------------------------------------------------------------------
@@ -638,6 +715,18 @@ cdef class MemTable:
         finally:
             c.ops.destroy(c)
         return found
+
+    def check(self):
+        """Raise InvariantError unless the skiplist, the hash index and the counts agree. This links no key, and is for tests."""
+        cdef Totals totals = Totals(0, 0, 0)
+        self.wait_settled()
+        _check_skiplist(&self.t, &totals)
+        _check_pending(&self.t, &totals)
+        if self.t.order != NULL:
+            _check_order(&self.t, self.t.order)
+        _require(totals.nodes == self.t.nodes, "every key is either linked or pending")
+        _require(totals.entries == self.t.entries, "the entries are counted")
+        _require(totals.deletes == self.t.deletes, "the deletes are counted")
 
     @property
     def used_bytes(self):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 import threading
 
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 from nokv._ext.base.arena import ARENA_CHUNK_BYTES, ArenaPool
 from nokv._ext.memtable.memtable import MemTable
 from nokv._platform import LINUX
+from nokv.errors import InvariantError
 from tests.sanitizer import own_allocator
 
 DELETE, PUT = 0, 1
@@ -34,6 +36,7 @@ def fill(operations: list[tuple[bytes, int, bytes, int]], newest_snapshot: int) 
             chain[0] = (sequence, kind, value)  # No snapshot can see the replaced version.
         else:
             chain.insert(0, (sequence, kind, value))
+    table.check()
     return table, model
 
 
@@ -53,6 +56,8 @@ def test_agrees_with_the_model(
         trailer = (~(sequence << 8 | kind) & (1 << 64) - 1).to_bytes(8, "big")
         found = entries.index(next(entry for entry in entries if entry[:2] == (key, sequence)))
         assert unasked.walk(flush=True, seek=key + trailer) == table.walk(seek=key + trailer) == entries[found:]
+    table.check()
+    unasked.check()
     assert len(table) == len(entries) and table.keys == len(model)
     for key in [*probe, *model]:
         assert unasked.walk(flush=True, seek=key + bytes(8)) == table.walk(seek=key + bytes(8))
@@ -77,7 +82,35 @@ def test_order_made_now_and_then_is_the_order_made_at_the_end(
         newest[key] = value
         if sequence % every == 0:
             assert [(entry[0], entry[3]) for entry in table.walk()] == sorted(newest.items())
+        table.check()
     assert [(entry[0], entry[3]) for entry in table.walk(reverse=True)] == sorted(newest.items(), reverse=True)
+
+
+def word_at(address: int) -> ctypes.c_uint64:
+    return ctypes.c_uint64.from_address(address)
+
+
+@pytest.mark.parametrize(
+    ("offset", "word", "invariant"),
+    [
+        (-8, 0, "a level links|the tail of a level"),
+        (8, 0, "links back"),
+        (16, 9 << 8 | PUT, "sequences of a key"),
+        (16, 2 << 8 | DELETE, "deletes are counted"),
+        (32, 0, "keys ascend"),
+        (32, int.from_bytes(b"x" * 8), "hash index"),
+    ],
+)
+def test_the_check_notices_a_damaged_node(offset: int, word: int, invariant: str) -> None:
+    """The offsets are those of `Node` in skiplist.pxd, which follows its next pointers and precedes its key."""
+    table, _ = fill([(letter * 8, PUT, b"", 1) for letter in (b"a", b"b", b"z")], 0)
+    head = word_at(id(table) + object.__basicsize__ + 8).value  # `Table` follows the pointer to the C methods
+    first = word_at(head - 8).value
+    second = word_at(first - 8).value
+    assert ctypes.string_at(second + 32, 8) == b"b" * 8
+    word_at(second + offset).value = word
+    with pytest.raises(InvariantError, match=invariant):
+        table.check()
 
 
 @pytest.mark.long(ci=True)
@@ -103,6 +136,7 @@ def test_writes_go_on_while_another_thread_makes_order() -> None:
         assert len(found) >= 20_000 and every.issuperset(found)
         assert found == sorted(set(found))
     assert [entry[0] for entry in table.walk()] == sorted(keys)
+    table.check()
 
 
 def test_many_keys_keep_their_order_and_their_memory_is_counted() -> None:
@@ -111,6 +145,7 @@ def test_many_keys_keep_their_order_and_their_memory_is_counted() -> None:
     for sequence, key in enumerate(keys, 1):
         table.insert(sequence, PUT, key, key)
     assert [entry[0] for entry in table.walk()] == sorted(keys)
+    table.check()
     assert all(table.find(key, 10**6) == (PUT, key) for key in keys)
     assert 30_000 * 16 < table.used_bytes <= table.allocated_bytes
 
@@ -129,6 +164,7 @@ def test_a_flush_sorts_many_keys_of_any_shape(prefix: bytes) -> None:
     assert [entry[0] for entry in table.walk(flush=True)] == sorted(keys)
     assert table.unlinked == table.keys - 1  # a random first key continues the order of none
     assert [entry[0] for entry in table.walk()] == sorted(keys)
+    table.check()
     assert table.unlinked == 0 and [entry[0] for entry in table.walk(reverse=True)] == sorted(keys, reverse=True)
 
 
