@@ -10,6 +10,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import gzip
+import io
 import os
 import re
 import stat
@@ -125,9 +126,12 @@ def _packed(stream: BinaryIO, path: str) -> Iterator[BinaryIO]:
     if not path.lower().endswith(".gz"):
         yield stream
         return
-    packed = gzip.GzipFile("", "wb", 6, stream, 0)
-    yield packed  # type: ignore[misc]
-    packed.close()
+    with gzip.GzipFile("", "wb", 6, stream, 0) as packed:
+        try:
+            yield packed  # type: ignore[misc]
+        except BaseException:
+            packed.fileobj = io.BytesIO()  # with a trailer, the reader of a pipe would take the rows for complete
+            raise
 
 
 @contextmanager

@@ -82,6 +82,18 @@ def test_an_empty_file_needs_no_force_and_gz_is_packed(tmp_path: Path, workdir: 
     assert gzip.decompress((tmp_path / "a.csv.gz").read_bytes()) == b"key,value\na,1\n"
 
 
+def test_after_an_error_gzip_is_closed_and_a_pipe_gets_no_trailer(tmp_path: Path) -> None:
+    pipe = tmp_path / "pipe.gz"
+    os.mkfifo(pipe)
+    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        with pytest.raises(KeyboardInterrupt), writing(str(pipe), force=False) as text:
+            text.write("half")
+            raise KeyboardInterrupt
+        assert text.stream.closed  # otherwise its finalizer writes to the closed file
+        with pytest.raises(EOFError):
+            gzip.decompress(reader.read())
+
+
 def test_after_an_error_everything_is_as_before(tmp_path: Path) -> None:
     (tmp_path / "old").write_text("precious")
     for name in ("old", "new", "new.gz"):
