@@ -253,7 +253,7 @@ class DB(Core, DirectoryMapping):
     def _clean_up_by_itself(self) -> None:
         """Let a directory with `wal_retainers` flush and compact for its waste, as all others do. Servers call this."""
         background = self._writable()
-        background.reclaimer.enabled = bool(background.threads)
+        background.reclaimer.enabled = background.timers.can_wait
         background.reclaimer.start()
 
     def _nears_stall(self) -> bool:

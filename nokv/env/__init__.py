@@ -6,6 +6,6 @@ messages. The test implementations (CrashFiles, FaultFiles, FakeClock, StepExecu
 `ports.py` first.
 """
 
-from nokv.env.ports import Clock, Executor, Files, LogFile, WritableFile
+from nokv.env.ports import Clock, Executor, Files, LogFile, SchedulingClock, WritableFile
 
-__all__ = ["Clock", "Executor", "Files", "LogFile", "WritableFile"]
+__all__ = ["Clock", "Executor", "Files", "LogFile", "SchedulingClock", "WritableFile"]

@@ -11,7 +11,7 @@ from typing import Protocol, runtime_checkable
 
 Buffer = bytes | bytearray | memoryview  # collections.abc.Buffer needs Python 3.12
 
-__all__ = ["Clock", "DirectoryLock", "Executor", "Files", "LogFile", "Randrange", "WritableFile"]
+__all__ = ["Clock", "DirectoryLock", "Executor", "Files", "LogFile", "Randrange", "SchedulingClock", "WritableFile"]
 
 Randrange = Callable[[int], int]
 """`randrange(n)` returns an int in [0, n). It is passed in, and is a state machine's only source of randomness."""
@@ -23,6 +23,16 @@ class Clock(Protocol):
 
     def monotonic_ns(self) -> int: ...
     def time_ms(self) -> int: ...
+
+
+@runtime_checkable
+class SchedulingClock(Clock, Protocol):
+    """A clock that can also call back. It drives the timers of a directory that has an injected executor.
+
+    `call_after_ns` returns at once. `callback` runs once, when `monotonic_ns` has advanced by `delay_ns`, on a thread
+    that may submit tasks to that executor."""
+
+    def call_after_ns(self, delay_ns: int, callback: Callable[[], None], /) -> None: ...
 
 
 class WritableFile(Protocol):

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import bisect
 import threading
+from collections.abc import Callable
+from operator import itemgetter
 
-__all__ = ["FakeClock"]
+__all__ = ["FakeClock", "FakeSchedulingClock"]
 
 
 class FakeClock:
@@ -37,3 +40,22 @@ class FakeClock:
         """Move the wall clock forwards or backwards, as NTP or an operator might."""
         with self._mutex:
             self._wall_ns += delta_ms * 1_000_000
+
+
+class FakeSchedulingClock(FakeClock):
+    """A `nokv.env.SchedulingClock` for one thread. `advance_*` stops at each callback that becomes due, and runs it."""
+
+    def __init__(self, *, monotonic_ns: int = 1_000_000_000, time_ms: int = 1_700_000_000_000) -> None:
+        super().__init__(monotonic_ns=monotonic_ns, time_ms=time_ms)
+        self._calls: list[tuple[int, Callable[[], None]]] = []  # by due time, and then in the order of their arrival
+
+    def call_after_ns(self, delay_ns: int, callback: Callable[[], None], /) -> None:
+        bisect.insort(self._calls, (self.monotonic_ns() + delay_ns, callback), key=itemgetter(0))
+
+    def advance_ns(self, delta_ns: int) -> None:
+        end_ns = self.monotonic_ns() + delta_ns
+        while self._calls and self._calls[0][0] <= end_ns:
+            due_ns, callback = self._calls.pop(0)
+            super().advance_ns(due_ns - self.monotonic_ns())
+            callback()
+        super().advance_ns(end_ns - self.monotonic_ns())

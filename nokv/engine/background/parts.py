@@ -22,6 +22,7 @@ from nokv.engine.background.cleaner import MEASURE_S, Cleaner
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.reclaim import Reclaimer
+from nokv.engine.background.timers import Timers
 from nokv.engine.directory.recovery import ENGINE, recover
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
@@ -30,7 +31,7 @@ from nokv.engine.stats import Work, engine_stats
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.engine.write.bulk_load import Load
-from nokv.engine.write.syncer import IntervalSyncer
+from nokv.engine.write.syncer import sync_action
 from nokv.engine.write.throttle import Pacer
 from nokv.engine.write.writer import Writer
 from nokv.env.executor import ThreadExecutor
@@ -70,10 +71,9 @@ class Background:
         self.versions = VersionSet(access.path, files, lsm_options, clock=clock, lock=access.manifest)
         self.versions.avoids_damage = not options.wal_retainers  # a replica must stop, so that it is replaced
         self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter, log_type)
-        self.syncer = (
-            IntervalSyncer(store, self.wal, self.arena, options.sync_interval_ms / 1000) if executor is None else None
-        )
-        autonomous = executor is None and not options.wal_retainers
+        self.timers = Timers(store, clock, executor)
+        sync_timer = self.timers.add(sync_action(self.wal, self.arena, options.sync_interval_ms / 1000))
+        autonomous = self.timers.can_wait and not options.wal_retainers
         self._cleans_at_close = autonomous
         factor = options.l0_load_factor if autonomous else 1  # only the reclaimer notices that a load has ended
         load = Load(self.versions, clock, factor, partial(free_bytes, files, access.path))
@@ -100,21 +100,18 @@ class Background:
             self.flusher,
             self.compactor,
             self.pacer,
-            self.syncer,
+            sync_timer,
             log_steps,
             options,
         )
-        access.threads = [thread.thread for thread in self.threads]
-        if self.syncer is not None:
-            access.threads.append(self.syncer.thread)
         self.compactor.flush_soon = partial(_flush_soon, weakref.ref(self.writer))
         # A directory with other users of its log is also opened by tools, which must leave its tables as they are.
-        self.reclaimer = reclaimer = Reclaimer(store, self.versions, self.compactor, enabled=autonomous)
-        access.threads.append(reclaimer.thread)
-        if executor is None:
+        self.reclaimer = reclaimer = Reclaimer(self.timers, self.versions, self.compactor, enabled=autonomous)
+        access.threads = [thread.thread for thread in self.threads] + self.timers.threads
+        if self.timers.can_wait:
             self.writer.on_write = reclaimer.start
             self.flusher.on_table = lambda _: reclaimer.start()
-        else:  # there is no timer, so each flush counts as one step of time
+        else:  # the reclaimer cannot run, so each flush counts as one step of time
             self.flusher.on_table = partial(self.compactor.advance, seconds=MEASURE_S)
 
     def begin(self, store: WritableStore) -> None:
@@ -188,9 +185,7 @@ class Background:
         return not any(thread.started for thread in self.threads)
 
     def stop_threads(self) -> None:
-        self.reclaimer.stop()
-        if self.syncer is not None:
-            self.syncer.stop()
+        self.timers.stop()
         for thread in self.threads:
             thread.close()
 

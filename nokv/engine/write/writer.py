@@ -23,13 +23,14 @@ from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.signal import Signal
 from nokv.engine.background.tasks import submit
+from nokv.engine.background.timers import Timer
 from nokv.engine.compaction.purge import frees_space
 from nokv.engine.options import DURABILITY_INTERVAL, DURABILITY_SYNC, EngineOptions
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.engine.wal.log import FIRST_SEGMENT_BYTES, NEVER
 from nokv.engine.write.pause_policy import OVERSHOOT
-from nokv.engine.write.syncer import IntervalSyncer, sync_interval
+from nokv.engine.write.syncer import sync_interval
 from nokv.engine.write.throttle import Pacer
 from nokv.env.ports import Executor
 from nokv.errors import Conflict, NoKVError, ReadOnly
@@ -84,7 +85,7 @@ class Writer(WritePort):
         flusher: Flusher,
         compactor: Compactor,
         pacer: Pacer,
-        syncer: IntervalSyncer | None,
+        sync_timer: Timer,
         log_executor: Executor,
         options: EngineOptions,
     ) -> None:
@@ -95,7 +96,7 @@ class Writer(WritePort):
         self._flusher = flusher
         self._compactor = compactor
         self._pacer = pacer
-        self._syncer = syncer
+        self._sync_timer = sync_timer
         self._log_executor = log_executor
         self._options = options
         self.watchers: set[weakref.ref[Signal]] = set()
@@ -387,10 +388,8 @@ class Writer(WritePort):
         try:
             if self._access.exiting_thread:
                 self.sync_interval(store)
-            elif self._syncer is not None:
-                self._syncer.wake()
             else:
-                submit(self._flusher.executor, store, self.sync_interval)
+                self._sync_timer.start()
         except BaseException as error:
             store._dirty = False  # the next write asks again
             if not isinstance(error, RuntimeError) or "shutdown" not in str(error):

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from pathlib import Path
 
 import pytest
 
 import nokv
-from nokv._ext.base.arena import ArenaPool
 from nokv.engine.background.signal import Wakeup
-from nokv.engine.write.syncer import IntervalSyncer
+from nokv.engine.background.timers import ThreadTimer, TimedAction
 
 
 @pytest.mark.long(ci=True)
@@ -33,10 +33,6 @@ def test_an_end_that_comes_as_the_interval_ends_is_seen() -> None:
     class Database:
         dirty = False
 
-    class Log:
-        def sync(self, *, background: bool) -> None:
-            """There is nothing to sync."""
-
     class Ends(Wakeup):
         def take(self, timeout_s: float | None = 0) -> bool:
             """End the interval, and let another thread stop the syncer before it continues."""
@@ -50,7 +46,7 @@ def test_an_end_that_comes_as_the_interval_ends_is_seen() -> None:
         stopped.set()
 
     db, stopped = Database(), threading.Event()
-    syncer = IntervalSyncer(db, Log(), ArenaPool(0), 0.001, idle_s=3600.0)  # type: ignore[arg-type]
+    syncer = ThreadTimer(weakref.ref(db), TimedAction("nokv-sync", 0.001, lambda _: None))  # type: ignore[arg-type]
     syncer._ends = Ends()
-    syncer.wake()
+    syncer.start()
     assert stopped.wait(30)

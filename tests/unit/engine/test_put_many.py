@@ -17,8 +17,9 @@ import nokv
 from nokv._ext.base.arena import ARENA_CHUNK_BYTES
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch
 from nokv._ext.wal.segment import TYPE_BATCH
-from nokv.engine.write.syncer import IntervalSyncer
+from nokv.engine.write.syncer import sync_action
 from tests.sanitizer import own_allocator
+from tests.support.knobs import knobs
 
 PAIRS = st.lists(st.tuples(st.binary(max_size=12), st.binary(max_size=300)), max_size=60)
 Pairs = list[tuple[bytes, bytes]]
@@ -231,11 +232,12 @@ def test_memory_of_a_flushed_memtable_serves_the_next_and_is_given_back(tmp_path
         assert reused > fresh, (reused, fresh)
         db.flush()
         assert db.stats()["flush"]["memtable_spare_bytes"] > 0
-        syncer = IntervalSyncer(db, db.wal, db._writable().arena, 0.001, idle_s=0.01)
-        syncer.wake()
-        deadline = time.monotonic() + 60
-        while db.stats()["flush"]["memtable_spare_bytes"] and time.monotonic() < deadline:
-            threading.Event().wait(0.01)
+        syncer = db._writable().timers.add(sync_action(db.wal, db._writable().arena, 0.001))
+        with knobs({"engine.background.timers.IDLE_S": 0.01}):
+            syncer.start()
+            deadline = time.monotonic() + 60
+            while db.stats()["flush"]["memtable_spare_bytes"] and time.monotonic() < deadline:
+                threading.Event().wait(0.01)
         assert db.stats()["flush"]["memtable_spare_bytes"] == 0
         syncer.stop()
         for _ in range(10):
