@@ -4,8 +4,6 @@ A timer normally has a thread. An injected executor replaces all threads, so the
 executor when the injected clock calls back. A timer refers to its store weakly, and ends with it.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
@@ -103,11 +101,21 @@ class ThreadTimer:
         self.thread.join()
 
     def _run(self, in_charge: Callable[[], bool]) -> None:
+        try:
+            self._serve(in_charge)
+        finally:
+            # Each interrupted start leaves a thread that waits for the same wake-ups, so pass them on.
+            if self._stopping:
+                self._ends.send()
+            self._wakes.send()
+
+    def _serve(self, in_charge: Callable[[], bool]) -> None:
         delay_s = None
         while in_charge():
             if delay_s is None:
                 self._wait_for_start()
                 delay_s = self._action.delay_s
+                continue  # another thread may be in charge by now
             if self._stopping or self._ends.take(delay_s):  # only `stop` cuts the delay short
                 return
             self._wakes.take()

@@ -1,14 +1,18 @@
 """With a clock that calls back, a directory on an injected executor does the timed work of one with threads."""
 
+import queue
+import threading
 import weakref
 from random import Random
 
 import pytest
 
 import nokv
+from nokv.engine.background.timers import ThreadTimer, TimedAction
 from nokv.testing.clock import FakeClock, FakeSchedulingClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
+from tests.support.knobs import knobs
 
 
 class Machine:
@@ -111,3 +115,31 @@ def test_the_timers_end_with_their_database(machine, closed):
     ran = machine.executor.ran
     machine.clock.advance_ms(10_000)
     assert machine.executor.ran == ran
+
+
+@knobs({"engine.background.timers.IDLE_S": 0.0})
+def test_the_threads_of_interrupted_starts_swallow_neither_a_start_nor_the_stop(machine, monkeypatch):
+    waiting, runners, threads = threading.Semaphore(0), queue.SimpleQueue(), []
+    start_thread = threading.Thread.start
+
+    def start_and_interrupt(thread):
+        threads.append(thread)
+        start_thread(thread)
+        assert waiting.acquire(timeout=30)
+        if len(threads) < 4:
+            raise KeyboardInterrupt
+
+    action = TimedAction("timer", 0, lambda _: runners.put(threading.current_thread()), on_idle=waiting.release)
+    with machine.open() as db, monkeypatch.context() as patch:
+        timer = ThreadTimer(weakref.ref(db), action)
+        patch.setattr(threading.Thread, "start", start_and_interrupt)
+        for _ in range(3):
+            with pytest.raises(KeyboardInterrupt):
+                timer.start()
+        timer.start()
+        runner = runners.get(timeout=30)
+        timer.stop()
+    assert runner is threads[-1]
+    for thread in threads:
+        thread.join(30)
+        assert not thread.is_alive()
