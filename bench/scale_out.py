@@ -11,8 +11,8 @@ get, put   one random key of 48,000, with a value of 256 bytes
 txn, txn2  a transaction that reads and writes one or two random keys
 idle       no callers
 
---grow measures the scheduler instead. Three stores with default options serve puts, and six more join. The callers are
-those of nine stores throughout. In the end, the acknowledged puts are read back.
+--grow measures the scheduler instead. Three stores with default options serve puts, and six more join. The number of
+callers stays the same, and is enough to keep nine stores busy. In the end, the acknowledged puts are read back.
 """
 
 from __future__ import annotations
@@ -279,7 +279,7 @@ def measure_shapes(pool: Pool, options: argparse.Namespace) -> str:
 
 def measure_growth(pool: Pool, options: argparse.Namespace) -> str:
     """Return a table of the puts before and after the stores have joined. Raise if an acknowledged put is lost."""
-    callers, row_count = options.tasks * GROWN_STORES, 1 + options.grow_seconds // ROW_S
+    callers, row_count = options.grow_callers, 1 + options.grow_seconds // ROW_S
     with loaded_cluster(REPLICAS, options.grow_regions, options.core, placed=False) as machines:
         cluster, placements = machines.cluster, []
         start = time.monotonic() + WARM_UP_S
@@ -338,6 +338,7 @@ def main() -> int:
     parser.add_argument("--grow", action="store_true", help="add six stores to three, and leave the rest to NoKV")
     parser.add_argument("--grow-seconds", type=int, default=300, help="how long the puts go on after that")
     parser.add_argument("--grow-regions", type=int, default=1, help="the number of regions before that")
+    parser.add_argument("--grow-callers", type=int, default=1152, help="the number of callers throughout")
     parser.add_argument("--publish", action="store_true", help="update the manual")
     options = parser.parse_args()
     if os.geteuid():

@@ -123,12 +123,14 @@ class StoreReport:
     labels: Mapping[str, str] = field(default_factory=dict)
     drains: bool = False
     cpu_percent: int | None = None
-    """The share of one processor that the store's event loop has used recently, if it knows that yet."""
+    """How busy the store's event loop has been recently, if it knows that yet. At 100, it can do no more work."""
     disk_free_bytes: int = 0
     disk_size_bytes: int = 0
     """0 if the store has not measured its disk."""
     number: int = 0
     """The heartbeat's number. The store's directory has recorded it, so a copy with a lower number is outdated."""
+    operations_per_s: int | None = None
+    """The load of all regions that the store leads. Release 0.5.0 does not report it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +151,7 @@ class LeaderReport:
 
 @dataclass(slots=True)
 class StoreOperation:
-    """An operation that the coordinator requests from a store: transfer-leader, add-learner, promote or remove-peer.
+    """A coordinator's request to a store: transfer-leader, add-learner, promote, remove-peer or split.
 
     A new learner has no peer id yet, and `target_store` is the store that will host it."""
 
@@ -161,6 +163,8 @@ class StoreOperation:
     era: int = 0
     target_store: int = 0
     reason: str = ""
+    share_percent: int = 0
+    """For a split, the share of the region's load that the upper part gets."""
 
 
 @dataclass(frozen=True, slots=True)

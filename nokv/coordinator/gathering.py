@@ -15,7 +15,7 @@ __all__ = ["Saturation", "gather_steps"]
 
 SATURATED_PERCENT = 80
 SATURATED_NS = 5_000_000_000
-"""A store is saturated when its event loop has used SATURATED_PERCENT of a processor for this long."""
+"""A store is saturated when its event loop has been busy for SATURATED_PERCENT of this time (env/processor.py)."""
 SPREAD_NS = 300_000_000_000
 """Leaders are kept spread for this long after a store was last saturated."""
 GATHERED_PERCENT = 60

@@ -19,6 +19,7 @@ __all__ = [
     "ADD_LEARNER",
     "PROMOTE",
     "REMOVE_PEER",
+    "SPLIT",
     "TRANSFER_LEADER",
     "Candidate",
     "ReplicaStep",
@@ -26,6 +27,7 @@ __all__ = [
     "best_target",
     "gathering_step",
     "host_of",
+    "may_replace",
     "replica_step",
     "spreading_step",
     "step_towards",
@@ -36,6 +38,7 @@ TRANSFER_LEADER = "transfer-leader"
 ADD_LEARNER = "add-learner"
 PROMOTE = "promote"
 REMOVE_PEER = "remove-peer"
+SPLIT = "split"
 
 
 @dataclass(slots=True)
@@ -91,6 +94,8 @@ class ReplicaStep:
     store_id: int
     peer_id: int
     reason: str
+    share_percent: int = 0
+    """SPLIT only: the share of the region's load that the upper part gets."""
 
 
 def host_of(address: str) -> str:
@@ -189,13 +194,19 @@ def gathering_step(
 ) -> tuple[ReplicaStep, int] | None:
     """Choose a move towards the stores of `neighbour`. Return its first step and the store that it leaves, or None."""
     members, wanted = ({peer.store_id for peer in one.peers} for one in (region, neighbour))
-    crowding = _crowding(candidates, members)
     for target, source in product(sorted(wanted - members), sorted(members - wanted)):
-        if candidates[target].has_room(weight) and _crowding(candidates, members - {source} | {target}) <= crowding:
+        if may_replace(members, source, target, candidates, weight):
             return ReplicaStep(
                 ADD_LEARNER, target, 0, f"it is small and idle, like region {neighbour.region_id}"
             ), source
     return None
+
+
+def may_replace(members: Set[int], source: int, target: int, candidates: Mapping[int, Candidate], weight: int) -> bool:
+    """Return True if `target` has room for the replica on `source`, and the region stays as well spread as it is."""
+    if target in members or not candidates[target].has_room(weight):
+        return False
+    return _crowding(candidates, members - {source} | {target}) <= _crowding(candidates, members)
 
 
 def step_towards(region: Region, leader_store: int, stores: Set[int]) -> ReplicaStep | None:

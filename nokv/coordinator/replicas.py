@@ -23,6 +23,7 @@ from nokv.coordinator.placement import (
     spreading_step,
     voters_of,
 )
+from nokv.coordinator.relief import Relief
 from nokv.coordinator.repairs import RepairRequest, voter_counts, wanted_replicas
 from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
 from nokv.region import SMALL_REGION_BYTES, PeerRole, Region, StoreState
@@ -93,6 +94,7 @@ class ReplicaPlanner:
         self._ours: dict[int, int] = {}  # region -> the conf_version that came from one of our steps
         self._sources: dict[int, int] = {}  # region -> the store that its move began from
         self._idle_since: dict[int, int] = {}  # small region -> since when it has had no load
+        self.relief = Relief()
 
     def begin(self, now_ns: int) -> None:
         """Forget all earlier state, which may be outdated, because this coordinator has just got the lease."""
@@ -101,6 +103,7 @@ class ReplicaPlanner:
         self._ours.clear()
         self._sources.clear()
         self._idle_since.clear()
+        self.relief = Relief()
         self.request_repair(None, now_ns)
 
     def request_repair(self, request: RepairRequest | None, now_ns: int) -> None:
@@ -161,9 +164,14 @@ class ReplicaPlanner:
             odd_ids = {region.region_id for region in odd}
             regular = [region for region in regions if region.region_id not in odd_ids]
             movable = {region.region_id for region in regular} - under_way.keys()
+            for region, step, source in self.relief.steps(view, candidates, weights, movable, now_ns):
+                ready = self._leader_of(region, view, candidates, now_ns)
+                if ready and self._admit(step, weights[region.region_id], moves, candidates):
+                    self._sources[region.region_id] = source
+                    planned.append(PlannedStep(region, ready, step))
             planned += self._gather(runs, movable, weights, candidates, moves, view, now_ns)
-            gathered = {region.region_id for run in runs for region in run}
-            regular = [region for region in regular if region.region_id not in gathered]
+            placed = {region.region_id for run in runs for region in run} | self.relief.placed
+            regular = [region for region in regular if region.region_id not in placed]
             planned += self._balance(regular, weights, candidates, moves, view, under_way, now_ns)
         return planned
 

@@ -4,12 +4,13 @@ Pure; times and the view are passed in. Only the lease holder schedules.
 
 The leaders of busy regions gather on few stores until one of these is saturated (gathering.py). Then they spread: a
 store that has at least two leaders more than another hands one over, until no two stores that could take each other's
-leaders differ by more than one, and loads.py balances their load. A store that is leaving hands over all of its
-leaders. replicas.py decides which replicas move.
+leaders differ by more than one, and loads.py balances their load. If that lowers the cluster's rate, the leaders go
+back (trial.py). A store that is leaving hands over all of its leaders. replicas.py decides which replicas move, and
+asks relief.py for the moves and splits that the load calls for.
 
 An operation is sent to the store that leads the region, with every answer, until it ends in one of these ways:
 
-- done: a heartbeat names the target as the leader, or the rooted truth shows the membership change.
+- done: a heartbeat names the target as the leader, or the rooted truth shows the membership change or the split.
 - overtaken: the region is gone, has a leader elsewhere, or has changed in another way.
 - refused, throttled, stale or unknown: the store has rejected the operation, and says why.
 - expired: its deadline has passed.
@@ -20,16 +21,17 @@ An operation is only a hint, and a successor makes its own decisions.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
 
-from nokv.control import OperationOutcome
+from nokv.control import OperationOutcome, StoreReport
 from nokv.coordinator.gathering import Saturation, gather_steps
-from nokv.coordinator.loads import Led, load_steps
-from nokv.coordinator.placement import ADD_LEARNER, REMOVE_PEER, TRANSFER_LEADER, ReplicaStep
+from nokv.coordinator.loads import Led, handover, load_steps, voter_on
+from nokv.coordinator.placement import ADD_LEARNER, REMOVE_PEER, SPLIT, TRANSFER_LEADER, ReplicaStep
 from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.replicas import ReplicaPlanner
+from nokv.coordinator.trial import SpreadTrial
 from nokv.coordinator.view import ClusterView
 from nokv.region import PeerRole, Region, StoreState
 
@@ -56,7 +58,7 @@ SETTLED_NS = 60_000_000_000
 class Operation:
     """An operation for the store `source_store` to carry out.
 
-    If it is a part of a replica's move, `step` is set, and `conf_version` is the version that it was planned on.
+    If it is a part of a replica's move, `step` is set, and the two versions are the epoch that it was planned on.
     """
 
     operation_id: int
@@ -72,6 +74,7 @@ class Operation:
     reason: str = ""
     step: ReplicaStep | None = None
     conf_version: int = 0
+    version: int = 0
 
 
 class Scheduler:
@@ -92,6 +95,8 @@ class Scheduler:
         "_planner",
         "_resting",
         "_saturation",
+        "_trial",
+        "_trial_stores",
         "burst",
         "cooldown_ns",
         "deadline_ns",
@@ -124,6 +129,8 @@ class Scheduler:
         self._plan_at_ns = 0
         self._loads_at_ns = 0
         self._saturation = Saturation()
+        self._trial = SpreadTrial()
+        self._trial_stores: set[int] = set()  # the stores whose reports the trial compares
         self._era = 0
         self._next = 0
         self._pending: dict[int, Operation] = {}  # by region
@@ -148,6 +155,7 @@ class Scheduler:
             self._by_store.clear()
             self._plan_at_ns = 0
             self._loads_at_ns = now_ns + LOAD_REST_NS
+            self._trial = SpreadTrial()
             self._planner.begin(now_ns)
 
     def request_repair(self, request: RepairRequest | None, now_ns: int) -> None:
@@ -198,10 +206,13 @@ class Scheduler:
             region = view.truth.region(operation.region_id)
             if region is None:
                 self._end(operation, "overtaken", now_ns)
+            elif operation.kind == SPLIT and region.epoch.version != operation.version:
+                self._end(operation, "done", now_ns)
             elif operation.conf_version and region.epoch.conf_version != operation.conf_version:
-                done = _is_done(operation, region)
+                done = operation.kind != SPLIT and _is_done(operation, region)
                 if done:
                     self._planner.done(region)
+                    self._trial = SpreadTrial()  # Its findings were about another placement.
                 self._end(operation, "done" if done else "overtaken", now_ns)
             elif now_ns >= operation.deadline_ns or (
                 operation.kind == TRANSFER_LEADER and not _is_heard(operation.target_store, view, now_ns)
@@ -264,6 +275,7 @@ class Scheduler:
             step.reason,
             step if move else None,
             region.epoch.conf_version if move else 0,
+            region.epoch.version if move else 0,
         )
         self._pending[region.region_id] = operation
         self._by_store.setdefault(source, {})[region.region_id] = operation
@@ -275,7 +287,11 @@ class Scheduler:
         if not led:
             return
         counts = self._counts(view, now_ns)
-        if not (leaving or self.spread_leaders or self._saturation.spreads(now_ns)):
+        self._follow_trial(source, counts, view, now_ns, now_ms)
+        if self._planner.relief.is_running(now_ns) and not (leaving or self.spread_leaders):
+            return  # A transfer would interrupt the copies, and the leaders are about to move with their replicas.
+        spreads = self._saturation.spreads(now_ns) and self._trial.allows_spreading(now_ns)
+        if not (leaving or self.spread_leaders or spreads):
             reported = {store_id: view.stores[store_id].report.cpu_percent for store_id in counts}
             cpu_percent = {store_id: percent for store_id, percent in reported.items() if percent is not None}
             if len(cpu_percent) == len(reported):
@@ -294,10 +310,33 @@ class Scheduler:
             found = None if region is None else self._target(region, source, leaving, counts, view, now_ns)
             if region is None or found is None:
                 continue
+            self._add_to_trial(region_id, source, view)
             self._begin(region, source, found, now_ns, now_ms, self.deadline_ns, move=False)
             new += 1
             counts[source] = counts.get(source, 0) - 1
             counts[found.store_id] += 1
+
+    def _add_to_trial(self, region_id: int, source: int, view: ClusterView) -> None:
+        if not self.spread_leaders and source in self._trial_stores and region_id in view.busy.get(source, ()):
+            self._trial.moves(region_id, source, self._trial_reports(view))
+
+    def _trial_reports(self, view: ClusterView) -> Iterator[StoreReport]:
+        return (view.stores[store_id].report for store_id in self._trial_stores)
+
+    def _follow_trial(self, source: int, counts: dict[int, int], view: ClusterView, now_ns: int, now_ms: int) -> None:
+        """Judge the last transfers once their effect is known. If they did harm, send the source's leaders back."""
+        if counts.keys() != self._trial_stores:
+            self._trial, self._trial_stores = SpreadTrial(), set(counts)
+        if self._loads_are_known(now_ns):
+            self._trial.judge(self._trial_reports(view), now_ns)
+        returns = self._trial.returns
+        led = [region_id for region_id in returns if region_id in view.leaders[source]]
+        for region_id in led[: min(self.burst, self.pending_max - len(self._by_store[source]))]:
+            region, origin = view.truth.region(region_id), returns.pop(region_id)
+            self._cooling.pop(region_id, None)
+            if region and origin != source and voter_on(region, origin) and self._may_move(region, view, now_ns):
+                back = handover(region, source, origin, "spreading the leaders has lowered the cluster's rate")
+                self._begin(region, source, back.step, now_ns, now_ms, self.deadline_ns, move=False)
 
     def _gather(self, source: int, cpu_percent: dict[int, int], view: ClusterView, now_ns: int, now_ms: int) -> None:
         """Start transfers of the source's busy regions to stores that lead more load and have room for them."""
@@ -335,6 +374,7 @@ class Scheduler:
             ]
 
         for one in load_steps(source, counts, loads, led_by):
+            self._add_to_trial(one.region.region_id, one.source, view)
             self._begin(one.region, one.source, one.step, now_ns, now_ms, self.deadline_ns, move=False)
 
     def _may_move(self, region: Region, view: ClusterView, now_ns: int) -> bool:

@@ -82,6 +82,7 @@ def operation_to_pb(operation: Operation) -> coordinator_pb2.Operation:
         era=operation.era,
         target_store_id=operation.target_store,
         reason=operation.reason,
+        share_percent=0 if operation.step is None else operation.step.share_percent,
     )
 
 
@@ -101,6 +102,7 @@ def operation_from_pb(message: coordinator_pb2.Operation) -> StoreOperation:
         message.era,
         message.target_store_id,
         message.reason[:REASON_CHARS_MAX],
+        message.share_percent,
     )
 
 
@@ -122,6 +124,7 @@ def report_to_pb(report: StoreReport, membership_epoch: int) -> coordinator_pb2.
         drains=report.drains,
         cpu_percent=report.cpu_percent,
         number=report.number,
+        operations_per_s=report.operations_per_s,
     )
 
 
@@ -148,6 +151,7 @@ def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreRepor
         disk_free_bytes=stats.disk_free_bytes,
         disk_size_bytes=stats.disk_size_bytes,
         number=message.number,
+        operations_per_s=message.operations_per_s if message.HasField("operations_per_s") else None,
     )
 
 

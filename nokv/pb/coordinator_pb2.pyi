@@ -179,7 +179,7 @@ class ReachedCoordinators(_message.Message):
     def __init__(self, answered: _Optional[_Iterable[_Union[ReachedCoordinator, _Mapping]]] = ..., configured: _Optional[int] = ...) -> None: ...
 
 class StoreHeartbeatRequest(_message.Message):
-    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "standbys", "missed_holder", "number", "reached")
+    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "operations_per_s", "standbys", "missed_holder", "number", "reached")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -196,6 +196,7 @@ class StoreHeartbeatRequest(_message.Message):
     LABELS_FIELD_NUMBER: _ClassVar[int]
     DRAINS_FIELD_NUMBER: _ClassVar[int]
     CPU_PERCENT_FIELD_NUMBER: _ClassVar[int]
+    OPERATIONS_PER_S_FIELD_NUMBER: _ClassVar[int]
     STANDBYS_FIELD_NUMBER: _ClassVar[int]
     MISSED_HOLDER_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -209,14 +210,15 @@ class StoreHeartbeatRequest(_message.Message):
     labels: _containers.ScalarMap[str, str]
     drains: bool
     cpu_percent: int
+    operations_per_s: int
     standbys: int
     missed_holder: bool
     number: int
     reached: ReachedCoordinators
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., operations_per_s: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
-    __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason")
+    __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason", "share_percent")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
@@ -225,6 +227,7 @@ class Operation(_message.Message):
     ERA_FIELD_NUMBER: _ClassVar[int]
     TARGET_STORE_ID_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    SHARE_PERCENT_FIELD_NUMBER: _ClassVar[int]
     operation_id: int
     kind: str
     region_id: int
@@ -233,7 +236,8 @@ class Operation(_message.Message):
     era: int
     target_store_id: int
     reason: str
-    def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    share_percent: int
+    def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ..., share_percent: _Optional[int] = ...) -> None: ...
 
 class RangeHistory(_message.Message):
     __slots__ = ("start_key", "end_key", "after_ts")

@@ -176,7 +176,7 @@ class StoreNode:
         self.cluster = cluster if cluster is not None else ClusterId()
         self.ready = asyncio.Event()
         self.failure: BaseException | None = None
-        self.operations = OperationRunner(self._transfer_leader, self.clock, change=self._change_members)
+        self.operations = OperationRunner(self._transfer_leader, self.clock, change=self._change_region)
         self._rng = rng if rng is not None else random.Random()
         self._on_fatal = on_fatal
         self._failpoint = failpoint
@@ -554,12 +554,15 @@ class StoreNode:
     def _transfer_leader(self, region_id: int, peer_id: int, reason: str) -> None:
         self.store.topology.transfer_leader(region_id, peer_id, reason)
 
-    def _change_members(self, operation: StoreOperation, done: Callable[[NoKVError | None], None]) -> None:
+    def _change_region(self, operation: StoreOperation, done: Callable[[NoKVError | None], None]) -> None:
         async def step() -> None:
             try:
                 if operation.kind == "add-learner" and (above := self.store.options.split_above_bytes):
                     await self.splitter.shrink(operation.region_id, above)
-                await self.changes.step(operation)
+                if operation.kind == "split":
+                    await self.splitter.split_off(operation.region_id, operation.share_percent)
+                else:
+                    await self.changes.step(operation)
             except NoKVError as error:
                 logger.info("region %d: no %s now: %s", operation.region_id, operation.kind, error)
                 done(error)

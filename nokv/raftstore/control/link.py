@@ -132,6 +132,7 @@ class ControlLink:
             labels=self._labels,
             drains=self._store.drains,
             cpu_percent=self._processor.percent(),
+            operations_per_s=store.loads.total(),
             disk_free_bytes=free_bytes,
             disk_size_bytes=size_bytes,
             number=self.claim.heartbeat_number,

@@ -55,6 +55,10 @@ class RegionLoads:
         """Return the load of a region as it is reported to the coordinators."""
         return self._told.get(region_id, IDLE)
 
+    def total(self) -> int:
+        """Return the operations per second of all regions together. Unlike `of`, this does not change in steps."""
+        return round(sum(map(sum, self._rates.values())))
+
     def busy(self, above: float) -> set[int]:
         """Return the ids of the regions with more than `above` operations per second."""
         return {region_id for region_id, rates in self._rates.items() if sum(rates) > above}
@@ -101,7 +105,7 @@ class RegionLoads:
 
 
 class ProcessorUse:
-    """Measures how busy the store's event loop is. `cpu_clock` returns its thread's processor time in nanoseconds."""
+    """Measures how busy the store's event loop is. `cpu_clock` returns its busy time (env/processor.py)."""
 
     def __init__(self, now_ns: Callable[[], int], cpu_clock: Callable[[], int]) -> None:
         self._now_ns = now_ns
@@ -110,11 +114,11 @@ class ProcessorUse:
         self._percent = 0
 
     def percent(self) -> int:
-        """Return the share of one processor that the loop has used since the previous sample."""
+        """Return the share of the time since the previous sample in which the loop was busy."""
         now_ns, (sampled_ns, used_ns) = self._now_ns(), self._sample
         if now_ns - sampled_ns >= SAMPLE_NS:
             self._sample = (now_ns, self._cpu_clock())
-            self._percent = 100 * (self._sample[1] - used_ns) // (now_ns - sampled_ns)
+            self._percent = min(100, 100 * (self._sample[1] - used_ns) // (now_ns - sampled_ns))
         return self._percent
 
 

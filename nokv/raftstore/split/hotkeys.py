@@ -44,9 +44,10 @@ class KeyNotes:
         self._bytes += sum(map(len, keys))
 
 
-def load_middle(keys: Sequence[bytes]) -> tuple[bytes, str]:
+def load_middle(keys: Sequence[bytes], upper_percent: int = 50) -> tuple[bytes, str]:
     """Choose a split key from a non-empty sample of keys, given in the order of their arrival.
 
+    The upper part gets about `upper_percent` of the load, which must be from 1 to 50.
     Return (the first key of the upper part, ""), or (the median, the reason why a split would not help).
     """
     ordered, count = sorted(keys), len(keys)
@@ -60,4 +61,4 @@ def load_middle(keys: Sequence[bytes]) -> tuple[bytes, str]:
         lower = sum(key < middle for key in half)
         if 8 * min(lower, len(half) - lower) < len(half):
             return middle, "its load moves on from key to key"
-    return middle, ""
+    return max(middle, ordered[count * (100 - upper_percent) // 100]), ""

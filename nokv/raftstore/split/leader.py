@@ -119,12 +119,28 @@ class Splitter:
             checks = {region_id: checks.get(region_id, 0) + 1 for region_id in self._store.loads.busy(above_ops)}
             for region_id in [region_id for region_id, seen in checks.items() if seen >= BUSY_CHECKS]:
                 peer = self._store.router.find(region_id)
-                rested = self._hot_until_ns.get(region_id, 0) <= self._store.now_ns()
-                if peer is not None and rested and self._may_grow_apart(peer):
+                if peer is not None and self._may_split_load(peer):
                     await self._split_load(peer)
                     checks[region_id] = 0
 
-    async def _split_load(self, peer: StorePeer) -> None:
+    async def split_off(self, region_id: int, share_percent: int) -> None:
+        """Split off an upper part with this share of the region's load, which a coordinator wants to move."""
+        if not 1 <= share_percent <= 50:
+            raise PreconditionFailed(f"the upper part gets 1 to 50 % of the load, not {share_percent} %")
+        if not (self._store.options.split_above_bytes or self._store.options.split_above_ops):
+            raise PreconditionFailed("automatic splits are turned off on this store")
+        peer = self._store.router.hosted(region_id)
+        version = peer.region.epoch.version
+        if self._may_split_load(peer):
+            await self._split_load(peer, share_percent)
+        if peer.region.epoch.version == version:
+            raise PreconditionFailed(f"the load of region {region_id} cannot be divided now")
+
+    def _may_split_load(self, peer: StorePeer) -> bool:
+        rested = self._hot_until_ns.get(peer.region_id, 0) <= self._store.now_ns()
+        return rested and peer.requests.note is None and self._may_grow_apart(peer)
+
+    async def _split_load(self, peer: StorePeer, upper_percent: int = 50) -> None:
         region, notes = peer.region, KeyNotes()
         peer.requests.note = notes.note
         try:
@@ -133,7 +149,7 @@ class Splitter:
             peer.requests.note = None
         if len(notes.keys) < NOTED_MIN:
             return  # the load has gone
-        key, problem = load_middle(notes.keys)
+        key, problem = load_middle(notes.keys, upper_percent)
         operations = f"{sum(self._store.loads.of(region.region_id)):,} operations a second"
         if problem:
             self._hot_until_ns[region.region_id] = self._store.now_ns() + HOT_REST_NS
@@ -154,4 +170,4 @@ class Splitter:
                 logger.warning("region %d has %s and cannot be split now: %s", region.region_id, what, error)
             else:
                 self._rests_until_ns.pop(region.region_id, None)
-                logger.info("region %d had %s: region %d has half of it now", region.region_id, what, child.region_id)
+                logger.info("region %d had %s: region %d has a part of it now", region.region_id, what, child.region_id)

@@ -274,7 +274,7 @@ class World:
                 disk_free_bytes=disk.free_bytes,
                 disk_size_bytes=disk.size_bytes,
             )
-            self.view.store_heartbeat(report, now_ns=now_ns, now_ms=0)
+            self.view.store_heartbeat(self.with_load(report), now_ns=now_ns, now_ms=0)
             for region in self.regions():
                 if self.leaders[region.region_id] == store_id:
                     self.report(region, store_id, now_ns)
@@ -284,6 +284,10 @@ class World:
                 if self.rng.random() < 0.8:  # else the answer was lost
                     self.carry_out(operation, store_id)
         self.behind = {peer: left - 1 for peer, left in self.behind.items() if left > 1}
+
+    def with_load(self, report: StoreReport) -> StoreReport:
+        """Add the store's load to its report. This world has none."""
+        return report
 
     def report(self, region: Region, store_id: int, now_ns: int) -> None:
         leader = region.peer_on(store_id)

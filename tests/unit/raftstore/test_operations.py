@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nokv.control import StoreOperation
-from nokv.errors import NotLeader
+from nokv.errors import NotLeader, Unavailable
 from nokv.raftstore.control.operations import OUTCOMES_MAX, OperationRunner
 from nokv.raftstore.membership.plan import MembersMissing
 from nokv.testing.clock import FakeClock
@@ -91,3 +91,15 @@ def test_uncollected_outcomes_are_bounded(store: Store) -> None:
         store.run(store.operation(number, kind="?"))
     assert len(store.runner.outcomes()) == OUTCOMES_MAX
     assert store.runner.counts["unreported"] == 10
+
+
+@pytest.mark.parametrize(("kind", "attempts"), [("promote", 2), ("split", 1)])
+def test_only_a_split_is_not_repeated_after_an_unknown_outcome(store: Store, kind: str, attempts: int) -> None:
+    begun = []
+
+    def change(operation, done):
+        begun.append(operation)
+        done(Unavailable("the leader has changed"))
+
+    OperationRunner(store.transfer, store.clock, change=change).run([store.operation(1, kind=kind)] * 2)
+    assert len(begun) == attempts

@@ -25,7 +25,7 @@ from nokv.cli.target import POSITIVE, coordinators_of, parse_peers
 from nokv.errors import UsageError
 from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX
 from nokv.rpc.tls import split_address
-from nokv.server.addresses import advertised_address, is_wildcard
+from nokv.server.addresses import advertised_address, is_loopback, is_wildcard
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
 from nokv.server.options import DaemonOptions, tls_of
@@ -579,6 +579,7 @@ async def _serve(
 ) -> None:
     from nokv.admin.coordinator import CoordinatorClient
     from nokv.client.unlocking import Unlocker
+    from nokv.env.processor import BusyClock
     from nokv.migrate.seed import remove_seed
     from nokv.raftstore.control.stalls import report_stall, reporter_command
     from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
@@ -605,6 +606,7 @@ async def _serve(
     unlocker = Unlocker(client.coordinators, daemon.tls)
     ports = StorePorts(
         server=partial(open_server, limits=daemon.limits),
+        cpu_clock=BusyClock(shares_cores=is_loopback(config.advertise_address or addr)),
         finish_lock=unlocker.finish,
         send_step=unlocker.send,
         client=unlocker,

@@ -1,0 +1,283 @@
+"""Moves busy regions from saturated stores to stores that have processor time to spare. Pure.
+
+The *work* of a store is the load of all regions of which it has a replica, whichever store leads them. A replica moves
+only to a store that then has clearly less work than its source had, so the moves come to an end under a steady load.
+
+Every active region costs each of its stores a fixed amount in each round. A region is therefore split only if no whole
+region can move, and only if all replicas of the new part can go to other stores. The part is as large as those stores
+can take: one region on three of nine stores becomes three regions, not four or nine.
+
+`plan_relief` decides. `Relief` remembers the decisions until they are carried out, and replicas.py makes the moves.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass
+
+from nokv.coordinator.gathering import GATHERED_PERCENT, SATURATED_PERCENT
+from nokv.coordinator.placement import ADD_LEARNER, SPLIT, Candidate, ReplicaStep, may_replace
+from nokv.coordinator.view import ClusterView
+from nokv.region import PeerRole, Region
+
+__all__ = ["BusyRegion", "Relief", "Relocation", "plan_relief"]
+
+WORK_MIN = 100
+"""A store with fewer operations per second is saturated by something that no move would take from it."""
+GAIN_MIN = 0.2
+"""After a move, its target must have at least this fraction less work than its source had."""
+RELOCATIONS_MAX = 8
+"""Maximum number of regions in one plan."""
+EXAMINED_MAX = 16
+"""Maximum number of regions that are examined for one store, starting with the busiest."""
+SMOOTHING_NS = 10_000_000_000
+"""The time constant of the averages of the reports. A short peak moves no data."""
+COUNTED_NS = 8_000_000_000
+"""A new leader counts from zero, and reports too little load for this long."""
+SETTLE_NS = 20_000_000_000
+"""The time in which the averages come to show a finished plan, or all of the stores that join together."""
+STUCK_NS = 40_000_000_000
+"""A relocation is given up if its region has neither changed nor had a learner for this long."""
+REST_NS = 300_000_000_000
+"""The pause before such a region is tried again."""
+KEEP_NS = 3_600_000_000_000
+"""Regions that were placed by load are not moved for their size until no store has been saturated for this long."""
+
+
+@dataclass(frozen=True, slots=True)
+class BusyRegion:
+    """A region with `load` operations per second, and `weight` bytes."""
+
+    region: Region
+    load: float
+    weight: int
+    movable: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Relocation:
+    """The moves of a region's replicas, as pairs of a source and a target store.
+
+    If `share_percent` is not 0, an upper part with that share of the load is split off first, and only that part moves.
+    """
+
+    region: Region
+    moves: tuple[tuple[int, int], ...]
+    share_percent: int = 0
+
+
+def plan_relief(
+    busy: Sequence[BusyRegion], candidates: Mapping[int, Candidate], percent: Mapping[int, float]
+) -> list[Relocation]:
+    """Return the relocations that relieve the saturated stores. `percent` is each store's use of its processor."""
+    plan = _Plan(busy, candidates, percent)
+    for source in sorted(percent, key=lambda store_id: (-plan.work[store_id], store_id)):
+        if percent[source] >= SATURATED_PERCENT and plan.work[source] >= WORK_MIN:
+            plan.relieve(source)
+    return list(plan.relocations.values())[:RELOCATIONS_MAX]
+
+
+class _Plan:
+    """The relocations that have been chosen so far, and the work that each store will have after them."""
+
+    def __init__(
+        self, busy: Sequence[BusyRegion], candidates: Mapping[int, Candidate], percent: Mapping[int, float]
+    ) -> None:
+        self.relocations: dict[int, Relocation] = {}
+        self.work = dict.fromkeys(candidates, 0.0)
+        self._candidates = candidates
+        self._hosted: dict[int, list[BusyRegion]] = {}
+        for one in sorted(busy, key=lambda one: (-one.load, one.region.region_id)):
+            for peer in one.region.peers:
+                self.work[peer.store_id] += one.load
+                self._hosted.setdefault(peer.store_id, []).append(one)
+        self._total = sum(one.load for one in busy)
+        taking = [store_id for store_id in percent if candidates[store_id].takes]
+        self._store_count = len(taking)
+        self._targets = [store_id for store_id in taking if percent[store_id] < GATHERED_PERCENT]
+
+    def relieve(self, source: int) -> None:
+        hosted = self._hosted[source]
+        load_min = self.work[source] / len(hosted) / 2  # Moving a quiet region would cost more than it relieves.
+        hosted = [one for one in hosted[:EXAMINED_MAX] if one.load >= load_min]
+        for one in hosted:
+            if self._is_free(one) and (moves := self._moves(one, one.load, source)):
+                self._add(Relocation(one.region, moves), one.load)
+        if hosted and all(map(self._is_free, hosted)):
+            self._split(hosted[0], source)
+
+    def _is_free(self, one: BusyRegion) -> bool:
+        return one.movable and one.region.region_id not in self.relocations
+
+    def _split(self, one: BusyRegion, source: int) -> None:
+        replicas = len(one.region.peers)
+        others = sorted(self.work[store_id] for store_id in self._targets if one.region.peer_on(store_id) is None)
+        if len(others) < replicas:
+            return
+        fair = self._total / (self._store_count // replicas)
+        room = fair - others[replicas - 1]
+        if room <= 0:
+            return
+        # Where many stores are free, the part is a multiple of their room. Later plans divide both parts further.
+        part = min(self.work[source] - fair, room * max(1, one.load / 2 // room), one.load / 2)
+        moves = self._moves(one, part, source)
+        if part >= GAIN_MIN * self.work[source] and len(moves) == replicas:
+            self._add(Relocation(one.region, moves, round(100 * part / one.load)), part)
+
+    def _moves(self, one: BusyRegion, load: float, first: int) -> tuple[tuple[int, int], ...]:
+        """Find a better store for each replica of a region with `load`. Return no move if there is none for `first`."""
+        members = {peer.store_id for peer in one.region.peers}
+        targets = sorted(set(self._targets) - members, key=lambda store_id: (self.work[store_id], store_id))
+        moves = []
+        for source in (first, *sorted(members - {first})):
+            for target in targets:
+                gains = self.work[target] + load <= (1 - GAIN_MIN) * self.work[source]
+                if gains and may_replace(members, source, target, self._candidates, one.weight):
+                    moves.append((source, target))
+                    members = members - {source} | {target}
+                    break
+            if not moves:
+                break
+        return tuple(moves)
+
+    def _add(self, relocation: Relocation, load: float) -> None:
+        self.relocations[relocation.region.region_id] = relocation
+        for source, target in relocation.moves:
+            self.work[source] -= load
+            self.work[target] += load
+
+
+class Relief:
+    """Follows the load of a cluster, and carries out one plan at a time. It may be forgotten at any moment."""
+
+    def __init__(self) -> None:
+        self.placed: set[int] = set()
+        """The regions that were placed by load. Balancing them by size would undo that."""
+        self._percent: dict[int, float] = {}
+        self._loads: dict[int, float] = {}
+        self._observed_ns = 0
+        self._saturated_ns = 0
+        self._plan_at_ns = 0
+        self._running: list[tuple[Relocation, int]] = []  # each with the time of its last progress
+        self._resting: dict[int, int] = {}  # region -> the end of its pause
+
+    def is_running(self, now_ns: int) -> bool:
+        """Return True if a plan is being carried out. A plan is suspended while `steps` is not called."""
+        return bool(self._running) and now_ns < self._plan_at_ns
+
+    def steps(
+        self,
+        view: ClusterView,
+        candidates: Mapping[int, Candidate],
+        weights: Mapping[int, int],
+        movable: Set[int],
+        now_ns: int,
+    ) -> list[tuple[Region, ReplicaStep, int]]:
+        """Return the steps to begin, each with its region and the store that it relieves. Call this every few seconds.
+
+        `movable` are the regions that have no other change to make. A step is repeated until it has been taken.
+        """
+        fresh = 1 - math.exp(-min(1, (now_ns - self._observed_ns) / SMOOTHING_NS))
+        self._observed_ns = now_ns
+        self._observe_stores(view, candidates, fresh, now_ns)
+        self._observe_regions(view, fresh, now_ns)
+        if any(percent >= SATURATED_PERCENT for percent in self._percent.values()):
+            self._saturated_ns = now_ns
+            if not self._running and now_ns >= self._plan_at_ns:
+                self._plan(view, candidates, weights, movable, now_ns)
+        elif now_ns - self._saturated_ns >= KEEP_NS:
+            self.placed.clear()
+        if self._running:
+            self._plan_at_ns = now_ns + SETTLE_NS
+            self._follow(view, now_ns)
+        return [
+            (one.region, step, one.moves[0][0])
+            for one, _ in self._running
+            if one.region.region_id in movable and (step := _next_step(one, candidates, weights))
+        ]
+
+    def _observe_stores(
+        self, view: ClusterView, candidates: Mapping[int, Candidate], fresh: float, now_ns: int
+    ) -> None:
+        """Update how busy each store is on average. `fresh` is the weight of the latest report."""
+        before, self._percent = self._percent, {}
+        for store_id, candidate in candidates.items():
+            if candidate.live and (percent := view.stores[store_id].report.cpu_percent) is not None:
+                self._percent[store_id] = fresh * percent + (1 - fresh) * before.get(store_id, 0)
+        if self._percent.keys() != before.keys():
+            self._plan_at_ns = now_ns + SETTLE_NS
+
+    def _observe_regions(self, view: ClusterView, fresh: float, now_ns: int) -> None:
+        """Update the average loads. Stores sample at different moments, so single reports cannot be compared."""
+        loads: dict[int, float] = {}
+        for store_id in self._percent:
+            # The loads of regions are reported in coarse steps, but their sum is exact.
+            led, exact = view.busy.get(store_id, {}), view.stores[store_id].report.operations_per_s
+            scale = exact / sum(led.values()) if exact and led else 1
+            loads |= {region_id: load * scale for region_id, load in led.items()}
+        for region_id, average in self._loads.items():
+            report, load = view.regions.get(region_id), loads.get(region_id, 0)
+            if report is not None and now_ns - report.since_ns < COUNTED_NS:
+                load = max(load, average)
+            if load:
+                loads[region_id] = fresh * load + (1 - fresh) * average
+        self._loads = loads
+
+    def _plan(
+        self,
+        view: ClusterView,
+        candidates: Mapping[int, Candidate],
+        weights: Mapping[int, int],
+        movable: Set[int],
+        now_ns: int,
+    ) -> None:
+        self._resting = {region_id: until for region_id, until in self._resting.items() if until > now_ns}
+        self.placed &= self._loads.keys()
+        busy = [
+            BusyRegion(region, load, weights[region_id], region_id in movable and region_id not in self._resting)
+            for region_id, load in self._loads.items()
+            if region_id in weights and (region := view.truth.region(region_id)) is not None
+        ]
+        self._running = [(relocation, now_ns) for relocation in plan_relief(busy, candidates, self._percent)]
+
+    def _follow(self, view: ClusterView, now_ns: int) -> None:
+        """Bring the running relocations up to date, and drop those that are finished or stuck."""
+        running, self._running = self._running, []
+        for before, progress_ns in running:
+            relocation = _remainder(before, view)
+            if relocation is None:
+                continue
+            region_id = relocation.region.region_id
+            self.placed.add(region_id)
+            if relocation != before or any(peer.role is PeerRole.LEARNER for peer in relocation.region.peers):
+                self._running.append((relocation, now_ns))
+            elif now_ns - progress_ns < STUCK_NS:
+                self._running.append((relocation, progress_ns))
+            else:
+                self._resting[region_id] = now_ns + REST_NS
+
+
+def _remainder(relocation: Relocation, view: ClusterView) -> Relocation | None:
+    """Return the part of a relocation that is still to be done, or None."""
+    region, share_percent = view.truth.region(relocation.region.region_id), relocation.share_percent
+    if region is not None and share_percent and region.end_key != relocation.region.end_key:
+        was_split = bool(region.end_key) and relocation.region.contains(region.end_key)
+        region, share_percent = view.truth.region_by_key(region.end_key) if was_split else None, 0
+    if region is None:
+        return None
+    moves = tuple(move for move in relocation.moves if region.peer_on(move[0]) is not None)
+    return Relocation(region, moves, share_percent) if moves else None
+
+
+def _next_step(
+    relocation: Relocation, candidates: Mapping[int, Candidate], weights: Mapping[int, int]
+) -> ReplicaStep | None:
+    """Return the next step, or None if its target can no longer take the replica."""
+    region, (source, target) = relocation.region, relocation.moves[0]
+    if not may_replace({peer.store_id for peer in region.peers}, source, target, candidates, weights[region.region_id]):
+        return None
+    reason = f"the region loads a saturated store, and store {target} has less work than store {source}"
+    if relocation.share_percent:
+        return ReplicaStep(SPLIT, source, 0, reason, relocation.share_percent)
+    return ReplicaStep(ADD_LEARNER, target, 0, reason)
