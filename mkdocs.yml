@@ -49,6 +49,7 @@ nav:
           - docs/migration.md
           - docs/client.md
           - docs/operations.md
+          - docs/sizing.md
           - docs/deployment.md
           - docs/security.md
           - docs/monitoring.md

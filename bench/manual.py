@@ -4,7 +4,7 @@
     python -m bench.manual                                    # only derive the excerpts and charts again
 
 Every figure is stored once, in the appendix docs/benchmarks.md, between `<!-- bench: NAME -->` and `<!-- /bench -->`.
-The tables and charts of README.md and docs/performance.md are derived from it, between `<!-- excerpt: NAME -->` and
+The tables and charts of README.md and the other PAGES are derived from it, between `<!-- excerpt: NAME -->` and
 `<!-- /excerpt -->`. `tests/test_docs.py` checks that they are up to date.
 """
 
@@ -26,7 +26,7 @@ import nokv
 
 ROOT = Path(__file__).resolve().parent.parent
 APPENDIX = "docs/benchmarks.md"
-PAGES = ("README.md", "docs/performance.md")
+PAGES = ("README.md", "docs/performance.md", "docs/sizing.md")
 RULE = re.compile(r"(\|\s*:?-+:?\s*)+\|")
 
 Rows = list[list[str]]
@@ -63,6 +63,9 @@ EXCERPTS = {
         r"1 \| (put|get|txn) \| (1 caller|32 tasks)|1 \| put \| 16 processes|8 \| txn2|64 \| put \| 32",
         r"work|callers|per second|nokv / etcd",
     ),
+    "scale-out": Excerpt("scale-out"),
+    "ceiling": Excerpt("scale-out", table="by calculation"),
+    "growth": Excerpt("growth", columns=r"regions|stores with replicas|puts per second|ratio"),
     "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis"),
     "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
 }

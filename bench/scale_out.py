@@ -37,7 +37,7 @@ from typing import Any
 
 import nokv
 from bench.cluster import leaders
-from bench.manual import markdown, publish
+from bench.manual import machine, markdown, publish
 from bench.processor import process_seconds
 from bench.shapes import VALUE, check
 from nokv.admin.blocking import AdminClient
@@ -260,7 +260,7 @@ def measure(pool: Pool, machines: Machines, work: str, options: argparse.Namespa
 
 
 def measure_shapes(pool: Pool, options: argparse.Namespace) -> str:
-    """Return a table of the rates, and one of the costs. Progress goes to standard error."""
+    """Return tables of the rates, the costs and the calculated limits. Progress goes to standard error."""
     works = [work for work in options.works if work != "idle"]
     rates, costs = [], []
     for shape in options.shapes:
@@ -274,7 +274,23 @@ def measure_shapes(pool: Pool, options: argparse.Namespace) -> str:
             print(f"{label} | leaders on the stores: {sorted(leaders(machines.cluster).values())}", file=sys.stderr)
         rates.append([label, *(f"{results[work].per_s:,.0f}" for work in works)])
     header = ["shape", "work", "per second", "failed", "stores, us", "busiest store", "coordinator"]
-    return f"{markdown(['stores : regions', *works], rates)}\n\n{markdown(header, costs)}"
+    tables = [markdown(["stores : regions", *works], rates), markdown(header, costs)]
+    if "idle" in results:
+        tables.append(ceilings(results, stores, options.core))
+    return "\n\n".join(tables)
+
+
+def ceilings(results: dict[str, Result], stores: int, core: float) -> str:
+    """Return a table that scales the results of one shape to whole cores, and to 100 stores."""
+    rows, idle = [], results["idle"].coordinator
+    for work, result in results.items():
+        if work != "idle":
+            per_store = result.per_s / stores / core
+            # Faster stores make more calls to the coordinator, but they send no more heartbeats.
+            served = stores / (max(0.0, result.coordinator - idle) + idle * core)
+            one, hundred = (f"{float(f'{per_store * count:.2g}'):,.0f}" for count in (1, min(100, served)))
+            rows.append([work, one, f"{served:.0f}" if served <= 100 else "over 100", hundred])
+    return markdown(["by calculation", "a store, per second", "stores for a coordinator", "ceiling, per second"], rows)
 
 
 def measure_growth(pool: Pool, options: argparse.Namespace) -> str:
@@ -318,15 +334,6 @@ def placement(cluster: LocalCluster) -> list[str]:
     return [str(len(each)) for each in (regions, hosting, leading)]
 
 
-def conditions(core: float) -> str:
-    names = (line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name"))
-    processor = next(names, os.uname().machine).rpartition(": ")[2]
-    return (
-        f"Measured with NoKV {nokv.__version__}: {processor}, {os.cpu_count()} cores, "
-        f"Python {sys.version.split()[0]}. Each server had {core:g} of a core."
-    )
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shapes", nargs="+", default=["3:1", "3:3", "3:48", "6:48", "12:48"])
@@ -345,7 +352,7 @@ def main() -> int:
         parser.error("only root can create control groups")
     with multiprocessing.get_context("spawn").Pool(options.clients) as pool:
         tables = measure_growth(pool, options) if options.grow else measure_shapes(pool, options)
-    text = f"{tables}\n\n{conditions(options.core)}"
+    text = f"{tables}\n\n{machine()} Each server had {options.core:g} of a core."
     print(text)
     if options.publish:
         publish("growth" if options.grow else "scale-out", text)

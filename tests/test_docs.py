@@ -133,4 +133,4 @@ def test_publishing_replaces_one_part_and_refuses_tables_that_run_into_each_othe
     assert (tmp_path / manual.APPENDIX).read_text() == (ROOT / manual.APPENDIX).read_text()
     for _ in range(2):
         manual.publish("cold", table, tmp_path)
-    assert [(tmp_path / name).read_text().count(table) for name in (*manual.PAGES, manual.APPENDIX)] == [0, 1, 1]
+    assert [(tmp_path / name).read_text().count(table) for name in (*manual.PAGES, manual.APPENDIX)] == [0, 1, 0, 1]
