@@ -12,7 +12,8 @@ txn, txn2  a transaction that reads and writes one or two random keys
 idle       no callers
 
 --grow measures the scheduler instead. Three stores with default options serve puts, and six more join. The number of
-callers stays the same, and is enough to keep nine stores busy. In the end, the acknowledged puts are read back.
+callers stays the same, and each has its own client, as the workers of a web service do. With --grow-batched, those of a
+process share one. In the end, the acknowledged puts are read back.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import itertools
 import multiprocessing
 import os
 import random
+import resource
 import sys
 import tempfile
 import time
@@ -150,10 +152,16 @@ def hand_over(store_id: int, leader: AdminClient, status: RegionStatus) -> None:
 
 
 # -- the client processes ---------------------------------------------------------------------------------------------
-def run_callers(address: str, numbers: range, caller: Callable[[Any, int], Awaitable[None]]) -> None:
-    async def everyone() -> None:
+def run_callers(address: str, numbers: range, caller: Callable[[Any, int], Awaitable[None]], *, batched: bool) -> None:
+    """Run a task for each number. If they are `batched`, they share one client."""
+
+    async def one_client(group: Sequence[int]) -> None:
         async with nokv.connect_async(address, timeout_s=30) as db:
-            await asyncio.gather(*(caller(db, number) for number in numbers))
+            await asyncio.gather(*(caller(db, number) for number in group))
+
+    async def everyone() -> None:
+        groups: Sequence[Sequence[int]] = [numbers] if batched else [[number] for number in numbers]
+        await asyncio.gather(*map(one_client, groups))
 
     asyncio.run(everyone())
 
@@ -186,7 +194,7 @@ def count_operations(address: str, work: str, tasks: int, start: float, end: flo
             else:
                 done += start <= time.monotonic() < end
 
-    run_callers(address, range(tasks), caller)
+    run_callers(address, range(tasks), caller, batched=True)
     return done, failed
 
 
@@ -194,7 +202,9 @@ def stamped(sequence: int) -> bytes:
     return sequence.to_bytes(8, "big") + VALUE[8:]
 
 
-def record_puts(address: str, numbers: range, start: float, end: float) -> tuple[Counter[int], dict[bytes, int], int]:
+def record_puts(
+    address: str, numbers: range, start: float, end: float, *, batched: bool
+) -> tuple[Counter[int], dict[bytes, int], int]:
     """Run some of `numbers.stop` callers, each of which writes keys of its own.
 
     Return the puts of each row, the sequence number that each key must have, and the number of failed puts.
@@ -216,7 +226,7 @@ def record_puts(address: str, numbers: range, start: float, end: float) -> tuple
                 expected[written] = sequence
                 done[int((time.monotonic() - start) // ROW_S)] += 1
 
-    run_callers(address, numbers, caller)
+    run_callers(address, numbers, caller, batched=batched)
     for written in failed:  # A failed put may take effect at any later time.
         expected.pop(written, None)
     return done, expected, len(failed)
@@ -298,10 +308,10 @@ def measure_growth(pool: Pool, options: argparse.Namespace) -> str:
     callers, row_count = options.grow_callers, 1 + options.grow_seconds // ROW_S
     with loaded_cluster(REPLICAS, options.grow_regions, options.core, placed=False) as machines:
         cluster, placements = machines.cluster, []
-        start = time.monotonic() + WARM_UP_S
+        start = time.monotonic() + ROW_S  # The clients must all have connected before the first row.
         shares = [range(first, callers, options.clients) for first in range(options.clients)]
         orders = [(machines.address, numbers, start, start + row_count * ROW_S) for numbers in shares]
-        running = pool.starmap_async(record_puts, orders, 1)
+        running = pool.starmap_async(partial(record_puts, batched=options.grow_batched), orders, 1)
         for row in range(row_count):
             sleep_until(start + (row + 1) * ROW_S)
             placements.append(placement(cluster))
@@ -345,11 +355,14 @@ def main() -> int:
     parser.add_argument("--grow", action="store_true", help="add six stores to three, and leave the rest to NoKV")
     parser.add_argument("--grow-seconds", type=int, default=300, help="how long the puts go on after that")
     parser.add_argument("--grow-regions", type=int, default=1, help="the number of regions before that")
-    parser.add_argument("--grow-callers", type=int, default=1152, help="the number of callers throughout")
+    parser.add_argument("--grow-callers", type=int, default=864, help="the number of callers throughout")
+    parser.add_argument("--grow-batched", action="store_true", help="let the callers of a process share a client")
     parser.add_argument("--publish", action="store_true", help="update the manual")
     options = parser.parse_args()
     if os.geteuid():
         parser.error("only root can create control groups")
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with multiprocessing.get_context("spawn").Pool(options.clients) as pool:
         tables = measure_growth(pool, options) if options.grow else measure_shapes(pool, options)
     text = f"{tables}\n\n{machine()} Each server had {options.core:g} of a core."
