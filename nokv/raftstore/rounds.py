@@ -18,6 +18,7 @@ __all__ = ["Rounds"]
 SATURATED_SHARE = 0.9
 """Writes gather while the store is busy for at least this share of the time."""
 MEASURE_TICKS = 10
+"""The share is measured for this long after a round with several regions, so an idle store pays nothing."""
 SAMPLE_TICKS = 2
 SAMPLES_AVERAGED = 3
 WAIT_TICKS_MAX = 3
@@ -65,11 +66,6 @@ class Rounds:
             if not self._under_way:
                 self._release()
 
-    def is_saturated(self) -> bool:
-        """Return True if the store has no time to spare. It is measured only as long as callers keep asking."""
-        self._measure_until_tick = self._ticks + MEASURE_TICKS
-        return self._busy_share >= SATURATED_SHARE
-
     def tick(self) -> None:
         self._ticks += 1
         if self._ticks % SAMPLE_TICKS == 0:
@@ -83,7 +79,7 @@ class Rounds:
         for peer in due:
             if not peer.removed:
                 peer.flush()
-        if len(due) > 1 and not self._under_way and self.is_saturated():
+        if len(due) > 1 and not self._under_way and self._is_saturated():
             self._round_tick = self._ticks
             self._under_way = {peer for peer in due if peer.requests.writes.has_proposals}
 
@@ -92,6 +88,11 @@ class Rounds:
             self._schedule(self._run)
         self._due |= self._gathered
         self._gathered.clear()
+
+    def _is_saturated(self) -> bool:
+        """Return True if the store has no time to spare. Keep that measurement running."""
+        self._measure_until_tick = self._ticks + MEASURE_TICKS
+        return self._busy_share >= SATURATED_SHARE
 
     def _measure(self) -> None:
         if self._ticks > self._measure_until_tick:
