@@ -37,6 +37,8 @@ COUNTED_NS = 8_000_000_000
 """A new leader counts from zero, and reports too little load for this long."""
 SETTLE_NS = 20_000_000_000
 """The time in which the averages come to show a finished plan, or all of the stores that join together."""
+HOLD_NS = 90_000_000_000
+"""Maximum time for which a plan delays the balancing of leaders. Its copies may take much longer."""
 STUCK_NS = 40_000_000_000
 """A relocation is given up if its region has neither changed nor had a learner for this long."""
 REST_NS = 300_000_000_000
@@ -159,12 +161,13 @@ class Relief:
         self._observed_ns = 0
         self._saturated_ns = 0
         self._plan_at_ns = 0
+        self._planned_ns = 0
         self._running: list[tuple[Relocation, int]] = []  # each with the time of its last progress
         self._resting: dict[int, int] = {}  # region -> the end of its pause
 
-    def is_running(self, now_ns: int) -> bool:
-        """Return True if a plan is being carried out. A plan is suspended while `steps` is not called."""
-        return bool(self._running) and now_ns < self._plan_at_ns
+    def holds_leaders(self, now_ns: int) -> bool:
+        """Return True if the balancing of leaders should wait for the running plan."""
+        return bool(self._running) and now_ns - self._planned_ns < HOLD_NS
 
     def steps(
         self,
@@ -233,6 +236,7 @@ class Relief:
         now_ns: int,
     ) -> None:
         self._resting = {region_id: until for region_id, until in self._resting.items() if until > now_ns}
+        self._planned_ns = now_ns
         self.placed &= self._loads.keys()
         busy = [
             BusyRegion(region, load, weights[region_id], region_id in movable and region_id not in self._resting)

@@ -288,7 +288,7 @@ class Scheduler:
             return
         counts = self._counts(view, now_ns)
         self._follow_trial(source, counts, view, now_ns, now_ms)
-        if self._planner.relief.is_running(now_ns) and not (leaving or self.spread_leaders):
+        if self._planner.relief.holds_leaders(now_ns) and not (leaving or self.spread_leaders):
             return  # A transfer would interrupt the copies, and the leaders are about to move with their replicas.
         spreads = self._saturation.spreads(now_ns) and self._trial.allows_spreading(now_ns)
         if not (leaving or self.spread_leaders or spreads):

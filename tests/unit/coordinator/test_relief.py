@@ -165,6 +165,15 @@ def test_a_store_that_cannot_split_is_asked_again_after_a_pause() -> None:
     assert world.rate == 2 * CAPACITY
 
 
+def test_leaders_spread_although_a_copy_does_not_end() -> None:
+    world = three_stores()
+    world.grow(6)
+    for _ in range(150):
+        world.behind = dict.fromkeys(range(1_000, 1_010), 10)
+        world.second()
+    assert (world.moves, world.leading()) == (1, 2)
+
+
 def test_leaders_stay_spread_where_that_pays() -> None:
     world = three_stores(6)
     world.run(100)
