@@ -8,10 +8,22 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import Enum
 
-__all__ = ["SMALL_REGION_BYTES", "Peer", "PeerRole", "Region", "RegionEpoch", "RegionState", "Store", "StoreState"]
+__all__ = [
+    "EPOCH_JUMP",
+    "SMALL_REGION_BYTES",
+    "Peer",
+    "PeerRole",
+    "Region",
+    "RegionEpoch",
+    "RegionState",
+    "Store",
+    "StoreState",
+]
 
 SMALL_REGION_BYTES = 32 << 20
 """Idle neighbours are merged if they have at most this size together."""
+EPOCH_JUMP = 1_000
+"""A recovery adds this to both parts of an epoch. It exceeds the number of changes that the rooted log can miss."""
 
 
 class PeerRole(Enum):
@@ -47,6 +59,10 @@ class RegionEpoch:
 
     conf_version: int = 1
     version: int = 1
+
+    def is_recovered_since(self, earlier: RegionEpoch) -> bool:
+        """Return True if this epoch is as far beyond `earlier` as a recovery takes it."""
+        return min(self.conf_version - earlier.conf_version, self.version - earlier.version) >= EPOCH_JUMP // 2
 
 
 @dataclass(frozen=True, slots=True)

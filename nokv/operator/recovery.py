@@ -15,9 +15,9 @@ from nokv.coordinator.wire import PROBLEMS_MAX
 from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.events import RegionPublished
 from nokv.operator.witness import ClusterState, Witness
-from nokv.raftstore.lifecycle.recover import EPOCH_JUMP, RegionLeft, adopt_regions, regions_left
+from nokv.raftstore.lifecycle.recover import RegionLeft, adopt_regions, regions_left
 from nokv.raftstore.localmeta import LocalMeta
-from nokv.region import Peer, PeerRole, Region, RegionEpoch, RegionState
+from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch, RegionState
 from nokv.rpc.regions import region_from_pb
 
 if TYPE_CHECKING:

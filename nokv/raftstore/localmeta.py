@@ -402,6 +402,9 @@ class LocalMeta:
         record = None if frozen is None else _encode_merge(_KIND_FROZEN, frozen)
         self.put_records(batch, [(_FROZEN + _id8(region_id), record)])
 
+    def forget_merge(self, batch: Any, source_id: int) -> None:
+        batch.delete(_MERGED + _id8(source_id), self.family)
+
     def put_records(self, batch: Any, records: Iterable[tuple[bytes, bytes | None]]) -> None:
         for key, value in records:
             if value is None:

@@ -555,7 +555,7 @@ class RegionSnapshots:
         region = manifest.region
         if region.peer(peer_id) is None or region.peer_on(self._store.store_id) is None:
             raise PreconditionFailed(f"the snapshot of region {region.region_id} has no peer {peer_id} on this store")
-        ended = {one.merge.source_id for one in manifest.merged}
+        ended = {one.merge.source_id for one in manifest.merged if self._merges.stands(one)}
         for other in self._store.router.overlapping(region):
             if other.region_id in ended:
                 continue  # installing this snapshot ends that region
@@ -573,7 +573,8 @@ class RegionSnapshots:
         if staged is None:
             raise Corruption(f"snapshot {metadata.index} of region {peer.region_id} was accepted but is not staged")
         manifest, directory = staged.manifest, staged.directory
-        replaced = self._merges.replaced_by(manifest.merged)
+        merged = tuple(filter(self._merges.stands, manifest.merged))
+        replaced = self._merges.replaced_by(merged)
         self.check(manifest, peer.peer_id)
         applied = ApplyState(
             metadata.index, metadata.term, manifest.max_ts, True, metadata.conf_state, manifest.undated
@@ -591,7 +592,7 @@ class RegionSnapshots:
         gap = self._children.gap_after(before, manifest.region)
         records = self._store.meta.snapshot_records(manifest.region, applied, gap)
         here = {one.region_id: gone(one.region) for one in replaced}
-        for one in manifest.merged:
+        for one in merged:
             records += self._store.meta.end_records(here.get(one.merge.source_id), one)
         for region_id in here:
             records += removed_records(self._store.db, region_id)
@@ -608,7 +609,7 @@ class RegionSnapshots:
         groups.append([meta_path])
         self._store.failpoint("snapshot-before-publish")
         self._store.db.ingest_sst(groups)
-        self._merges.installed(manifest.merged, replaced)
+        self._merges.installed(merged, replaced)
         if gap is not None:
             self._children.gap_made(gap)
         self._garbage.opened(peer)

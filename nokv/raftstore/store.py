@@ -192,7 +192,7 @@ class RegionStore(StoreContext):
     def peer_was_merged(self, region: Region, target_id: int) -> None:
         """Handle another store's report that a region was merged into `target_id`. `region` is its last descriptor."""
         peer, target = self.router.find(region.region_id), self.router.find(target_id)
-        if peer is None or not peer.hosted:
+        if peer is None or not peer.hosted or peer.region.epoch.is_recovered_since(region.epoch):
             return
         if region.peer(peer.peer_id) is not None and target is not None and target.hosted:
             return  # the target's log or its next snapshot will end this replica

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -59,6 +60,49 @@ def test_a_drain_outlives_its_store_and_its_coordinator() -> None:
 
     with sim.founded():
         sim.finish("the drain", script(), 120)
+
+
+@pytest.mark.long(ci=True)
+def test_a_merge_that_a_recovery_has_undone_ends_no_replica() -> None:
+    """All three stores apply a merge, and die before the rooted log has it. One is recovered, and one returns later."""
+    sim = RepairSim(0)
+    (coordinator,), (_, returning, survivor, spare, last_spare) = sim.coordinators, sim.stores
+
+    async def script() -> None:
+        await sim._client().put_many(dict.fromkeys(sorted(sim.everywhere), b"paid"))
+        last_spare.kill()
+        sim.operator_life.spawn(sim.operator.change("merge"))
+        while not any(peer.applier.frozen for peer in survivor.hosted()):
+            await asyncio.sleep(0.0002)
+        coordinator.kill()
+        await asyncio.sleep(1)
+        (plan, _) = sim.checker.state.pending_ranges.values()
+        assert all(len(store.hosted()) == len(sim._regions()) - 1 for store in sim.stores[:3])
+        for store in sim.stores[:3]:
+            store.kill()
+        sim.lost = sim.stores[:2]
+        coordinator.start()
+        await asyncio.sleep(12)
+        await sim._recover(survivor)
+        returning.start()
+        await asyncio.sleep(3)
+        await sim._replicate()
+        # The store that remembers the merge sends a snapshot of its target to one that has its source.
+        last_spare.start()
+        await asyncio.sleep(3)
+        for region in (sim.checker.state.regions[one.region_id] for one in (plan.other, plan.target)):
+            for store, peer in sim.operator.leaders():
+                if peer.region_id == region.region_id and store is not returning:
+                    with sim._witness().connections.store(store.config.address) as leader:
+                        await leader.transfer_leader(peer.region_id, peer.region.peer_on(returning.node_id).peer_id, 5)
+            await sim._patiently(region.start_key, partial(sim.operator.add, target=last_spare))
+            await asyncio.sleep(1)
+        assert [len(store.hosted()) for store in (returning, survivor, spare)] == [len(sim._regions())] * 3
+        assert len(last_spare.hosted()) == 2
+        assert sim.everywhere <= {key async for key, _ in sim._client().scan()}
+
+    with sim.founded():
+        sim.finish("the recovery", script(), 200)
 
 
 @pytest.mark.long(ci=False)

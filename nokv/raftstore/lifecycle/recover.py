@@ -34,10 +34,8 @@ from nokv.region import Peer, Region, RegionState
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["EPOCH_JUMP", "RegionLeft", "adopt_regions", "regions_left"]
+__all__ = ["RegionLeft", "adopt_regions", "regions_left"]
 
-EPOCH_JUMP = 1_000
-"""The increase of both parts of the epoch. It exceeds the number of changes that the rooted log can have missed."""
 TERM_JUMP = 1_000_000
 """The increase of the Raft term. Coordinators ignore a leader whose term is below that of the lost one."""
 REPLAY_BYTES = 4 << 20
@@ -229,6 +227,7 @@ def _begin_replica(meta: LocalMeta, batch: WriteBatch, region: Region, sources: 
         undated=reduce(undated.joined, (one.state.undated for one in sources)),
     )
     meta.put_region(batch, region)
+    meta.forget_merge(batch, region.region_id)  # The directory may have a merge that the rooted log has missed.
     meta.put_applied(batch, region.region_id, state)
     if collected_ts := max(one.collected_ts for one in sources):
         batch.put(collected_key(region.region_id), encode_collected(collected_ts), meta.family)

@@ -93,11 +93,14 @@ class ReplicaRebuilder:
 
     async def _was_merged(self, region_id: int) -> bool:
         here = self._store.meta.region(region_id)
-        for peer in here.peers if here is not None else ():
+        if here is None:
+            return False
+        for peer in here.peers:
             address = self._store.address_of(peer.store_id)
             if peer.store_id != self._store.store_id and address:
                 with suppress(NoKVError):  # another store may know
-                    if await self._peers.end_of(address, region_id) is not None:
+                    end = await self._peers.end_of(address, region_id)
+                    if end is not None and not here.epoch.is_recovered_since(end[0].epoch):
                         return True
         return False
 

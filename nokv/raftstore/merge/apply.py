@@ -271,7 +271,9 @@ class Merges:
         """
         found = {}
         raftlog = self._store.raftlog
-        for parent_id in set(raftlog.group_ids()) - set(raftlog.damaged()) - set(self._merged):
+        for parent_id in set(raftlog.group_ids()) - set(raftlog.damaged()):
+            if self.has_ended(parent_id):
+                continue
             log, parent = raftlog.group(parent_id), self._store.router.find(parent_id)
             applied = parent.applied.index if parent is not None else 0
             for entry in log.entries(max(log.first_index(), applied + 1), log.last_index() + 1, ALL_BYTES):
@@ -299,7 +301,7 @@ class Merges:
         """Return the newest merges into this region. A replica that has missed them learns them from its snapshot."""
         found = [merge for merge in self._merged.values() if merge.merge.target_id == region_id]
         found.sort(key=lambda merge: merge.merge.target_epoch.version)
-        return tuple(found[-TOLD_MAX:])
+        return tuple(filter(self.stands, found[-TOLD_MAX:]))
 
     def replaced_by(self, merged: tuple[Frozen, ...]) -> list[StorePeer]:
         """Return the local replicas that a snapshot with these merges replaces.
@@ -307,7 +309,7 @@ class Merges:
         Each is first applied as far as its log allows, so that regions that were merged into it end before it does.
         """
         found = []
-        news = [one for one in merged if one.merge.source_id not in self._merged]
+        news = [one for one in merged if not self.has_ended(one.merge.source_id)]
         ahead = self._made_ahead() if news else {}
         for one in news:
             source_id = one.merge.source_id
@@ -325,20 +327,28 @@ class Merges:
         for one in merged:
             peer = ended.get(one.merge.source_id)
             if peer is None:
-                self._merged.setdefault(one.merge.source_id, one)
+                self._merged[one.merge.source_id] = one
             else:
                 self._take_over(peer, peer.region, one)
                 self._store.raftlog.remove(peer.region_id)
 
     # -- queries ------------------------------------------------------------------------------------------------------
+    def stands(self, merged: Frozen) -> bool:
+        """Return False if this store knows that a recovery has brought the source of the merge back.
+
+        A recovery follows the rooted log, so it undoes a merge that stores had applied but not published. Those stores
+        still have its record, and pass it on.
+        """
+        source = self._store.meta.region(merged.merge.source_id)
+        return source is None or not source.epoch.is_recovered_since(merged.merge.source_epoch)
+
     def end_of(self, region_id: int) -> tuple[Region, int] | None:
         """Return the last descriptor of a region that was merged away and the id of its target, or None."""
-        found = self._merged.get(region_id)
-        region = self._store.meta.region(region_id) if found is not None else None
-        return None if found is None or region is None else (region, found.merge.target_id)
+        region = self._store.meta.region(region_id) if self.has_ended(region_id) else None
+        return None if region is None else (region, self._merged[region_id].merge.target_id)
 
     def has_ended(self, region_id: int) -> bool:
-        return region_id in self._merged
+        return region_id in self._merged and self.stands(self._merged[region_id])
 
     def successor_of(self, region_id: int) -> int:
         """Follow the merges that start at this region, and return the id of the last target.
@@ -346,7 +356,7 @@ class Merges:
         Return 0 if this store has not seen the region being merged away.
         """
         successor = 0
-        while region_id in self._merged:
+        while self.has_ended(region_id):
             successor = region_id = self._merged[region_id].merge.target_id
         return successor
 
