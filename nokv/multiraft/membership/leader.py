@@ -42,7 +42,7 @@ def promotable(learners: Collection[int], progress: Mapping[int, Progress], comm
     return [
         peer_id
         for peer_id in sorted(learners)
-        if (one := progress.get(peer_id)) is not None and one.recent_active and _follows(one, commit_index)
+        if (one := progress.get(peer_id)) is not None and _answers(one) and _follows(one, commit_index)
     ]
 
 
@@ -53,6 +53,11 @@ def successor(candidates: Collection[int], progress: Mapping[int, Progress], com
     """
     ready = [peer_id for peer_id in candidates if peer_id in progress and _follows(progress[peer_id], commit_index)]
     return max(sorted(ready), key=lambda peer_id: (progress[peer_id].recent_active, progress[peer_id].match), default=0)
+
+
+def _answers(progress: Progress) -> bool:
+    """Count the previous election timeout too, because a periodic caller may always come just after it has ended."""
+    return progress.recent_active or progress.was_active
 
 
 def _follows(progress: Progress, commit_index: int) -> bool:

@@ -44,6 +44,12 @@ def test_only_a_learner_that_follows_and_answers_is_promoted() -> None:
     assert promotable([*learners, 6], learners, 1000) == [2]
 
 
+def test_a_learner_is_promoted_just_after_the_leader_has_checked_its_quorum() -> None:
+    learner = progress(1000, active=False)
+    learner.was_active = True
+    assert promotable([2], {2: learner}, 1000) == [2]
+
+
 def test_the_successor_has_caught_up_and_has_answered_if_any_has() -> None:
     voters = {2: progress(1000, active=False), 3: progress(950), 4: progress(960), 5: progress(10)}
     assert [successor(ids, voters, 1000) for ids in ([2, 3, 4, 5], [2, 5], [5, 6])] == [4, 2, 0]
