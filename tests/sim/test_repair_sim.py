@@ -72,7 +72,7 @@ def test_a_merge_that_a_recovery_has_undone_ends_no_replica() -> None:
         await sim._client().put_many(dict.fromkeys(sorted(sim.everywhere), b"paid"))
         last_spare.kill()
         sim.operator_life.spawn(sim.operator.change("merge"))
-        while not any(peer.applier.frozen for peer in survivor.hosted()):
+        while not any(peer.applier.frozen for store in sim.stores[:3] for peer in store.hosted()):
             await asyncio.sleep(0.0002)
         coordinator.kill()
         await asyncio.sleep(1)

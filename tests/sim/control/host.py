@@ -136,14 +136,16 @@ class VirtualLoop:
     def _at(
         self, when_ns: int, callback: Callable[..., Any], args: tuple[Any, ...], context: contextvars.Context | None
     ) -> VirtualHandle:
-        handle = VirtualHandle(callback, args, context or contextvars.copy_context(), when_ns)
+        if context is None:  # The world's context is empty, and so it is false.
+            context = contextvars.copy_context()
+        handle = VirtualHandle(callback, args, context, when_ns)
         self._order += 1
         heapq.heappush(self._timers, (when_ns, self._order, handle))
         return handle
 
     def world_later(self, delay_s: float, callback: Callable[..., Any], *args: Any) -> VirtualHandle:
         """Schedule a callback that belongs to no process, such as a network delivery or a fault."""
-        return self.call_later(delay_s, callback, *args, context=self._world)
+        return self._at(self.now_ns + max(0, ceil(delay_s * 1e9)), callback, args, self._world)
 
     def world_at(self, when_ns: int, callback: Callable[..., Any], *args: Any) -> VirtualHandle:
         return self._at(when_ns, callback, args, self._world)
