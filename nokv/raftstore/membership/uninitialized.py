@@ -67,6 +67,10 @@ class UninitializedPeers:
         for other in store.router.overlapping(region):
             raise PreconditionFailed(f"this store is not empty: it hosts region {other.region_id}, which overlaps")
         store.other_stores.learn_addresses(addresses)
+        if mine is not None and mine.peer_id != peer.peer_id:
+            # This learner was given up before its snapshot came. It would keep the new one from starting.
+            self.settled(region_id)
+            self._replicas.drop_empty_peer(region_id)
         if store.lost.find(region_id) is not None and mine is None:
             store.raftlog.remove(region_id)  # drop the old peer's log; the new peer starts empty
         self.announced(region_id, peer.peer_id)
