@@ -9,7 +9,7 @@ from nokv.operator.reports import Drain
 from nokv.operator.witness import ClusterState, Witness
 from nokv.region import Region
 
-__all__ = ["drain_store", "retire_store"]
+__all__ = ["drain_store", "retire_store", "retire_unless_back"]
 
 PUBLISHED_WITHIN_S = 3.0
 """The removal of a replica normally reaches the rooted log within this time."""
@@ -75,6 +75,18 @@ async def retire_store(witness: Witness, store_id: int, *, dry_run: bool = False
     if not dry_run:
         with witness.connections.coordinator(state.holder) as coordinator:
             await coordinator.publish(StoreLeft(store_id))
+
+
+async def retire_unless_back(witness: Witness, store_id: int) -> bool:
+    """Remove a store whose replicas were rebuilt. Return False if it has come back meanwhile, and so stays."""
+    try:
+        await retire_store(witness, store_id)
+    except PreconditionFailed:
+        state = await witness.state()
+        if _regions_on(state, store_id) or not await witness.runs(state, store_id):
+            raise
+        return False
+    return True
 
 
 def _regions_on(state: ClusterState, store_id: int) -> list[Region]:

@@ -28,7 +28,7 @@ from nokv.coordinator.placement import voters_of
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.operator.recovery import Recovery
 from nokv.operator.repair import Goal, Repair
-from nokv.operator.retire import drain_store, retire_store
+from nokv.operator.retire import drain_store, retire_store, retire_unless_back
 from nokv.operator.witness import Witness
 from nokv.region import Region, StoreState
 from nokv.testing.executor import StepExecutor
@@ -216,7 +216,7 @@ class RepairSim(ClusterSim):
         runs = await witness.runs(await witness.state(), store.node_id)
         await Repair(witness, Goal(store.node_id, successor), WAIT_S, self.history.append).run()
         if not runs:
-            await retire_store(witness, store.node_id)
+            await retire_unless_back(witness, store.node_id)
         self._note("replaced", store.name)
         self.emptied.append(store)
 

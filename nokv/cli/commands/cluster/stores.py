@@ -151,6 +151,7 @@ def replace(
     same command resumes. A store that still runs gives its replicas away permanently, but is not removed.
     """
     from nokv.operator.repair import Goal, Repair
+    from nokv.operator.retire import retire_unless_back
     from nokv.operator.witness import with_witness
 
     goal = Goal(leaving=store_id, successor=successor or 0, replicas=replicas or 0)
@@ -169,10 +170,10 @@ def replace(
     if wants_name(confirm):
         ask_name(f"store-{store_id}", confirm, effect)
     repaired = with_witness(coordinators, tls, lambda witness: Repair(witness, goal, wait_s, note).run())
+    runs = runs or not with_witness(coordinators, tls, lambda witness: retire_unless_back(witness, store_id))
     if runs:
         text = f"store {store_id} is empty. Stop it, then: nokv store remove {store_id}"
     else:
-        _retire(coordinators, store_id)
         text = f"store {store_id} has left the cluster, and every region has {counted(repaired['replicas'], 'replica')}"
     emit("store-replace", {"store_id": store_id, "removed": not runs, **repaired}, output, lambda _: text)
 
