@@ -368,7 +368,7 @@ class StoreNode:
         store.attach(host)
         self._closing += [store.close, host.stop]
         store.open(trusted=False)
-        self.stale_peers = StalePeerChecker(store, self._peers, self._tasks)
+        self.stale_peers = StalePeerChecker(store, self._peers, self.control, self._tasks)
         store.uninitialized.on_unknown_peer = self.stale_peers.on_unknown_peer
         store.other_stores.on_address = lambda number: transport.set_peer(number, None)
         store.other_stores.learn_addresses(config.store_addresses)

@@ -198,6 +198,19 @@ class RegionStore(StoreContext):
             return  # the target's log or its next snapshot will end this replica
         self._leave_behind(peer, region)
 
+    def remove_if_recovered_elsewhere(self, peer: StorePeer, known: Sequence[Region]) -> None:
+        """Remove a replica whose keys have all been recovered on other stores. `known` has the rooted regions."""
+        if not peer.hosted:
+            return
+        mine = peer.region
+        owners = [region for region in known if region.overlaps(mine)]
+        for owner in owners:
+            if owner.peer_on(self.store_id) is not None or not owner.epoch.is_recovered_since(mine.epoch):
+                return
+        if owners:
+            logger.info("region %d is removed, because its keys were recovered on other stores", mine.region_id)
+            self._leave_behind(peer, mine)
+
     def _leave_behind(self, peer: StorePeer, region: Region) -> None:
         """Remove a lagging replica. Its tombstone keeps the replica's own epoch, as later changes are unknown here."""
         self.children.leaves(peer.region)

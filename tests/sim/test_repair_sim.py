@@ -15,6 +15,11 @@ from tests.sim.values import Violation
 
 SEEDS = 1_000
 CI_SEEDS = 10
+FOUND_BY = {
+    109: "a store came back while it was replaced, and the command failed after its work was done",
+    581: "a learner of a split that the recovery had undone kept the recovered region off its store",
+    777: "the same for a voter",
+}
 FOUND_AS = {
     "unreachable_means_lost": "which has a majority",
     "departure_not_recorded": "has replicas again",
@@ -32,6 +37,12 @@ def test_seeds(first: int) -> None:
             RepairSim(seed).run()
         except Violation as violation:
             pytest.fail(f"{violation}\nreplay: python -m tests.sim repair --seeds {seed}:{seed + 1}")
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("seed", FOUND_BY)
+def test_seeds_that_found_something(seed: int) -> None:
+    RepairSim(seed).run()
 
 
 @pytest.mark.long(ci=True)

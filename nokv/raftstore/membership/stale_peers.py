@@ -1,6 +1,7 @@
 """Asks other stores about the membership of a region, in two cases.
 
-- A local replica finds no leader. It may have been removed in the meantime, which it would not be told.
+- A local replica finds no leader. It may have been removed in the meantime, which it would not be told. If another
+  member knows nothing of its region, a recovery may have undone the split that created it. The rooted log shows that.
 - A message arrives for an unknown peer. If that peer is a learner, it is new. If it is a voter, it has voted and
   acknowledged entries that this directory does not know about, so its state was lost.
 
@@ -20,6 +21,7 @@ from nokv.errors import NoKVError
 if TYPE_CHECKING:
     from nokv.raftstore.peer import StorePeer
     from nokv.raftstore.peer_stores import PeerStores
+    from nokv.raftstore.ports import ControlPort
     from nokv.raftstore.store import RegionStore
     from nokv.raftstore.tasks import StoreTasks
 
@@ -34,9 +36,10 @@ ASK_TIMEOUT_S = 4.0
 
 
 class StalePeerChecker:
-    def __init__(self, store: RegionStore, peers: PeerStores, tasks: StoreTasks) -> None:
+    def __init__(self, store: RegionStore, peers: PeerStores, control: ControlPort, tasks: StoreTasks) -> None:
         self._store = store
         self._peers = peers
+        self._control = control
         self._tasks = tasks
         self._leaderless: dict[int, int] = {}  # region id -> ticks without a leader
         self._to_ask: dict[int, StorePeer] = {}  # in the order in which they became due
@@ -70,17 +73,34 @@ class StalePeerChecker:
     async def _ask_membership(self, peer: StorePeer) -> None:
         stores = [other.store_id for other in peer.region.peers if other.store_id != self._store.store_id]
         addresses = [address for address in map(self._store.address_of, stores) if address]
+        unknown_at: list[str] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ASK_TIMEOUT_S), asyncio.TaskGroup() as asking:
                 for address in addresses:
-                    asking.create_task(self._ask_store(address, peer))
+                    asking.create_task(self._ask_store(address, peer, unknown_at))
+        if unknown_at and not peer.removed:
+            await self._ask_rooted_log(peer)
 
-    async def _ask_store(self, address: str, peer: StorePeer) -> None:
+    async def _ask_rooted_log(self, peer: StorePeer) -> None:
+        try:
+            async with asyncio.timeout(ASK_TIMEOUT_S):
+                if await self._control.region_known(peer.region_id) is not None:
+                    return
+                known = await self._control.all_regions()
+        except (NoKVError, TimeoutError) as error:
+            logger.debug("the next round asks again whether region %d exists: %s", peer.region_id, error)
+            return
+        self._store.remove_if_recovered_elsewhere(peer, known)
+
+    async def _ask_store(self, address: str, peer: StorePeer, unknown_at: list[str]) -> None:
+        """Act on what a store knows about the peer's region. If it knows nothing, add it to `unknown_at`."""
         try:
             found, _leader = await self._peers.leader_of(address, peer.region_id)
             end = await self._peers.end_of(address, peer.region_id) if found is None else None
         except (NoKVError, ValueError):
             return  # another store may know, and the next round asks again
+        if found is None and end is None:
+            unknown_at.append(address)
         if found is not None and not peer.removed:
             self._store.peer_was_removed(found)
             if peer.removed:
