@@ -182,7 +182,7 @@ class RegionStore(StoreContext):
             self.meta.save_ident(StoreIdent(self.store_id, self.address))
 
     def peer_was_removed(self, region: Region) -> None:
-        """Remove the local peer if `region`, a descriptor from another store, is newer and does not list it."""
+        """Remove the local peer if `region`, a descriptor from elsewhere, is newer and does not list it."""
         peer = self.router.find(region.region_id)
         if peer is None or not peer.hosted or region.state is RegionState.TOMBSTONE:
             return

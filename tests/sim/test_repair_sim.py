@@ -19,6 +19,7 @@ FOUND_BY = {
     109: "a store came back while it was replaced, and the command failed after its work was done",
     581: "a learner of a split that the recovery had undone kept the recovered region off its store",
     777: "the same for a voter",
+    865: "a removed replica asked only its former fellow members, and none of them had the region any more",
 }
 FOUND_AS = {
     "unreachable_means_lost": "which has a majority",

@@ -1,7 +1,8 @@
 """Asks other stores about the membership of a region, in two cases.
 
 - A local replica finds no leader. It may have been removed in the meantime, which it would not be told. If another
-  member knows nothing of its region, a recovery may have undone the split that created it. The rooted log shows that.
+  member knows nothing of the region or was declared lost, the rooted log is asked too. The region may have other
+  members by now, or a recovery may have undone the split that created it.
 - A message arrives for an unknown peer. If that peer is a learner, it is new. If it is a voter, it has voted and
   acknowledged entries that this directory does not know about, so its state was lost.
 
@@ -78,19 +79,21 @@ class StalePeerChecker:
             async with asyncio.timeout(ASK_TIMEOUT_S), asyncio.TaskGroup() as asking:
                 for address in addresses:
                     asking.create_task(self._ask_store(address, peer, unknown_at))
-        if unknown_at and not peer.removed:
+        if not peer.removed and (unknown_at or any(store_id in self._control.lost_starts for store_id in stores)):
             await self._ask_rooted_log(peer)
 
     async def _ask_rooted_log(self, peer: StorePeer) -> None:
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
-                if await self._control.region_known(peer.region_id) is not None:
-                    return
-                known = await self._control.all_regions()
+                region = await self._control.region_known(peer.region_id)
+                known = await self._control.all_regions() if region is None else []
         except (NoKVError, TimeoutError) as error:
             logger.debug("the next round asks again whether region %d exists: %s", peer.region_id, error)
             return
-        self._store.remove_if_recovered_elsewhere(peer, known)
+        if region is None:
+            self._store.remove_if_recovered_elsewhere(peer, known)
+        else:
+            self._store.peer_was_removed(region)
 
     async def _ask_store(self, address: str, peer: StorePeer, unknown_at: list[str]) -> None:
         """Act on what a store knows about the peer's region. If it knows nothing, add it to `unknown_at`."""
