@@ -354,7 +354,7 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=4, help="the number of client processes")
     parser.add_argument("--grow", action="store_true", help="add six stores to three, and leave the rest to NoKV")
     parser.add_argument("--grow-seconds", type=int, default=300, help="how long the puts go on after that")
-    parser.add_argument("--grow-regions", type=int, default=1, help="the number of regions before that")
+    parser.add_argument("--grow-regions", type=int, default=6, help="the number of regions before that")
     parser.add_argument("--grow-callers", type=int, default=144, help="the number of callers throughout")
     parser.add_argument("--grow-batched", action="store_true", help="let the callers of a process share a client")
     parser.add_argument("--publish", action="store_true", help="update the manual")
