@@ -290,6 +290,8 @@ async def test_the_whole_life_of_a_region(cluster: Cluster) -> None:
     await writing
 
     async def even_digests() -> None:
+        for node in cluster.nodes.values():  # A start does not wait for long until the other stores vouch for it.
+            await node.wait_until(node.regions, 30, "the replica has not started")
         at_least = max(n.store.router.hosted(1).applied.index for n in cluster.nodes.values())
         found = [await c.digest(at_least) for c in cluster.clients.values()]
         assert len({d.digest for d in found}) == 1, found
