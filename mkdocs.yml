@@ -24,41 +24,41 @@ markdown_extensions:
 nav:
   - Home:
       - Overview: README.md
-      - docs/comparison.md
+      - docs/reference/comparison.md
       - CHANGELOG.md
-  - Tutorial: docs/tutorial.md
+  - Tutorial: docs/guide/tutorial.md
   - How-to guides:
       - Embed NoKV in a program:
-          - docs/engine.md
-          - docs/typed.md
-          - docs/recipes.md
-          - docs/shared.md
-          - docs/watching.md
-          - docs/web.md
-          - docs/cache.md
-          - docs/diskcache.md
-          - docs/plyvel.md
-          - docs/testing.md
+          - docs/guide/engine.md
+          - docs/guide/typed.md
+          - docs/guide/recipes.md
+          - docs/guide/shared.md
+          - docs/guide/watching.md
+          - docs/guide/web.md
+          - docs/guide/cache.md
+          - docs/guide/diskcache.md
+          - docs/guide/plyvel.md
+          - docs/guide/testing.md
           - examples/README.md
       - Move and protect data:
-          - docs/moving_data.md
-          - docs/backup.md
-          - docs/engines.md
-          - docs/repair.md
+          - docs/guide/moving_data.md
+          - docs/guide/backup.md
+          - docs/guide/engines.md
+          - docs/guide/repair.md
       - Run a cluster:
-          - docs/migration.md
-          - docs/client.md
-          - docs/operations.md
-          - docs/sizing.md
-          - docs/deployment.md
-          - docs/security.md
-          - docs/monitoring.md
-          - docs/diagnostics.md
-          - docs/dashboard.md
+          - docs/guide/migration.md
+          - docs/guide/client.md
+          - docs/guide/operations.md
+          - docs/guide/sizing.md
+          - docs/guide/deployment.md
+          - docs/guide/security.md
+          - docs/guide/monitoring.md
+          - docs/guide/diagnostics.md
+          - docs/guide/dashboard.md
       - Serve other clients:
-          - docs/grpc.md
-          - docs/redis.md
-          - docs/etcd.md
+          - docs/guide/grpc.md
+          - docs/guide/redis.md
+          - docs/guide/etcd.md
   - Reference:
       - Python API:
           - reference/embedded.md
@@ -67,26 +67,26 @@ nav:
           - reference/tools.md
           - reference/errors.md
       - Command line:
-          - docs/cli.md
+          - docs/reference/cli.md
           - reference/commands.md
-          - docs/shell.md
-      - docs/guarantees.md
-      - docs/stability.md
-      - docs/platforms.md
-      - docs/upgrading.md
-      - docs/performance.md
-      - docs/benchmarks.md
-      - docs/metrics.md
-      - docs/glossary.md
+          - docs/guide/shell.md
+      - docs/reference/guarantees.md
+      - docs/reference/stability.md
+      - docs/reference/platforms.md
+      - docs/guide/upgrading.md
+      - docs/reference/performance.md
+      - docs/reference/benchmarks.md
+      - docs/reference/metrics.md
+      - docs/reference/glossary.md
   - Internals:
-      - docs/architecture.md
-      - docs/engine_design.md
-      - docs/cache_design.md
-      - docs/control_plane.md
-      - docs/execution.md
-      - docs/transactions.md
-      - docs/raft.md
+      - docs/internals/architecture.md
+      - docs/internals/engine_design.md
+      - docs/internals/cache_design.md
+      - docs/internals/control_plane.md
+      - docs/internals/execution.md
+      - docs/internals/transactions.md
+      - docs/internals/raft.md
       - Formats:
-          - docs/formats/README.md
-          - docs/formats/*.md
+          - docs/internals/formats/README.md
+          - docs/internals/formats/*.md
       - CONTRIBUTING.md

@@ -36,7 +36,7 @@ def table(run: dict[str, Any]) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--publish", action="store_true", help="write the table into docs/benchmarks.md")
+    parser.add_argument("--publish", action="store_true", help="write the table into docs/reference/benchmarks.md")
     arguments, for_pytest = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "report.json")

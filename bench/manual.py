@@ -3,9 +3,9 @@
     python -m bench.shared | python -m bench.manual shared    # replace one part of the appendix
     python -m bench.manual                                    # only derive the excerpts and charts again
 
-Every figure is stored once, in the appendix docs/benchmarks.md, between `<!-- bench: NAME -->` and `<!-- /bench -->`.
-The tables and charts of README.md and the other PAGES are derived from it, between `<!-- excerpt: NAME -->` and
-`<!-- /excerpt -->`. `tests/test_docs.py` checks that they are up to date.
+Every figure is stored once, in the appendix docs/reference/benchmarks.md, between `<!-- bench: NAME -->` and `<!--
+/bench -->`. The tables and charts of README.md and the other PAGES are derived from it, between `<!-- excerpt: NAME
+-->` and `<!-- /excerpt -->`. `tests/test_docs.py` checks that they are up to date.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from pathlib import Path
 import nokv
 
 ROOT = Path(__file__).resolve().parent.parent
-APPENDIX = "docs/benchmarks.md"
-PAGES = ("README.md", "docs/performance.md", "docs/sizing.md")
+APPENDIX = "docs/reference/benchmarks.md"
+PAGES = ("README.md", "docs/reference/performance.md", "docs/guide/sizing.md")
 RULE = re.compile(r"(\|\s*:?-+:?\s*)+\|")
 
 Rows = list[list[str]]

@@ -1,4 +1,4 @@
-"""How families share the one ordered key space of a cluster (docs/formats/families.md). Pure.
+"""How families share the one ordered key space of a cluster (docs/internals/formats/families.md). Pure.
 
 Regions, locks and transactions know only *raw* keys. The raw key of a plain key is the key itself. The raw key of a key
 in a family is `RESERVED`, the family's id, and then the key. Ids are never reused, so a handle of a dropped family
@@ -215,7 +215,8 @@ def decode_catalog(data: bytes | None) -> Catalog:
     try:
         return _parse_catalog(data)
     except (ValueError, struct.error) as error:
-        raise Corruption(f"the catalog of families is malformed: {error} (docs/formats/families.md)") from None
+        message = f"the catalog of families is malformed: {error} (docs/internals/formats/families.md)"
+        raise Corruption(message) from None
 
 
 def _parse_catalog(data: bytes) -> Catalog:

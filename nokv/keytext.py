@@ -1,6 +1,6 @@
 """Shows keys as the values that programs wrote, and parses that notation. Pure.
 
-    ("ada", 450)            a key of several parts, or its first parts (docs/formats/typed.md)
+    ("ada", 450)            a key of several parts, or its first parts (docs/internals/formats/typed.md)
     UUID("6f1c1f0e-...")    a UUID, alone or as a part; likewise date("2026-03-01") and datetime("2026-03-01T14:30:00")
     int(450)                a key of `typed(key=int)`
     cache("ns", "key")      an entry of a cache; cache("ns/c") is any of its other rows, by the bytes after their mark

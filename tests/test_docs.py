@@ -43,10 +43,10 @@ def test_relative_links_lead_somewhere(page: Path) -> None:
 
 
 def test_every_format_page_is_in_the_index() -> None:
-    index = ROOT / "docs" / "formats" / "README.md"
+    index = ROOT / "docs/internals/formats" / "README.md"
     linked = {link.partition("#")[0] for link in _LINK.findall(index.read_text())}
     pages = {page.name for page in index.parent.glob("*.md")} - {"README.md"}
-    assert pages <= linked, f"docs/formats/README.md does not link {sorted(pages - linked)}"
+    assert pages <= linked, f"docs/internals/formats/README.md does not link {sorted(pages - linked)}"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -64,7 +64,7 @@ def test_named_sources_exist(page: Path) -> None:
 
 
 def test_the_picture_of_the_layers_is_that_of_the_layer_test() -> None:
-    text = (ROOT / "docs" / "architecture.md").read_text().split("\n## Layers\n")[1]
+    text = (ROOT / "docs/internals/architecture.md").read_text().split("\n## Layers\n")[1]
     drawn = [set(line.partition("#")[0].split()) for line in text.split("```\n")[1].splitlines()]
     packages = {path.stem for path in [*(ROOT / "nokv").iterdir(), *(ROOT / "shell").iterdir()]}
     packages |= {f"_ext.{path.name}" for path in (ROOT / "nokv" / "_ext").iterdir() if path.is_dir()}
@@ -123,7 +123,8 @@ def test_the_cluster_benchmark_divides_the_rates_that_it_prints() -> None:
 
 
 def test_publishing_replaces_one_part_and_refuses_tables_that_run_into_each_other(tmp_path: Path) -> None:
-    (tmp_path / "docs" / "images").mkdir(parents=True)
+    for folder in ("images", "guide", "reference"):
+        (tmp_path / "docs" / folder).mkdir(parents=True)
     for name in (*manual.PAGES, manual.APPENDIX):
         shutil.copy(ROOT / name, tmp_path / name)
     table = "| keys per second | NoKV |\n|---|--:|\n| get | 12345 |"

@@ -1,4 +1,4 @@
-"""Checks that imports point down the layers shown in docs/architecture.md.
+"""Checks that imports point down the layers shown in docs/internals/architecture.md.
 
 Python imports are read with `ast`, and `cimport` lines are read as text.
 """

@@ -1,5 +1,5 @@
-# The cluster of raft_config.example.json, with two Redis gateways and the dashboard. docs/deployment.md explains it.
-# It is meant for one machine: the containers talk in plain text, and ports are published on loopback only.
+# The cluster of raft_config.example.json, with two Redis gateways and the dashboard. docs/guide/deployment.md explains
+# it. It is meant for one machine: the containers talk in plain text, and ports are published on loopback only.
 name: nokv
 
 x-server: &server

@@ -5,5 +5,5 @@ Each service has one client, which builds the requests and decodes the responses
 its calls through a `Dispatcher` (`nokv/rpc/callers.py`), so servers, simulators and commands all share it.
 
 Commands, the shell and the dashboard use `blocking.py`, which runs these clients on grpcio. Read that first.
-docs/architecture.md explains why servers do not.
+docs/internals/architecture.md explains why servers do not.
 """

@@ -1,4 +1,4 @@
-"""Turns the arguments of `typed` into functions that encode and decode (docs/formats/typed.md).
+"""Turns the arguments of `typed` into functions that encode and decode (docs/internals/formats/typed.md).
 
 `keys.py` has the ordered encodings, and `records.py` the JSON of annotated types. Both are loaded on first use.
 """

@@ -1,4 +1,4 @@
-"""Encodes keys of several parts so that their bytes sort as the tuples do (docs/formats/typed.md). Pure.
+"""Encodes keys of several parts so that their bytes sort as the tuples do (docs/internals/formats/typed.md). Pure.
 
 Each part begins with a tag and says where it ends. The encoding of some leading parts is therefore a prefix of exactly
 the keys that have these parts. Encoders raise TypeError, ValueError or OverflowError, and decoders ValueError.

@@ -1,7 +1,9 @@
-"""Stores dataclasses, msgspec structs, pydantic models and other annotated types as JSON (docs/formats/typed.md).
+"""Stores dataclasses, msgspec structs, pydantic models and other annotated types as JSON.
 
 Neither library checks a value when it writes it. Each value is therefore read back and compared before it is stored,
 so that a mistake raises at the `put` that makes it, instead of giving another value to some later `get`.
+
+See docs/internals/formats/typed.md.
 """
 
 from __future__ import annotations

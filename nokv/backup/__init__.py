@@ -1,6 +1,6 @@
 """Backups and other copies of data. Read create.py first.
 
-The public functions are in `create`, `restore` (with `verify`), `prune` and `catalog` (docs/backup.md).
+The public functions are in `create`, `restore` (with `verify`), `prune` and `catalog` (docs/guide/backup.md).
 
     create.py     backs up a directory (image.py), a cluster (cluster.py) or an etcd member (etcd.py)
     upload.py     chooses the backup to build on, stores the files of the new one, and commits it

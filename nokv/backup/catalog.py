@@ -1,4 +1,4 @@
-"""Finds the backups in a repository and their states, and chooses one to restore (docs/formats/backup.md)."""
+"""Finds the backups in a repository and their states, and chooses one to restore (docs/internals/formats/backup.md)."""
 
 from __future__ import annotations
 

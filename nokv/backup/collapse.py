@@ -30,7 +30,7 @@ SAY_EVERY_S = 5.0
 class ClusterCopy:
     """The result of a collapse.
 
-    `digest` covers all keys and values at `timestamp` (docs/formats/region_digest.md). A value that expired
+    `digest` covers all keys and values at `timestamp` (docs/internals/formats/region_digest.md). A value that expired
     while the copy was made still counts."""
 
     timestamp: int

@@ -1,4 +1,7 @@
-"""Encodes the frames of a run's index files: short sorted lists of (key, item). Pure. See docs/formats/backup.md."""
+"""Encodes the frames of a run's index files: short sorted lists of (key, item). Pure.
+
+See docs/internals/formats/backup.md.
+"""
 
 from __future__ import annotations
 

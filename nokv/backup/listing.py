@@ -1,4 +1,4 @@
-"""The list of one backup, BACKUP.json, and its bytes (docs/formats/backup.md)."""
+"""The list of one backup, BACKUP.json, and its bytes (docs/internals/formats/backup.md)."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class Backup:
     source: str  # the kind: directory, cluster or etcd
     files: tuple[BackupFile, ...]
     timestamp: int = 0  # for a cluster: the timestamp of the data
-    digest: str = ""  # for a cluster: the digest of its data (docs/formats/region_digest.md)
+    digest: str = ""  # for a cluster: the digest of its data (docs/internals/formats/region_digest.md)
     keys: int = 0
     name: str = ""  # the name of the source; format 1 has none
     epoch: int = 0  # a backup with a higher one has newer data than the others of its source

@@ -1,4 +1,4 @@
-"""Remove old backups and the files that only they used. docs/formats/backup.md says why each step is safe."""
+"""Remove old backups and the files that only they used. docs/internals/formats/backup.md says why each step is safe."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Stores one backup in a repository. It only adds files. docs/formats/backup.md says why it is safe beside a prune."""
+"""Stores one backup in a repository. It only adds files.
+
+docs/internals/formats/backup.md says why it is safe beside a prune.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,10 @@ _UNSET = "-"  # No field has this name.
 
 
 def supplement(value: Any) -> Any:
-    """Return the unset fields and the time zones in `value` (docs/formats/cache.md), or None if it has neither."""
+    """Return the unset fields and the time zones in `value`, or None if it has neither.
+
+    See docs/internals/formats/cache.md.
+    """
     if type(value) in _PLAIN:
         return None
     if isinstance(value, datetime):

@@ -1,4 +1,4 @@
-"""Keys and entries of a cache as bytes. See docs/formats/cache.md.
+"""Keys and entries of a cache as bytes. See docs/internals/formats/cache.md.
 
 Modules that only some keys and values need are imported on first use, because a short program pays for each import.
 """

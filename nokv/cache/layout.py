@@ -1,8 +1,10 @@
-"""What a cache keeps in its directory besides the database: its generations and its label. See docs/formats/cache.md.
+"""What a cache keeps in its directory besides the database: its generations and its label.
 
 Generation 0 is the database in the directory itself. A cache that heals continues in the next one, which is a folder.
 The label is a file with a copy of the size limits, because they are needed before the database is open, and when it
 cannot be opened.
+
+See docs/internals/formats/cache.md.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""Finds the part of a database in which a cache keeps its keys, or gives a new cache one. See docs/formats/cache.md.
+"""Finds the part of a database in which a cache keeps its keys, or gives a new cache one.
 
 In a cluster, and in a directory with other data, a new cache goes into a family, so that the program's scans do not
 meet it. A directory that holds only caches uses its plain family, which is faster there. A cache of an earlier release
 stays where it is. The key with the settings records the choice.
+
+See docs/internals/formats/cache.md.
 """
 
 from __future__ import annotations

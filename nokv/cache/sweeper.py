@@ -1,5 +1,5 @@
 """The size limit of a cache. There is no thread and no leader: each writer records what it writes, and evicts as much
-as the entries then exceed their room. docs/cache_design.md explains the method.
+as the entries then exceed their room. docs/internals/cache_design.md explains the method.
 
 A *hand* moves over the entries in the order of their keys, one *slice* at a time, and only while they take too much. It
 removes the entries that are older than the cutoff, and counts the others. When it has passed them all, a *round* ends,

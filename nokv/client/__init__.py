@@ -33,7 +33,7 @@ def connect(
     """Return a blocking handle of the store at this address, which is a cluster, a directory, an etcd or a TiKV.
 
     A cluster is named by the "host:port" of its coordinators, or by the folder of a local cluster. "file:PATH" and
-    other paths name a directory, and "etcd://host:port" and "tikv://host:port" those servers (docs/engines.md). A
+    other paths name a directory, and "etcd://host:port" and "tikv://host:port" those servers (docs/guide/engines.md). A
     malformed address raises UsageError.
 
     With `shared=True`, several processes may use a directory at once, as they always may use a server. The handle then
@@ -41,7 +41,7 @@ def connect(
 
     A directory ignores the other arguments. A client sends nothing before the first call, so that is where an
     unreachable cluster shows. `timeout_s` bounds each call as a whole. `tls_dir` is the directory of this client's
-    certificate (docs/security.md). With `read="follower"`, followers answer reads by default. With
+    certificate (docs/guide/security.md). With `read="follower"`, followers answer reads by default. With
     `versions="unique"`, the versions of keys never come back, as in a directory."""
     address = locate(coordinators)
     if not isinstance(address, Address):

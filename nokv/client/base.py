@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 __all__ = ["AsyncClient", "AsyncClusterFamily", "AsyncWrites"]
 
 ATTEMPTS_MAX = 1000
-KIND_DELETE, KIND_PUT, KIND_EXPIRING_PUT, KIND_RANGE_DELETE = range(4)  # docs/formats/wal.md
+KIND_DELETE, KIND_PUT, KIND_EXPIRING_PUT, KIND_RANGE_DELETE = range(4)  # docs/internals/formats/wal.md
 
 _D = TypeVar("_D")
 _T = TypeVar("_T")

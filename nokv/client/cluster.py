@@ -58,7 +58,7 @@ TOGETHER_BYTES_MAX = 64 << 10
 """A larger value is not grouped with the writes of other callers."""
 LONG_SCANS = 16
 """After a scan has needed several answers, this many long scans get a timestamp before their first request."""
-SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16  # docs/formats/command.md
+SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16  # docs/internals/formats/command.md
 PLAIN_BYTES_MAX = 64 << 20
 """Maximum size of a plain write."""
 PLAIN_PAIRS_MAX = 250_000

@@ -1,4 +1,4 @@
-"""Keeps keys in the order of a Python comparator, on an engine that orders bytes. docs/formats/order.md has the layout.
+"""Keeps keys in the order of a Python comparator, on an engine that orders bytes.
 
 The keys are stored in one family. Every key has a label, which is a fixed-width number, and labels have the same order
 as their keys. A lookup bisects the labels with the engine's seeks. A new key gets a label between those of the adjacent
@@ -15,6 +15,8 @@ order in a list", ESA 2002, from which the windows of `_Draft._spread` come.
 Any thread may call the methods. Writers are serialized, because finding a label and using it must be atomic, but they
 share syncs. Readers use a snapshot and never wait. The comparator is called only on the caller's thread. If it raises,
 nothing is written, and its exception is wrapped in `ComparatorFailed`.
+
+docs/internals/formats/order.md has the layout.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Pytest fixtures for applications: an empty database, an etcd server and a local cluster. See docs/testing.md.
+"""Pytest fixtures for applications: an empty database, an etcd server and a local cluster. See docs/guide/testing.md.
 
 Pytest loads this file in every project that has nokv installed, so it imports nothing until a fixture is used.
 """

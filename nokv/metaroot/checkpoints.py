@@ -1,8 +1,8 @@
 """The checkpoint files of one meta-root.
 
 A file is named DIR/root/checkpoint-INDEX.ckpt, or installed-INDEX.ckpt if another peer sent it. It holds one framed
-checkpoint (docs/formats/root_event.md) and is written atomically. The two newest files are kept, and the Raft log is
-compacted only up to the older one, so a damaged newest file only makes the restart slower.
+checkpoint (docs/internals/formats/root_event.md) and is written atomically. The two newest files are kept, and the Raft
+log is compacted only up to the older one, so a damaged newest file only makes the restart slower.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The events of the rooted log, with one frozen class for each kind, and the record that the log keeps of an event.
 
-Pure: it does no IO. `wire.py` encodes these classes (docs/formats/root_event.md). An event describes a change that its
-author requests. It gets a position in the log (`RootToken`) once a quorum has stored it and `state.py` has accepted it.
-`time_ms` and `lease_until_ms` are informational, and no decision depends on them.
+Pure: it does no IO. `wire.py` encodes these classes (docs/internals/formats/root_event.md). An event describes a change
+that its author requests. It gets a position in the log (`RootToken`) once a quorum has stored it and `state.py` has
+accepted it. `time_ms` and `lease_until_ms` are informational, and no decision depends on them.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ takes no revision, which makes it safe to repeat an append.
 
 This file handles the events about the cluster, stores, allocators and the lease. `region_events.py` handles regions.
 
-The lease passes through numbered eras (docs/control_plane.md):
+The lease passes through numbered eras (docs/internals/control_plane.md):
 
     granted(n) -> confirmed(n) -> renewed(n)* -> [released(n)] -> sealed(n)
                         -> granted(n+1) -> confirmed(n+1) -> closed(n+1)

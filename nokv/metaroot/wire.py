@@ -1,6 +1,6 @@
 """Converts the meta-root's values to and from protobuf messages and stored bytes.
 
-Raft entries and checkpoint files are framed as follows (docs/formats/root_event.md):
+Raft entries and checkpoint files are framed as follows (docs/internals/formats/root_event.md):
 
     u8 version | u8 content | u16 zero | u32 length | u32 crc32c(first 8 bytes + body) | body (protobuf)
 

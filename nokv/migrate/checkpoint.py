@@ -1,4 +1,4 @@
-"""MIGRATION.json records the progress of a promotion and its rollout (docs/formats/migration_checkpoint.md).
+"""MIGRATION.json records the progress of a promotion and its rollout (docs/internals/formats/migration_checkpoint.md).
 
 Only one process writes it at a time: the one that has locked the directory, or the operator's command. The file is
 replaced atomically, so any process may read it, even while the store runs.

@@ -198,7 +198,7 @@ def family_in_use(db: DB, name: str) -> bool:
 
 
 def store_regions(db: DB) -> list[int]:
-    """Return the region ids in the family `local` (docs/formats/localmeta.md), without decoding the records.
+    """Return the region ids in the family `local` (docs/internals/formats/localmeta.md), without decoding the records.
 
     A program that uses this name may have keys such as "region/eu-west1". Text has no zero byte, unlike the ids.
     """

@@ -1,8 +1,8 @@
 """The seed snapshot of `migrate init`: hard links to every live table of the directory, and a manifest.
 
-No data is copied or rewritten. The manifest (docs/formats/migration_checkpoint.md) lists the tables, so that one that
-disappears or changes during an interrupted promotion is noticed. A store removes the snapshot once it serves, because
-the links would keep the disk space of tables that compaction has replaced.
+No data is copied or rewritten. The manifest (docs/internals/formats/migration_checkpoint.md) lists the tables, so that
+one that disappears or changes during an interrupted promotion is noticed. A store removes the snapshot once it serves,
+because the links would keep the disk space of tables that compaction has replaced.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ The second case covers a live process whose replica has restarted, was removed w
 missed the message to go quiet. The delay is needed because beats that are in flight while a group changes disagree
 briefly. Safety does not depend on any of this, so an accidental XOR match (2**-64) only delays an election.
 
-A beat is the `context` of a MsgHeartbeat for group 0. docs/formats/raft_message.md has the layout.
+A beat is the `context` of a MsgHeartbeat for group 0. docs/internals/formats/raft_message.md has the layout.
 """
 
 from __future__ import annotations

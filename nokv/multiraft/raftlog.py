@@ -1,7 +1,7 @@
 """The durable logs of all Raft groups in this process, stored as typed records in the engine's write-ahead log.
 
 This module tracks each group's entries and the WAL segments that hold them. The engine's Wal handles segments,
-checksums and syncing. It is not thread-safe. docs/formats/raft_log.md has the layout.
+checksums and syncing. It is not thread-safe. docs/internals/formats/raft_log.md has the layout.
 
 Saving: the records of all groups in one Ready cycle are written with at most one sync. Responses may be sent only after
 that.

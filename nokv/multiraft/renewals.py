@@ -5,7 +5,7 @@ With many groups, most of them are written too rarely for appends to serve as he
 of each member that follows a leader in that term, and returns those items. Neither side produces a Ready.
 
 A leader sends Raft's own heartbeats to a member whose item does not come back, for example because its process runs a
-release without renewals. docs/formats/raft_message.md has the layout.
+release without renewals. docs/internals/formats/raft_message.md has the layout.
 """
 
 from __future__ import annotations

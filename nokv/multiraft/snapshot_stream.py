@@ -3,8 +3,9 @@
 Each snapshot has its own connection, so that bulk data never delays heartbeats. Incoming data is validated before the
 receiver sees it.
 
-The files travel in chunks on the event loop, or *unframed* (docs/formats/raft_message.md): a thread on each side then
-borrows the connection's socket, and moves them between it and the disk. That takes less than half the processor time.
+The files travel in chunks on the event loop, or *unframed* (docs/internals/formats/raft_message.md): a thread on each
+side then borrows the connection's socket, and moves them between it and the disk. That takes less than half the
+processor time.
 """
 
 from __future__ import annotations

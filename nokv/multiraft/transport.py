@@ -10,7 +10,7 @@ addresses. Everything runs on the event loop on which the transport was created.
     await transport.close()                           # before the server stops
 
 Message streams are in `stream.py`, snapshots in `snapshot_stream.py`, and their shared state in `endpoint.py`. The
-service is defined in proto/nokv/pb/raft.proto, and the payloads in docs/formats/raft_message.md.
+service is defined in proto/nokv/pb/raft.proto, and the payloads in docs/internals/formats/raft_message.md.
 """
 
 from __future__ import annotations

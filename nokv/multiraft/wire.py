@@ -1,6 +1,7 @@
 """Encodes Raft messages and log records, by binding the compiled codec to the classes of `nokv.raft`.
 
-Pure: it does no IO, and any thread may use it. The layouts are in docs/formats/raft_message.md and raft_log.md.
+Pure: it does no IO, and any thread may use it. The layouts are in docs/internals/formats/raft_message.md and
+raft_log.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The answer of a store to a watcher, and its packed form (docs/formats/command.md). Pure."""
+"""The answer of a store to a watcher, and its packed form (docs/internals/formats/command.md). Pure."""
 
 from __future__ import annotations
 

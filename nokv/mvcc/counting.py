@@ -1,7 +1,7 @@
 """Versions count how many times a key was written. They begin at 1 and rise by 1, and a deleted key starts again. Pure.
 
-A region counts from the time when a client first asks for a version in it (docs/execution.md, "Versions"). Values that
-were written before have version 1.
+A region counts from the time when a client first asks for a version in it (docs/internals/execution.md, "Versions").
+Values that were written before have version 1.
 
 Every replica computes the same versions, because they do not depend on garbage collection: a deleted or expired value
 counts as absent whether or not its record still exists. For the same reason, a promoted value with a time to live

@@ -1,4 +1,7 @@
-"""Records of the family `lock`: locks, and outcomes of transactions over several regions (docs/formats/mvcc.md)."""
+"""Records of the family `lock`: locks, and outcomes of transactions over several regions.
+
+See docs/internals/formats/mvcc.md.
+"""
 
 from __future__ import annotations
 
@@ -168,4 +171,4 @@ class LockedKeys(set[bytes]):
 
 
 def _malformed(record: bytes) -> Corruption:
-    return Corruption(f"malformed lock record: {record[:32].hex()} (docs/formats/mvcc.md)")
+    return Corruption(f"malformed lock record: {record[:32].hex()} (docs/internals/formats/mvcc.md)")

@@ -1,4 +1,4 @@
-"""Range locks and range tombstones: how one record deletes all keys of a range (docs/formats/families.md). Pure.
+"""Range locks and range tombstones: how one record deletes all keys of a range. Pure.
 
 A transaction that deletes a range first locks it in each region. Its primary key decides the outcome, as for any other
 lock. A committed range lock becomes a tombstone, which hides every older version in the range from readers at or after
@@ -6,6 +6,8 @@ its commit timestamp. The newest such timestamp that applies to a key is the key
 
 The records are stored in the family `lock` under their lower bound, and never reach beyond their region. So snapshots
 and merges carry them like any other key, and only a split has to cut them. `RangeDeletes` is their index in memory.
+
+See docs/internals/formats/families.md.
 """
 
 from __future__ import annotations
@@ -97,7 +99,7 @@ def decode_range(key: bytes, value: bytes) -> RangeRecord:
 
 
 def _malformed(value: bytes) -> Corruption:
-    return Corruption(f"malformed range record: {value[:32].hex()} (docs/formats/families.md)")
+    return Corruption(f"malformed range record: {value[:32].hex()} (docs/internals/formats/families.md)")
 
 
 class _Floors:

@@ -6,10 +6,10 @@ timestamp. A lock whose `min_commit_ts` is at or before the timestamp stops the 
 commit may turn out to be older than the reader. `passing` names transactions that are known to commit later.
 
 A value with a time to live is absent for each reader whose timestamp is at or after its end. A reader without a
-timestamp takes the time from its `lifetimes` (docs/guarantees.md).
+timestamp takes the time from its `lifetimes` (docs/reference/guarantees.md).
 
 The view may be over a DB only where nothing is written between two calls, as on the store's event loop. Elsewhere use a
-snapshot. docs/formats/mvcc.md has the layout.
+snapshot. docs/internals/formats/mvcc.md has the layout.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The requests for the steps of transactions: a class for each kind, their encoding, and the dispatch to each step.
 
-`steps.py` describes what each step does. The layout of the bytes is in docs/formats/command.md.
+`steps.py` describes what each step does. The layout of the bytes is in docs/internals/formats/command.md.
 """
 
 from __future__ import annotations

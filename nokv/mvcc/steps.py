@@ -1,11 +1,12 @@
 """The steps of a transaction. Each one reads a view, writes to a batch, and returns an answer.
 
 Source: Peng and Dabek, "Large-scale incremental processing using distributed transactions and notifications" (2010).
-docs/transactions.md has the whole table (state, step) -> outcome, and a test checks every cell.
+docs/internals/transactions.md has the whole table (state, step) -> outcome, and a test checks every cell.
 
 Every step may be repeated and may arrive late. A step makes either all of its writes or none. `view` is any object with
 the engine's read methods, and nothing else may write to it between a step and the write of its batch. Records below
-`collected_ts` may have been removed (docs/execution.md), so a transaction that began earlier may not take new locks.
+`collected_ts` may have been removed (docs/internals/execution.md), so a transaction that began earlier may not take new
+locks.
 
 For such a transaction a missing commit record proves nothing. Neither does a rollback record, which a late step may
 have written after the commit record was removed. `commit` and `roll_back`, whose answers tell a client the outcome of
@@ -83,7 +84,10 @@ LOCKS_SEEN_MAX = 16_384
 
 
 class Outcome(Enum):
-    """The results of a step. The numbers are sent to clients and must never change (docs/formats/command.md)."""
+    """The results of a step. The numbers are sent to clients and must never change.
+
+    See docs/internals/formats/command.md.
+    """
 
     DONE = 1
     """The step has succeeded.

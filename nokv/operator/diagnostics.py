@@ -92,7 +92,7 @@ class Survey:
         if self._errors and not any(answers):
             name, error = self._errors.popitem()
             if isinstance(error, NotSupported):
-                raise NotSupported(_describe(name, error), hint="upgrade the cluster (docs/upgrading.md)")
+                raise NotSupported(_describe(name, error), hint="upgrade the cluster (docs/guide/upgrading.md)")
             raise error
 
     def missing(self) -> list[str]:

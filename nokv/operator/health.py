@@ -47,7 +47,7 @@ DEGRADED = {
     "root-unavailable": "no news from the meta-roots reaches {}",
     "view-only": "no news from the meta-roots has reached {} for longer than a lease lasts",
 }
-"""The message for each degraded state of a coordinator (docs/control_plane.md)."""
+"""The message for each degraded state of a coordinator (docs/internals/control_plane.md)."""
 
 _BASES = {
     Basis.OPTION: "although the coordinators ask for {wanted}",

@@ -4,9 +4,9 @@ A configuration has two voter sets, of which the second is empty outside joint c
 `learners_next`: outgoing voters that become learners when the joint configuration ends. A simple change affects at most
 one voter. Any other goes through a joint configuration, in which both halves must agree (thesis, section 4.3).
 
-The encoding (docs/formats/conf_change.md) is a version byte (1), a transition byte, a varint count of changes, a kind
-byte and a varint node id for each change, the context with a varint length, and a little-endian CRC-32 of all that.
-Empty data encodes the empty ConfChangeV2, which leaves the joint configuration.
+The encoding (docs/internals/formats/conf_change.md) is a version byte (1), a transition byte, a varint count of
+changes, a kind byte and a varint node id for each change, the context with a varint length, and a little-endian CRC-32
+of all that. Empty data encodes the empty ConfChangeV2, which leaves the joint configuration.
 """
 
 from __future__ import annotations

@@ -90,7 +90,8 @@ class RaftConfig:
     The member votes or campaigns only for a log that reaches at least that far, and only in a later term.
     """
     quiet_after_ticks: int = 0
-    """The number of idle ticks after which a leader lets its group go quiet (docs/raft.md lists the driver's duties).
+    """The number of idle ticks after which a leader lets its group go quiet (docs/internals/raft.md lists the driver's
+    duties).
 
     If it is 0, this member never goes quiet, even when its leader does.
     """

@@ -44,7 +44,7 @@ PROGRESS_TRANSITIONS: dict[tuple[ProgressState, ProgressState], str] = {
     (_REPLICATE, _SNAPSHOT): "the entries that it needs were compacted",
     (_SNAPSHOT, _PROBE): "reported as done or failed, or it has caught up with the log (and goes on to replicate)",
 }
-"""The legal state transitions and their causes. A table in docs/raft.md is generated from this."""
+"""The legal state transitions and their causes. A table in docs/internals/raft.md is generated from this."""
 
 
 class Inflights:

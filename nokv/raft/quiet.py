@@ -28,7 +28,7 @@ QUIET_TRANSITIONS: dict[tuple[Activity, Activity], str] = {
     (Activity.QUIET_LEADER, Activity.AWAKE): "a request, a refusal, any other message, or too few stores are heard",
     (Activity.QUIET_FOLLOWER, Activity.AWAKE): "a request, any message, or the leader's store is silent or disagrees",
 }
-"""The legal transitions and their causes. A table in docs/raft.md is generated from this."""
+"""The legal transitions and their causes. A table in docs/internals/raft.md is generated from this."""
 
 _HEARTBEAT = MessageType.HEARTBEAT
 _HEARTBEAT_RESP = MessageType.HEARTBEAT_RESP

@@ -1,4 +1,4 @@
-"""RawNode, the interface that a driver uses. It takes ticks and messages and produces `Ready` values (docs/raft.md).
+"""RawNode, the interface that a driver uses. It takes ticks and messages and produces `Ready` values.
 
     node.tick() / step(message) / propose(data)
     if node.has_ready():
@@ -10,6 +10,8 @@
 
 It is not thread-safe. Between `ready` and `advance` the node may be stepped, but `ready` must not be called again. With
 `async_storage_writes` there is no `advance`, and the storage threads respond with messages instead.
+
+See docs/internals/raft.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Thrifty replication: chooses the members that get new entries later, in batches (docs/raft.md, "A busy leader").
+"""Thrifty replication: chooses the members that get new entries later, in batches (docs/internals/raft.md, "A busy
+leader").
 
 A commit needs only a quorum, and a member handles several small entries at nearly the cost of one. Raft tolerates any
 delay of a message, so this does not affect safety.

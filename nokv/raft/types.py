@@ -120,7 +120,7 @@ ROLE_TRANSITIONS: dict[tuple[NodeRole, NodeRole], str] = {
     (NodeRole.CANDIDATE, NodeRole.FOLLOWER): "a leader, a higher term, or a quorum against it",
     (NodeRole.LEADER, NodeRole.FOLLOWER): "a higher term, no active quorum, or its removal",
 }
-"""The legal role transitions and their causes. A table in docs/raft.md is generated from this."""
+"""The legal role transitions and their causes. A table in docs/internals/raft.md is generated from this."""
 
 
 @dataclass(slots=True)
@@ -202,7 +202,7 @@ class ReadState:
 
 @dataclass(slots=True)
 class Ready:
-    """A batch of work for the driver, to be done in this order (docs/raft.md):
+    """A batch of work for the driver, to be done in this order (docs/internals/raft.md):
 
     - Persist `snapshot`, `entries` and `hard_state`. Sync if `must_sync` is set or there is a snapshot.
     - Send `messages`. A leader may send its MsgApp before the sync, but all other messages must wait for it.

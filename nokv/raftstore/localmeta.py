@@ -1,10 +1,10 @@
 """The records that a store needs after a restart: its region catalog, apply states, identity and known addresses.
 
-They are stored in the engine family `local` (docs/formats/localmeta.md). They describe this store's own state, which
-only apply and bootstrap advance, and are not authoritative for the cluster. `put_region` and `put_applied` write into
-the *same* engine batch as the data that they describe, so replay from the flushed applied index is consistent after a
-crash. Identity, addresses and tombstones are logged and synced separately. Only one thread may use this module: the
-store's loop, or the caller of bootstrap.
+They are stored in the engine family `local` (docs/internals/formats/localmeta.md). They describe this store's own
+state, which only apply and bootstrap advance, and are not authoritative for the cluster. `put_region` and `put_applied`
+write into the *same* engine batch as the data that they describe, so replay from the flushed applied index is
+consistent after a crash. Identity, addresses and tombstones are logged and synced separately. Only one thread may use
+this module: the store's loop, or the caller of bootstrap.
 """
 
 from __future__ import annotations

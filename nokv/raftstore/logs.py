@@ -1,4 +1,4 @@
-"""Decides when the Raft logs of a store are truncated, and how far. docs/execution.md has the table.
+"""Decides when the Raft logs of a store are truncated, and how far. docs/internals/execution.md has the table.
 
 A log is never truncated above the index that the engine has flushed, because a crash loses the later changes and they
 must be replayed from the log.

@@ -74,7 +74,10 @@ HAND_OVER_S = 1.5
 FINISH_WRITES_S = 1.5
 CLEANUP_S = 0.2
 PULSE_S = 0.005
-"""The shortest pulse interval (docs/raft.md). It is long enough that one steady writer keeps a leader busy."""
+"""The shortest pulse interval. It is long enough that one steady writer keeps a leader busy.
+
+See docs/internals/raft.md.
+"""
 
 T = TypeVar("T")
 

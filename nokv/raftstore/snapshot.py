@@ -1,8 +1,8 @@
 """Region snapshots: one region's data at an applied index, as external tables and a manifest.
 
 This module exports, stages and verifies snapshots, and publishes each with one atomic ingest
-(docs/formats/region_snapshot.md). Raft catch-up, expansion and the admin export use the same payload. A crash before
-`publish` leaves only a staging directory, which the next start removes.
+(docs/internals/formats/region_snapshot.md). Raft catch-up, expansion and the admin export use the same payload. A crash
+before `publish` leaves only a staging directory, which the next start removes.
 
 `RegionSnapshots` runs on the store's loop. `export_region` may run on a background thread.
 """

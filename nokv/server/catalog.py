@@ -1,4 +1,4 @@
-"""The type and meaning of every metric. Both `/metrics` and docs/metrics.md are generated from this table.
+"""The type and meaning of every metric. Both `/metrics` and docs/reference/metrics.md are generated from this table.
 
 Pure: it does no IO. A name that ends with `*` stands for a family of names. A counter whose name does not end with
 `_total` was released as a gauge of that name. That gauge remains, and `counter_name` gives the name of the counter that
@@ -248,11 +248,12 @@ def counter_name(name: str) -> tuple[str, float]:
 
 
 def reference() -> str:
-    """Return the text of docs/metrics.md."""
+    """Return the text of docs/reference/metrics.md."""
     lines = [
         "# Metrics",
         "",
-        "This page is generated from `nokv/server/catalog.py`. [Monitoring](monitoring.md) says how to use them.",
+        "This page is generated from `nokv/server/catalog.py`. "
+        "[Monitoring](../guide/monitoring.md) says how to use them.",
         "On Linux every server also has the usual `process_*` metrics, such as `process_resident_memory_bytes`.",
         "Counters that release 0.2.0 exported as gauges without `_total` are still exported under those names too.",
     ]

@@ -1,4 +1,7 @@
-"""Computes a digest of a store's contents. Equal contents have equal digests (docs/formats/region_digest.md)."""
+"""Computes a digest of a store's contents. Equal contents have equal digests.
+
+See docs/internals/formats/region_digest.md.
+"""
 
 from __future__ import annotations
 

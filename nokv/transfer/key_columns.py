@@ -1,7 +1,8 @@
 """Makes the key of a row from some of its columns, for `nokv import --key-column` and `--number-rows`. Pure.
 
-One column without a type gives its text. Any other key has the encoding of `db.typed` (docs/formats/typed.md), so
-`--key-column name --key-column year:int` is read with `db.typed(key=(str, int), value=json)`.
+One column without a type gives its text. Any other key has the encoding of `db.typed`
+(docs/internals/formats/typed.md), so `--key-column name --key-column year:int` is read with `db.typed(key=(str, int),
+value=json)`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Record the sessions in docs/shell.md: type into `nokv-shell` on a terminal, and keep what its screen shows.
+"""Record the sessions in docs/guide/shell.md: type into `nokv-shell` on a terminal, and keep what its screen shows.
 
 python -m scripts.dev.record_shell            print the session
 python -m scripts.dev.record_shell --write    and put it into the page
@@ -19,7 +19,7 @@ from nokv.local.cluster import LocalCluster
 from scripts.dev.record_shop import record_shop, shop_cluster
 from tests.terminal import PROMPT, ROOT, Terminal
 
-PAGE = ROOT / "docs" / "shell.md"
+PAGE = ROOT / "docs/guide/shell.md"
 BLOCK = re.compile(r"(?<=```console\n).*?(?=\n```)", re.DOTALL)
 NAMES = ("Ada", "Grace", "Edsger", "Barbara")
 

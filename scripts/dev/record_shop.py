@@ -1,4 +1,4 @@
-"""The session of docs/shell.md on the cluster of examples/shop. `record_shell.py` puts it into the page."""
+"""The session of docs/guide/shell.md on the cluster of examples/shop. `record_shell.py` puts it into the page."""
 
 from __future__ import annotations
 

@@ -349,7 +349,10 @@ def _prose(text: str | None) -> str:
 
 def _commands() -> Iterator[str]:
     yield "# All commands"
-    yield "This page has the same text as `nokv help COMMAND`. [The overview](../docs/cli.md) explains what they share."
+    yield (
+        "This page has the same text as `nokv help COMMAND`. "
+        "[The overview](../docs/reference/cli.md) explains what they share."
+    )
     for heading, names in SECTIONS.items():
         yield f"## {heading}"
         for name in names:

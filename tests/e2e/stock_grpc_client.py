@@ -17,7 +17,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 TIMEOUT_S = 20.0
-FORMAT_VERSION, WRITES, READS, PUT, GET = 1, 1, 2, 1, 3  # docs/formats/command.md
+FORMAT_VERSION, WRITES, READS, PUT, GET = 1, 1, 2, 1, 3  # docs/internals/formats/command.md
 
 
 def crc32c(data: bytes) -> int:

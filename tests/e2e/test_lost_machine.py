@@ -1,4 +1,4 @@
-"""The section "A machine is lost" of docs/operations.md, on three machines' worth of real processes with TLS."""
+"""The section "A machine is lost" of docs/guide/operations.md, on three machines' worth of real processes with TLS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every command of docs/operations.md, in the situation that it is for, on real processes with three regions."""
+"""Every command of docs/guide/operations.md, in the situation that it is for, on real processes with three regions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from nokv.region import PeerRole
 from tests.e2e.commands import call, call_alone, ok
 from tests.support.waiting import until
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "operations.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/guide/operations.md"
 PAIRS = {b"key-%03d" % number: b"value-%d" % number for number in range(200)}
 SPLIT_KEYS = ("key-070", "key-140")
 

@@ -1,4 +1,4 @@
-"""The example of docs/testing.md runs as a user's own tests do."""
+"""The example of docs/guide/testing.md runs as a user's own tests do."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.e2e.commands import call
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "testing.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs/guide/testing.md").read_text()
 LATER = """
 
 def test_nothing_is_left_and_everybody_is_back(nokv_db, nokv_cluster):

@@ -1,4 +1,5 @@
-"""The session of docs/shell.md on a terminal of 60 columns, and then the way back from the cluster that it made."""
+"""The session of docs/guide/shell.md on a terminal of 60 columns, and then the way back from the cluster that it
+made."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from nokv.local.cluster import LocalCluster
 from tests.e2e.commands import ROOT
 from tests.e2e.test_readme import program
 
-BLOCKS = re.findall(r"(?ms)^```(\w+)\n(.*?)^```$", (ROOT / "docs" / "tutorial.md").read_text())
+BLOCKS = re.findall(r"(?ms)^```(\w+)\n(.*?)^```$", (ROOT / "docs/guide/tutorial.md").read_text())
 SEPARATOR = "--- next command ---\n"
 
 

@@ -164,8 +164,8 @@ def _write_until(stop: threading.Event, client: nokv.ClusterClient) -> None:
 
 @pytest.mark.long(ci=True)
 def test_the_page_on_backups_runs(tmp_path: Path) -> None:
-    """Run each code block of docs/backup.md unchanged."""
-    page = (ROOT / "docs" / "backup.md").read_text()
+    """Run each code block of docs/guide/backup.md unchanged."""
+    page = (ROOT / "docs/guide/backup.md").read_text()
     programs = tmp_path / "bin"
     programs.mkdir()
     program(programs, "nokv", "nokv.cli")

@@ -1,4 +1,4 @@
-"""Slow, simple parsers for the formats in docs/formats, with which the compiled parsers are compared.
+"""Slow, simple parsers for the formats in docs/internals/formats, with which the compiled parsers are compared.
 
 Each returns the same result as its compiled counterpart, or raises Refused.
 """
@@ -118,7 +118,7 @@ def segment(data: bytes, number: int) -> dict[str, Any]:
 
 
 def batch(payload: bytes) -> tuple[int, list[tuple[int, int, bytes, bytes | None]]]:
-    """Parse a write batch (docs/formats/write_batch.md)."""
+    """Parse a write batch (docs/internals/formats/write_batch.md)."""
     pieces = Pieces(payload)
     sequence, count = pieces.fixed(8), pieces.fixed(4)
     if not sequence or sequence - 1 + count > LIMIT:
@@ -186,7 +186,10 @@ def lz4(data: bytes, raw_size: int) -> bytes:
 
 
 def lz77(data: bytes, raw_size: int) -> bytes:
-    """Decompress the block of a long value (docs/formats/sst.md), which must yield exactly `raw_size` bytes."""
+    """Decompress the block of a long value, which must yield exactly `raw_size` bytes.
+
+    See docs/internals/formats/sst.md.
+    """
     if data[:1] != b"\0":
         return lz4(data, raw_size)
     rest, out = bytearray(data[1:]), bytearray()
@@ -215,7 +218,7 @@ def lz77(data: bytes, raw_size: int) -> bytes:
 
 
 def value_records(data: bytes) -> list[tuple[int, bytes, int, int, int]]:
-    """Parse a value file (docs/formats/value_file.md)."""
+    """Parse a value file (docs/internals/formats/value_file.md)."""
     data = bytes(data)
     if len(data) < 32 or data[:8] != b"NOKVVAL\x01" or struct.unpack_from("<I", data, 28)[0] != crc32c(data[:28]):
         raise Refused

@@ -1,4 +1,4 @@
-"""The examples of docs/grpc.md with grpcurl and Node, on a directory and after its promotion, and the protos."""
+"""The examples of docs/guide/grpc.md with grpcurl and Node, on a directory and after its promotion, and the protos."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from tests.e2e.commands import ROOT, ok
 from tests.grpc_api.servers import channel_to, fails, nokv_grpc, promoted
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True), pytest.mark.timeout(300)]
-BLOCKS = re.findall(r"(?ms)^```\w+\n(.*?)^```$", (ROOT / "docs" / "grpc.md").read_text())
+BLOCKS = re.findall(r"(?ms)^```\w+\n(.*?)^```$", (ROOT / "docs/guide/grpc.md").read_text())
 
 
 def block(text):

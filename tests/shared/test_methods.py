@@ -210,7 +210,7 @@ async def test_asyncio(join, path):
 
 @pytest.mark.long(ci=True)
 def test_the_examples_of_the_manual_work(tmp_path):
-    page = (Path(__file__).parents[2] / "docs" / "shared.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guide/shared.md").read_text()
     program = "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=ENVIRONMENT, check=True)
     assert (tmp_path / "data" / "CURRENT").exists()

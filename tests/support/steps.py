@@ -1,6 +1,8 @@
-"""Builds the steps of transactions from the fields that all kinds share on the wire (docs/formats/command.md).
+"""Builds the steps of transactions from the fields that all kinds share on the wire.
 
 This is for tests that loop over the kinds, or send what no client would. Others use the classes of the steps.
+
+See docs/internals/formats/command.md.
 """
 
 from nokv._ext.cluster.transaction import pack_step

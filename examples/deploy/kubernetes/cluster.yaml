@@ -1,4 +1,4 @@
-# Three meta-roots, two coordinators, three stores and two Redis gateways. docs/deployment.md explains them.
+# Three meta-roots, two coordinators, three stores and two Redis gateways. docs/guide/deployment.md explains them.
 # The pods talk in plain text, so the network plugin must enforce the NetworkPolicy.
 apiVersion: v1
 kind: Service

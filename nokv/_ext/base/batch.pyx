@@ -1,8 +1,8 @@
 # cython: embedsignature.format=clinic
 """WriteBatch holds operations that become visible and durable together. Its buffer is the payload of a WAL record.
 
-docs/formats/write_batch.md has the layout. Only one thread may use a batch at a time, and a batch that is being written
-refuses changes.
+docs/internals/formats/write_batch.md has the layout. Only one thread may use a batch at a time, and a batch that is
+being written refuses changes.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE

@@ -1,4 +1,4 @@
-"""The Bloom filter of a table (docs/formats/sst.md). Each key sets six bits in one line of 64 bytes."""
+"""The Bloom filter of a table (docs/internals/formats/sst.md). Each key sets six bits in one line of 64 bytes."""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 

@@ -1,4 +1,4 @@
-/* Compression of long values in table format 4 and in value files (docs/formats/sst.md, "Long values").
+/* Compression of long values in table format 4 and in value files (docs/internals/formats/sst.md, "Long values").
  *
  *     block = 0 (1) | literals | ... | second token | first token
  *     token = literal count (5 bits) | match length (5 bits) | distance (14 bits, not 0)

@@ -1,4 +1,4 @@
-"""Builds, merges, cuts and stores the fragments of range deletes (docs/formats/sst.md).
+"""Builds, merges, cuts and stores the fragments of range deletes (docs/internals/formats/sst.md).
 
 The cursor that skips the deleted entries is in read/rangetombstones.pyx.
 

@@ -1,4 +1,4 @@
-"""The loops of a backup over its rows. nokv/backup uses them, and docs/formats/backup.md has the formats.
+"""The loops of a backup over its rows. nokv/backup uses them, and docs/internals/formats/backup.md has the formats.
 
 A row is (key, value, expires_at_ms or None), and its key begins with the id of its family. Among the entries of a run
 there are also deletes of consecutive keys, which are (first key, None, last key, number of keys).

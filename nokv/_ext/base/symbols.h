@@ -1,4 +1,4 @@
-/* Compression of single values with a dictionary of symbols (docs/formats/sst.md, "Packed values").
+/* Compression of single values with a dictionary of symbols (docs/internals/formats/sst.md, "Packed values").
  *
  * A symbol is a string of 4 to 15 bytes that is common in the values of a table. A packed value is a series of tokens:
  *

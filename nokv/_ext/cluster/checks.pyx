@@ -7,7 +7,7 @@ so a quiet group stays quiet.
 
 A check is only a shortcut. If a member refuses or a process is silent, the read is handed back for Raft's own round.
 Only processes that have answered an empty check, a *probe*, are asked, in the order of their answers. That picks the
-nearest quorum. docs/formats/raft_message.md has the layout.
+nearest quorum. docs/internals/formats/raft_message.md has the layout.
 """
 
 cimport cython

@@ -1,5 +1,5 @@
-"""How commands, results and command batches are laid out (docs/formats/command.md), and the growing buffer they are
-packed into. Shared by command.pyx (client and service side) and mvcc.pyx (apply side)."""
+"""How commands, results and command batches are laid out (docs/internals/formats/command.md), and the growing buffer
+they are packed into. Shared by command.pyx (client and service side) and mvcc.pyx (apply side)."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t

@@ -1,4 +1,4 @@
-"""Packs and unpacks the messages between clients, stores and the Raft log (docs/formats/command.md).
+"""Packs and unpacks the messages between clients, stores and the Raft log (docs/internals/formats/command.md).
 
 Every message is `version, kind, body, crc32c`. Its bytes are untrusted until `open_packed` and the bounded reads of codec.pxd have
 checked them. A malformed message raises UsageError, because it is the sender's mistake and no stored data is damaged. All functions
@@ -574,4 +574,4 @@ def unpack_batch(bytes payload not None):
 
 
 cdef object _malformed(str what):
-    return UsageError(f"malformed {what}: not the encoding of docs/formats/command.md")
+    return UsageError(f"malformed {what}: not the encoding of docs/internals/formats/command.md")

@@ -1,4 +1,7 @@
-"""The loops over the rows that the etcd server writes. docs/formats/etcd_store.md has the rows. No function does any IO."""
+"""The loops over the rows that the etcd server writes.
+
+docs/internals/formats/etcd_store.md has the rows. No function does any IO.
+"""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport UINT16_MAX, UINT32_MAX, uint64_t

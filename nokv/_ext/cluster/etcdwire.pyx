@@ -1,8 +1,8 @@
 """Builds the protobuf responses of the etcd server directly as bytes, also from its stored rows.
 
 Joining bytes is cheaper than creating a message object for each key, and one encoded event can be sent to many watchers.
-The field numbers are those of proto/nokv/pb/etcd.proto, and the rows are in docs/formats/etcd_store.md. A row that is too
-short raises Corruption. All functions are pure.
+The field numbers are those of proto/nokv/pb/etcd.proto, and the rows are in docs/internals/formats/etcd_store.md. A row
+that is too short raises Corruption. All functions are pure.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize

@@ -1,4 +1,4 @@
-"""Keys, write records and lock records of the MVCC families (docs/formats/mvcc.md)."""
+"""Keys, write records and lock records of the MVCC families (docs/internals/formats/mvcc.md)."""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 

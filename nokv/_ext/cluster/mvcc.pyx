@@ -2,7 +2,7 @@
 
 The memcomparable key layout is the public one of MyRocks and TiKV: groups of eight bytes, each followed by a marker
 255 - (number of padding zeros); a key whose length is a multiple of eight ends with an all-padding group. So the encoded
-form orders like the key, and no encoded key is a prefix of another. docs/formats/mvcc.md has the records.
+form orders like the key, and no encoded key is a prefix of another. docs/internals/formats/mvcc.md has the records.
 Thread rules: functions are pure except `apply_batch`, which writes into the batch it is given.
 """
 
@@ -189,14 +189,14 @@ cdef int _check_write(bytes record, uint64_t* start_ts) noexcept:
 cdef object _bad_record(bytes record):
     if record is None:
         return BytesRequired("a write record must be bytes, not None")
-    return Corruption(f"malformed write record: {record[:32].hex()} (docs/formats/mvcc.md)")
+    return Corruption(f"malformed write record: {record[:32].hex()} (docs/internals/formats/mvcc.md)")
 
 
 def lock_start_ts(bytes record not None):
     """Return the start_ts of a lock record. Raises Corruption."""
     cdef const uint8_t* p = <const uint8_t*>PyBytes_AS_STRING(record)
     if PyBytes_GET_SIZE(record) < 9 or (p[0] >> 4) != RECORD_VERSION:
-        raise Corruption(f"malformed lock record: {record[:32].hex()} (docs/formats/mvcc.md)")
+        raise Corruption(f"malformed lock record: {record[:32].hex()} (docs/internals/formats/mvcc.md)")
     return get_big_endian(p + 1)
 
 
@@ -584,7 +584,10 @@ def apply_batch(bytes payload not None, WriteBatch batch not None, int write_fam
 
 
 def pack_pairs_for_digest(list pairs not None):
-    """Return the pairs as the digest hashes them (docs/formats/region_digest.md): each item after its 4-byte length."""
+    """Return the pairs as the digest hashes them: each item after its 4-byte length.
+
+    See docs/internals/formats/region_digest.md.
+    """
     cdef bytes key, value
     cdef size_t total = 0, pos = 0, n
     for key, value in pairs:

@@ -1,9 +1,9 @@
 """Encodes and decodes Raft messages between processes, and Raft records in the write-ahead log.
 
-The layouts are in docs/formats/raft_message.md and docs/formats/raft_log.md. One call handles a whole batch. The value classes are
-passed to the constructor, because `_ext` is a lower layer than `raft`. Input is untrusted: each length is compared with the
-remaining bytes, counts have limits, and every failure raises Corruption with the offset and the field. Encoding a value that the
-format cannot hold raises ValueError.
+The layouts are in docs/internals/formats/raft_message.md and docs/internals/formats/raft_log.md. One call handles a
+whole batch. The value classes are passed to the constructor, because `_ext` is a lower layer than `raft`. Input is
+untrusted: each length is compared with the remaining bytes, counts have limits, and every failure raises Corruption
+with the offset and the field. Encoding a value that the format cannot hold raises ValueError.
 """
 
 cimport cython
@@ -165,7 +165,7 @@ cdef int put_data(Out out, object data, size_t limit, str field) except -1:
 
 
 cdef inline int number_of(object member) except -1:
-    """Return the value of an enum member. The values are small and never change (docs/formats)."""
+    """Return the value of an enum member. The values are small and never change (docs/internals/formats)."""
     cdef long value = member if isinstance(member, int) else member._value_
     if value < 0 or value > 255:
         raise ValueError(f"raft codec: {member!r} does not fit one byte")

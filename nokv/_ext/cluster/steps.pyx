@@ -3,7 +3,7 @@
 nokv/mvcc/steps.py defines what every step does. This loop handles only the success of COMMIT_AT_ONCE, PREWRITE, COMMIT
 and FORGET, with the same records and answers. It stops without any effect at a step that meets a lock, a conflict, a
 rollback record or its own earlier attempt, and leaves that step to the caller. The region must have no range records,
-and must not count versions. docs/formats/mvcc.md has the records.
+and must not count versions. docs/internals/formats/mvcc.md has the records.
 """
 
 cimport cython

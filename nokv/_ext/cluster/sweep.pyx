@@ -1,4 +1,4 @@
-"""Finds the versions that no reader can see any more, and builds the deletes that remove them (docs/formats/mvcc.md).
+"""Finds the versions that no reader can see any more, and builds the deletes that remove them.
 
 For each user key, the newest put or delete at or below the safe point decides what readers see. Older versions and the promoted
 record are hidden from all of them. If the deciding record is a delete, has expired or is covered by a range tombstone, it is
@@ -9,6 +9,8 @@ drop unread.
 
 `find_commits` and `find_larger` are other passes over stored records, which delete nothing. `index_batch` does for a batch what
 `find_commits` does for the stored records.
+
+See docs/internals/formats/mvcc.md.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -434,7 +436,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
                 go_on = _versioned(&s, 0) + b"\0"
                 break
         if found == BAD_RECORD:
-            raise Corruption(f"malformed write record at {s.last.data[:min(s.last.size, <size_t>64)].hex()} (docs/formats/mvcc.md)")
+            raise Corruption(f"malformed write record at {s.last.data[:min(s.last.size, <size_t>64)].hex()} (docs/internals/formats/mvcc.md)")
         if found == NO_MEMORY:
             raise MemoryError()
         if found == BAD_CURSOR:
@@ -524,7 +526,7 @@ def find_commits(Store core not None, uint64_t sequence, bytes low not None, byt
         if found >= 0 and _add_rows(&s, batch, row_family, row_prefix):
             found = BAD_RECORD
         if found == BAD_RECORD:
-            raise Corruption(f"malformed write record at {s.last.data[:min(s.last.size, <size_t>64)].hex()} (docs/formats/mvcc.md)")
+            raise Corruption(f"malformed write record at {s.last.data[:min(s.last.size, <size_t>64)].hex()} (docs/internals/formats/mvcc.md)")
         if found == NO_MEMORY:
             raise MemoryError()
         if found == BAD_CURSOR:
@@ -587,7 +589,7 @@ def index_batch(WriteBatch batch not None, int write_family, int lock_family, in
             else:
                 touched = None
         if _add_rows(&s, batch, row_family, row_prefix):
-            raise Corruption("a batch has a malformed key in the family write (docs/formats/mvcc.md)")
+            raise Corruption("a batch has a malformed key in the family write (docs/internals/formats/mvcc.md)")
     finally:
         free(s.key.data)
         free(s.target.data)

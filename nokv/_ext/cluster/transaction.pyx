@@ -1,8 +1,10 @@
-"""Packs and unpacks the steps of transactions, their answers, and the records that they write (docs/formats/command.md).
+"""Packs and unpacks the steps of transactions, their answers, and the records that they write.
 
 A client sends a step as one group. The leader computes the records that it writes (nokv/mvcc/steps.py). They pass through the Raft
 log unchanged, and `apply_records` adds them to the engine's batch. All bytes are untrusted until they are checked here. The
 functions are pure, except that `apply_records` changes its arguments.
+
+See docs/internals/formats/command.md.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
@@ -303,4 +305,4 @@ def apply_records(bytes payload not None, WriteBatch batch not None, int lock_fa
 
 
 cdef object _malformed(str what):
-    return UsageError(f"malformed {what}: not the encoding of docs/formats/command.md")
+    return UsageError(f"malformed {what}: not the encoding of docs/internals/formats/command.md")

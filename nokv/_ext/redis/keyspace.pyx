@@ -2,7 +2,7 @@
 """The keys of the databases within one step: their heads, expiry, counts and events.
 
 A command finds an `Entry`, changes it and its rows, and saves it. Every change of a key writes its head, so two
-gateways that change the same key always conflict. docs/formats/redis.md describes the rows.
+gateways that change the same key always conflict. docs/internals/formats/redis.md describes the rows.
 """
 
 cimport cython

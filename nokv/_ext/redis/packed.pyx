@@ -1,4 +1,4 @@
-"""The packed strings of an RDB file: LZF, listpacks and ziplists. docs/formats/rdb.md says where they occur.
+"""The packed strings of an RDB file: LZF, listpacks and ziplists. docs/internals/formats/rdb.md says where they occur.
 
 All functions raise ValueError for invalid input. Integers come back as their decimal text, as Redis shows them.
 """

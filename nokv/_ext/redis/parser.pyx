@@ -1,6 +1,8 @@
-"""Requests of the Redis protocol: bytes in, lists of words out. It does no IO. docs/formats/resp.md has the limits.
+"""Requests of the Redis protocol: bytes in, lists of words out. It does no IO.
 
 Memory is taken for bytes that have arrived, and never for a length that was only announced.
+
+docs/internals/formats/resp.md has the limits.
 """
 
 import re

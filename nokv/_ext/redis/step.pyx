@@ -3,7 +3,7 @@
 
 Callers may use keys and values of any length. A row that is too large for the store is *oversized*: its key is cut
 and completed by a digest, and its value is split into parts. Only this module sees that stored form, which
-docs/formats/redis.md describes.
+docs/internals/formats/redis.md describes.
 """
 
 from bisect import bisect_left, insort

@@ -1,9 +1,9 @@
 """The state machine of one HTTP/2 connection that carries gRPC messages. It does no IO.
 
-It implements framing, flow control in both directions, and the limits that protect this side (docs/formats/http2.md).
-The owner passes incoming bytes to `receive` and gets outgoing bytes from `take`. Events are reported through the
-`Handler` callbacks in nokv/rpc/http2/core.py. It is not thread-safe. The two classes at the end are the parts of its asyncio
-owners that every message passes through.
+It implements framing, flow control in both directions, and the limits that protect this side
+(docs/internals/formats/http2.md). The owner passes incoming bytes to `receive` and gets outgoing bytes from `take`.
+Events are reported through the `Handler` callbacks in nokv/rpc/http2/core.py. It is not thread-safe. The two classes at
+the end are the parts of its asyncio owners that every message passes through.
 
 Each message has a five-byte prefix with a compression flag and its length. Compressed messages are accepted but never
 sent. Messages that the application has not read count against the flow-control windows, which bounds the memory that a

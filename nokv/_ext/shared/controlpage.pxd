@@ -14,7 +14,7 @@ cdef extern from *:
     uint64_t load "nokv_word_load"(const uint64_t* p) noexcept nogil
     void store "nokv_word_store"(uint64_t* p, uint64_t value) noexcept nogil
 
-cdef struct Words:                       # docs/formats/shared.md says what each word means
+cdef struct Words:                       # docs/internals/formats/shared.md says what each word means
     uint64_t[8] header
     uint64_t lock, sequence, end, pending, epoch, open, manifest, sync_wanted
     uint64_t segment, capacity, settled, failed, names, term, holder, beat, slots

@@ -1,4 +1,4 @@
-"""The control page: one page of memory that all processes of a shared directory map. docs/formats/shared.md has the layout.
+"""The control page: one page of memory that all processes of a shared directory map.
 
 This module implements the lock on the end of the log, detects the death of the lock's owner, and paces writers. db.pyx appends the
 records. nokv/engine/shared chooses the holder and sets the pace.
@@ -11,6 +11,8 @@ An idle process sleeps on the word `events`, which is an event count: `arm` sets
 set. A write therefore makes a system call only if a process has gone to sleep since the previous write.
 
 Any thread may call the methods. The GIL is never released between the end of a wait and the acquisition of the lock.
+
+docs/internals/formats/shared.md has the layout.
 """
 
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno

@@ -1,1 +1,1 @@
-"""Building and reading sorted string tables and value files. Read docs/formats/sst.md, then `table.pyx`."""
+"""Building and reading sorted string tables and value files. Read docs/internals/formats/sst.md, then `table.pyx`."""

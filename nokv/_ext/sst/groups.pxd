@@ -1,4 +1,4 @@
-"""Reads one group of records of table format 3 or 4 (docs/formats/sst.md).
+"""Reads one group of records of table format 3 or 4 (docs/internals/formats/sst.md).
 
     group   = CRC (4) | varint (size of the payload, and flags) | payload, which may be a zstd frame
     payload = record ...  or  record | deltas

@@ -1,4 +1,4 @@
-"""Walks the data blocks of table formats 3 and 4 (docs/formats/sst.md). groups.pxd reads a single group.
+"""Walks the data blocks of table formats 3 and 4 (docs/internals/formats/sst.md). groups.pxd reads a single group.
 
     block     = group ... | directory | codec 3 (1) | size of the directory (4) | CRC of the directory and these 5 bytes (4)
     directory = keys of the groups | offset of each group (2) | count (1)

@@ -1,4 +1,4 @@
-"""An open sorted string table (docs/formats/sst.md).
+"""An open sorted string table (docs/internals/formats/sst.md).
 
 A Table never changes and may be used by any thread. tablecursor.pxd and pointread.pxd read it.
 """

@@ -1,4 +1,4 @@
-"""Opens and verifies a sorted string table (docs/formats/sst.md).
+"""Opens and verifies a sorted string table (docs/internals/formats/sst.md).
 
 Everything that comes from the file is checked before it is used. Opening checks the footer, the properties and the range
 deletes. The filter, the index and the dictionary are checked on first use (tableparts.pyx), and data when it is read.

@@ -1,4 +1,4 @@
-"""Builds sorted string tables (docs/formats/sst.md) in one C loop per table, without the GIL.
+"""Builds sorted string tables (docs/internals/formats/sst.md) in one C loop per table, without the GIL.
 
 recordwriter.pyx lays out the data of formats 3 and 4. For formats 1 and 2, finished blocks are collected here and then
 compressed and written together. The loop makes a Python call, about once per megabyte, only for zstd in these formats and for

@@ -1,4 +1,4 @@
-"""Checks and loads the filter, the index and the dictionary of a table (docs/formats/sst.md).
+"""Checks and loads the filter, the index and the dictionary of a table (docs/internals/formats/sst.md).
 
 Opening a table checks only its footer and properties, and that the other parts are inside the file. Their contents are checked
 here, once, on first use, so that opening a directory is fast however large its tables are. A part that was found damaged returns

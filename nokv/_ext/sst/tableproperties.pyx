@@ -1,4 +1,4 @@
-"""The tags of a table's properties, which never change, and their encoding (docs/formats/sst.md)."""
+"""The tags of a table's properties, which never change, and their encoding (docs/internals/formats/sst.md)."""
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t, uint64_t

@@ -1,4 +1,4 @@
-"""Reads and writes large values that are stored outside the tables (docs/formats/value_file.md).
+"""Reads and writes large values that are stored outside the tables (docs/internals/formats/value_file.md).
 
 A reference has 25 bytes: form (1) | CRC-32C of the stored value (4) | its size (4) | file number (8) | value offset (8).
 """

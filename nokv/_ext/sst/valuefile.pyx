@@ -1,4 +1,4 @@
-"""Value files, which store the values of `value_file_threshold` bytes or more (docs/formats/value_file.md).
+"""Value files, which store the values of `value_file_threshold` bytes or more (docs/internals/formats/value_file.md).
 
     file   = header (32) | record ...
     record = value crc (4) | value size (4) | key size (4) | sequence (8) | header crc (4) | key | stored value

@@ -1,1 +1,1 @@
-"""Encoding and decoding of the write-ahead log. The format is described in docs/formats/wal.md."""
+"""Encoding and decoding of the write-ahead log. The format is described in docs/internals/formats/wal.md."""

@@ -1,4 +1,4 @@
-"""Appends WAL records to a mapped segment, and reads segments back. docs/formats/wal.md has the layout.
+"""Appends WAL records to a mapped segment, and reads segments back. docs/internals/formats/wal.md has the layout.
 
 nokv/engine/wal manages the files, their rotation and retention, and interprets damage. An append holds the GIL from its check for
 room until it has moved the end, so a mapped segment needs no lock. Readers share no state.

@@ -6,8 +6,8 @@
     otherwise                             lock, repeat the reads, then commit the primary key
 
 The first write in key order is the transaction's primary key, whose region records the outcome. Keys are passed
-around as their positions in the list of writes. docs/transactions.md explains why every reader sees the commit as
-atomic.
+around as their positions in the list of writes. docs/internals/transactions.md explains why every reader sees the
+commit as atomic.
 """
 
 from __future__ import annotations

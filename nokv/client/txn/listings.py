@@ -119,7 +119,7 @@ class ChangeLister:
                     raise
                 raise NotSupported(  # our request is well formed, so the store does not know its flag
                     f"watch() needs stores of release 0.4.0 or later, and region {route.region.region_id} has another",
-                    hint="upgrade the cluster to 0.4.0 first (docs/upgrading.md), or use the client of its own release",
+                    hint="upgrade the cluster to 0.4.0 first (docs/guide/upgrading.md), or use a client of its release",
                 ) from None
             if (page := decode_page(results)).lock is not None:
                 raise Again(page.lock)

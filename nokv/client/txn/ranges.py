@@ -1,4 +1,7 @@
-"""The range locks of one transaction: taking them in every region, and resolving them (docs/transactions.md)."""
+"""The range locks of one transaction: taking them in every region, and resolving them.
+
+See docs/internals/transactions.md.
+"""
 
 from __future__ import annotations
 

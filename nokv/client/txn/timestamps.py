@@ -2,7 +2,7 @@
 
 A read at a new timestamp must see every write that had returned before. Leaders date writes from the newest timestamp
 that they have heard, so a write's timestamp may be slightly above it. A request therefore takes `AHEAD` more timestamps
-than it needs, and uses the last ones (docs/execution.md).
+than it needs, and uses the last ones (docs/internals/execution.md).
 """
 
 from __future__ import annotations

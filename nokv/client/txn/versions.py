@@ -1,4 +1,4 @@
-"""Reads that return the version of a key, and writes that expect a version (docs/client.md)."""
+"""Reads that return the version of a key, and writes that expect a version (docs/guide/client.md)."""
 
 from __future__ import annotations
 

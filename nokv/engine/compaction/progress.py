@@ -3,7 +3,7 @@
     file = magic (8) | version (4) | witness (4) | level (1) | flags (1) | counted key | version edit | CRC (4)
 
 It holds no data, and is never synced. If it is damaged or does not fit the directory, only the work is lost. See
-docs/formats/compaction.md.
+docs/internals/formats/compaction.md.
 """
 
 import struct

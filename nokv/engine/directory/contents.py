@@ -46,7 +46,7 @@ SHARED_MODES = (0o700, 0o770)  # a folder `shared/` with other permissions is no
 SHARED_TABLE = r"[0-9a-f]{16}\.sst"
 TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
-CACHE_LABEL, CACHE_LABEL_MAGIC = "NOKV-CACHE", b"NoKV cache label 1\n"  # docs/formats/cache.md
+CACHE_LABEL, CACHE_LABEL_MAGIC = "NOKV-CACHE", b"NoKV cache label 1\n"  # docs/internals/formats/cache.md
 # The files with fixed names, and their first bytes.
 FIXED_NAMES = {
     CURRENT: b"nokv ",

@@ -1,4 +1,4 @@
-"""MODE.json, which records a directory's mode and thereby which programs may open it (docs/formats/mode.md).
+"""MODE.json, which records a directory's mode and thereby which programs may open it (docs/internals/formats/mode.md).
 
 A directory without the file is standalone. The engine owns the file, and `migrate` and `serve` change it through this
 module.

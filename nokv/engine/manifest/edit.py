@@ -1,5 +1,5 @@
-"""Version edits, which are the records of the manifest, and their encoding (docs/formats/manifest.md). This module is
-pure.
+"""Version edits, which are the records of the manifest, and their encoding (docs/internals/formats/manifest.md). This
+module is pure.
 
 payload = version (1) | field ... | 0xA5
 field   = varint tag | varint length | that many bytes

@@ -1,4 +1,4 @@
-"""Reads and writes the manifest file and CURRENT (docs/formats/manifest.md).
+"""Reads and writes the manifest file and CURRENT (docs/internals/formats/manifest.md).
 
     file   = header (32) | record ...
     record = 0xED | length (4) | CRC of length, offset and manifest number (4) | CRC of the payload (4) | payload

@@ -1,4 +1,4 @@
-"""Joining and leaving a shared directory, through its folder `shared/`. See docs/formats/shared.md.
+"""Joining and leaving a shared directory, through its folder `shared/`. See docs/internals/formats/shared.md.
 
 Every member has a shared lock on the directory and on LOCK. That keeps out an open without `shared=True`, even while
 there is no holder. Members join and leave one at a time, under a lock on the folder. The first member creates a new

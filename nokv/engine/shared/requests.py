@@ -1,6 +1,6 @@
 """Requests from members to the holder, through the socket in `shared/`. Each connection carries one request.
 
-Keys are never read or written this way. docs/formats/shared.md lists the messages.
+Keys are never read or written this way. docs/internals/formats/shared.md lists the messages.
 """
 
 from __future__ import annotations

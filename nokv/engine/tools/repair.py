@@ -1,4 +1,4 @@
-"""`check` and `repair` of a closed directory (docs/repair.md).
+"""`check` and `repair` of a closed directory (docs/guide/repair.md).
 
 `repair` never deletes. Files that the repaired database does not use are moved to `lost/`. Its steps are ordered so
 that a crash leaves a directory that either opens as repaired, or refuses to open and can be repaired again:
@@ -66,7 +66,7 @@ __all__ = ["CheckReport", "LostRange", "RepairReport", "check", "destroy", "repa
 
 LOST = "lost"
 NOTED_RANGES_MAX = 20  # the notes name no more; `lost_ranges` has all
-# kinds (docs/formats/sst.md)
+# kinds (docs/internals/formats/sst.md)
 DELETE, PUT, EXPIRING_PUT, RANGE_DELETE, REFERENCE, EXPIRING_REFERENCE = range(6)
 EXPIRY_BYTES = 8  # an expiring value or reference begins with its expiry time
 FAMILY_ID_MAX = 255

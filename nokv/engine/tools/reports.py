@@ -73,7 +73,7 @@ class ManifestReport(TypedDict):
 
 
 class TableReport(TypedDict):
-    """The properties of a table (docs/formats/sst.md), with its path, its size and its compression ratio."""
+    """The properties of a table (docs/internals/formats/sst.md), with its path, its size and its compression ratio."""
 
     path: str
     format_version: int

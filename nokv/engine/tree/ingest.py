@@ -1,4 +1,4 @@
-"""Exports, links and ingests tables (see "external tables" in docs/formats/sst.md).
+"""Exports, links and ingests tables (see "external tables" in docs/internals/formats/sst.md).
 
 sst/external.py defines external tables, and versions.py keeps the directory's own set of tables.
 """

@@ -1,4 +1,4 @@
-"""Tracks a directory's value files and their garbage, and picks the next to rewrite (docs/formats/value_file.md).
+"""Tracks a directory's value files and their garbage, and picks the next to rewrite.
 
 A value of `value_file_threshold` bytes or more moves to a value file at its flush, and tables hold a reference to it.
 Until then it is in the write-ahead log, so value files need no log of their own.
@@ -14,6 +14,8 @@ Until then it is in the write-ahead log, so value files need no log of their own
 
 The files that a table refers to are among its properties, so removal never depends on the counters.
 `_ext/sst/valuefile.pyx` handles the bytes. The rules for threads are those of VersionSet.
+
+See docs/internals/formats/value_file.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The file in which a close records how far the log is on disk (docs/formats/wal.md).
+"""The file in which a close records how far the log is on disk (docs/internals/formats/wal.md).
 
 A log without its last segment, or without its last records, looks like the whole log of an earlier time. The recorded
 end shows that such a copy is incomplete. It is a lower bound, which stays true while the log grows. The file therefore

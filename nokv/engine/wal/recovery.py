@@ -1,6 +1,6 @@
 """Decides after a crash which segments form the log, where it ends, and whether damage is a torn tail or corruption.
 
-This module only reads. docs/formats/wal.md gives the reasons for its rules:
+This module only reads. docs/internals/formats/wal.md gives the reasons for its rules:
 
 - Every segment's header names its predecessor, and is durable before the segment is used. Following these names
   back from the newest segment gives the chain. Other files are left over from an earlier cut or removal.

@@ -1,6 +1,6 @@
 """The contents of a Raft entry: the commands that one member received in one event-loop iteration.
 
-docs/formats/etcd_store.md has the encoding.
+docs/internals/formats/etcd_store.md has the encoding.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads and writes bbolt databases, the format of etcd's data files (docs/formats/etcd_snapshot.md).
+"""Reads and writes bbolt databases, the format of etcd's data files (docs/internals/formats/etcd_snapshot.md).
 
 Pure: the caller supplies the file. A database is a tree of pages whose values are buckets, and each bucket is a tree of
 keys and values. The reader iterates over buckets in key order, and the writer creates a new file from sorted pairs.

@@ -1,4 +1,4 @@
-"""A member's directory: one engine database, whose WAL also holds the Raft log (docs/formats/etcd_store.md).
+"""A member's directory: one engine database, whose WAL also holds the Raft log (docs/internals/formats/etcd_store.md).
 
 The rows of an entry are written in one batch with the applied index, without being logged a second time. After a crash
 the engine has the state of its last flush, and the Raft log has the rest.

@@ -34,7 +34,7 @@ log = logging.getLogger("nokv.etcd")
 
 STEP_S = 0.1
 _ADD_HINT = "etcdctl member add NAME --peer-urls=URL, then start it with the new id, --join and an empty directory"
-_RECOVER_HINT = "docs/etcd.md says how to recover from the loss of a majority"
+_RECOVER_HINT = "docs/guide/etcd.md says how to recover from the loss of a majority"
 
 
 class Membership:

@@ -1,4 +1,7 @@
-"""The addresses of the other members, and the calls between members other than Raft's (docs/formats/etcd_store.md)."""
+"""The addresses of the other members, and the calls between members other than Raft's.
+
+See docs/internals/formats/etcd_store.md.
+"""
 
 from __future__ import annotations
 

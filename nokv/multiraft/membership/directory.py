@@ -1,4 +1,4 @@
-"""The files that identify a member's directory (docs/formats/root_member.md).
+"""The files that identify a member's directory (docs/internals/formats/root_member.md).
 
     root/MEMBER.json         the random id of the directory, and the member that it belongs to
     root/INCARNATIONS.json   how often this member has started, and what it remembers of the other members' starts

@@ -1,4 +1,4 @@
-"""The index by commit timestamp of the watched ranges of one replica (docs/formats/mvcc.md).
+"""The index by commit timestamp of the watched ranges of one replica (docs/internals/formats/mvcc.md).
 
 The stored versions are ordered by key, and a watcher needs them by time. The index has a row without a value for each
 put and delete, in the engine's family `local`. The engine sorts the rows and keeps them on disk, so neither the cost of

@@ -3,8 +3,8 @@
 A write waits for a call that began after it arrived, so it commits above every timestamp that was handed out before.
 A read at a timestamp of unknown origin waits too, so that the store can check that the coordinator has reached it. All
 requests that wait together share one call. While no client takes timestamps, the answer carries a short lease, during
-which writes do not wait. The coordinator recalls it when a client asks. docs/transactions.md has the argument. One
-event loop.
+which writes do not wait. The coordinator recalls it when a client asks. docs/internals/transactions.md has the
+argument. One event loop.
 """
 
 from __future__ import annotations

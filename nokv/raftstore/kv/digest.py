@@ -26,7 +26,7 @@ class RegionDigest:
 
 
 def region_digest(view: ReadView, region: Region, max_ts: int) -> RegionDigest:
-    """Hash every visible pair of the region, of all families (docs/formats/region_digest.md).
+    """Hash every visible pair of the region, of all families (docs/internals/formats/region_digest.md).
 
     `view` must not change during the call. `max_ts` comes from the apply state, and decides what has expired.
     """

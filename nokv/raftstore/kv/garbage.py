@@ -1,4 +1,4 @@
-"""Garbage collection: schedules the sweeps of a store, and limits how far back readers may look (docs/execution.md).
+"""Garbage collection: schedules the sweeps of a store, and limits how far back readers may look.
 
 The coordinator names the safe point, and `_ext/cluster/sweep.pyx` decides which versions can go. This module schedules
 the sweeps of one store, and records the timestamp below which a region's versions may be gone.
@@ -9,6 +9,8 @@ deletes. Every replica sweeps by itself, which does not change what readers see.
 
 Watched ranges may have older safe points than the other keys. A write then becomes due twice: when the safe point of
 the unwatched keys has passed it, and again when that of all keys has.
+
+See docs/internals/execution.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The leader carries a step out against what it has applied (nokv/mvcc/steps.py), and the log carries the resulting
 records. Therefore nothing else on the same keys may be in flight, and requests for one key go in the order of their
 arrival. A write that has read nothing cannot conflict, so it queues behind a lock instead of being refused.
-docs/transactions.md explains why the replicas do not carry out steps themselves. One thread.
+docs/internals/transactions.md explains why the replicas do not carry out steps themselves. One thread.
 """
 
 from __future__ import annotations

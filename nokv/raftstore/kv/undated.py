@@ -2,7 +2,8 @@
 
 Such an *undated* write belongs somewhere between the last timestamp that is known to precede it and the first one that
 is known to follow it. A reader in between could not tell whether it should see the write, so the region refuses it.
-Two empty write batches with reserved proposal ids open and close such a span. docs/transactions.md has the argument.
+Two empty write batches with reserved proposal ids open and close such a span. docs/internals/transactions.md has the
+argument.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Membership changes of a region, and their encoding in the context of a Raft configuration entry. Pure.
 
-This module computes the descriptor that results from a change. The encoding is described in docs/formats/localmeta.md,
+This module computes the descriptor that results from a change. The encoding is described in
+docs/internals/formats/localmeta.md,
 "Membership change". A change names the `conf_version` that it was planned on. If the region has another one when the
 entry is applied, every replica ignores the change.
 """

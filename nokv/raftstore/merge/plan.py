@@ -1,8 +1,8 @@
 """The descriptors and Raft entries of a merge, and the rules for ending a merge that was abandoned. Pure.
 
 The *target* keeps its id and grows. The *source* is its neighbour on either side, and ceases to exist. Each entry
-(docs/formats/command.md, kind 17) names both regions with the epochs that the merge was planned on. The first three
-have an effect only if their region still has that epoch:
+(docs/internals/formats/command.md, kind 17) names both regions with the epochs that the merge was planned on. The first
+three have an effect only if their region still has that epoch:
 
 - FREEZE, in the source's log, gives the source a new range version and stops it from serving.
 - MERGE, in the target's log, extends the target over both ranges and ends the source.

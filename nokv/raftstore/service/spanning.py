@@ -3,7 +3,7 @@
 The store reads all regions at one instant, and has its leadership of each confirmed, which proves that it led them at
 that instant (checked_reads.py). A region in which one of the keys is being written contributes nothing, and neither
 does a region that cannot answer for any other reason. The client reads those keys in the ordinary way.
-docs/transactions.md has the argument. One thread.
+docs/internals/transactions.md has the argument. One thread.
 """
 
 from __future__ import annotations

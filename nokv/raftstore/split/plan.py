@@ -1,8 +1,8 @@
 """Computes the descriptors that result from a split, and encodes its entry in the region's Raft log. Pure.
 
 The region keeps its id and the keys below `key`. A new region, the child, gets the rest, with one peer on each of the
-same stores. The entry (docs/formats/command.md, kind 17) names the epoch that the split was planned on. If the region
-has another epoch when the entry is applied, every replica ignores the split.
+same stores. The entry (docs/internals/formats/command.md, kind 17) names the epoch that the split was planned on. If
+the region has another epoch when the entry is applied, every replica ignores the split.
 """
 
 from __future__ import annotations

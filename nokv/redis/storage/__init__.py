@@ -1,1 +1,1 @@
-"""How Redis data types are stored as ordered rows. Read docs/formats/redis.md, then `layout.py`."""
+"""How Redis data types are stored as ordered rows. Read docs/internals/formats/redis.md, then `layout.py`."""

@@ -1,6 +1,6 @@
 """The prefixes of the rows in which Redis data is stored, and the catalog. Pure.
 
-docs/formats/redis.md describes the rows. The heads of keys are encoded in `nokv/_ext/redis/keyspace.pyx`.
+docs/internals/formats/redis.md describes the rows. The heads of keys are encoded in `nokv/_ext/redis/keyspace.pyx`.
 """
 
 from __future__ import annotations

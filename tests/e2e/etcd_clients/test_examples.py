@@ -13,7 +13,7 @@ from nokv.local.etcd import EtcdThread
 
 pytestmark = pytest.mark.e2e
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "etcd.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/guide/etcd.md"
 
 
 @pytest.mark.long(ci=True)

@@ -1,4 +1,4 @@
-"""The examples of docs/client.md, run in order against a real cluster."""
+"""The examples of docs/guide/client.md, run in order against a real cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[3]
 @pytest.mark.long(ci=True)
 @pytest.mark.e2e
 def test_the_examples_work(tmp_path: Path) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "client.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/client.md").read_text(), re.DOTALL)
     assert len(blocks) >= 4
     cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, stores=1)
     try:

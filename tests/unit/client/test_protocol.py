@@ -1,4 +1,4 @@
-"""The requests that each way of committing sends, with and without faults (docs/transactions.md).
+"""The requests that each way of committing sends, with and without faults (docs/internals/transactions.md).
 
 Each script's requests and answers are compared with its section of tests/data/client/protocol.txt.
 `python -m tests.unit.client.test_protocol` writes that file again. Review the difference as you would review code.

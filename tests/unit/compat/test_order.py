@@ -56,7 +56,7 @@ def open_db(path: Path, name: str = "numeric") -> Any:
 
 
 def check(db: Any, compare: Compare) -> list[tuple[bytes, bytes]]:
-    """Check the invariants of the layout (docs/formats/order.md), and return the pairs."""
+    """Check the invariants of the layout (docs/internals/formats/order.md), and return the pairs."""
     family = db._db.family(order.FAMILY)
     entries = [order.decode_entry(key, value) for key, value in family.scan(order.LABELS, order.VALUES)]
     values = {int.from_bytes(key[1:]): value for key, value in family.scan(order.VALUES)}

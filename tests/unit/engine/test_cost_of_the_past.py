@@ -1,6 +1,8 @@
-"""Data that was deleted long ago does not slow down any operation. See "What each method costs" in docs/engine.md.
+"""Data that was deleted long ago does not slow down any operation.
 
 The tests count stored entries and the entries that reads step over (`DB.passed`). They never measure time.
+
+See "What each method costs" in docs/guide/engine.md.
 """
 
 from __future__ import annotations

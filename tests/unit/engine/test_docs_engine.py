@@ -1,4 +1,4 @@
-"""docs/engine.md: its examples run, in order, and its tables of options name all of them with their defaults."""
+"""docs/guide/engine.md: its examples run, in order, and its tables of options name all of them with their defaults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_the_examples_work(tmp_path: Path) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "engine.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/engine.md").read_text(), re.DOTALL)
     assert len(blocks) >= 6
     program = tmp_path / "examples.py"
     program.write_text("\n".join(blocks))
@@ -35,7 +35,7 @@ def _value(written: str) -> object:
 
 
 def test_every_option_is_listed_with_its_default() -> None:
-    section = (ROOT / "docs" / "engine.md").read_text().split("\n## Options\n")[1]
+    section = (ROOT / "docs/guide/engine.md").read_text().split("\n## Options\n")[1]
     listed: dict[str, object] = {}
     for names, default in re.findall(r"^\| (`.+?`) \| ([^|]+) \|", section, re.MULTILINE):
         listed |= dict.fromkeys(re.findall(r"\w+", names), _value(default))

@@ -1,4 +1,7 @@
-"""Range deletes as fragments (docs/formats/sst.md), compared with a simple list and tested on malformed bytes."""
+"""Range deletes as fragments, compared with a simple list and tested on malformed bytes.
+
+See docs/internals/formats/sst.md.
+"""
 
 from __future__ import annotations
 

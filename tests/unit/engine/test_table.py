@@ -535,7 +535,7 @@ def table_of(payload: bytes, codec: str) -> bytes:
 
 
 def read_payload(payload: bytes) -> list[Entry] | None:
-    """Parse a block as docs/formats/sst.md describes it. Return None if it is not valid."""
+    """Parse a block as docs/internals/formats/sst.md describes it. Return None if it is not valid."""
     at, key, found = 0, b"", []
 
     def number() -> int:

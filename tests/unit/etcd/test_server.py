@@ -160,7 +160,7 @@ async def test_certificates_give_roles_and_user_names(tmp_path: Path, caplog: py
 
 
 def test_the_example_of_the_manual(nokv_etcd: EtcdThread, tmp_path: Path) -> None:
-    page = (Path(__file__).resolve().parents[3] / "docs" / "etcd.md").read_text()
+    page = (Path(__file__).resolve().parents[3] / "docs/guide/etcd.md").read_text()
     example = tmp_path / "example.py"
     example.write_text(page.split("## Inside a test")[1].split("```")[1].removeprefix("python"))
     runpy.run_path(str(example))["test_greeting"](nokv_etcd)

@@ -16,7 +16,7 @@ from nokv.multiraft.wire import CODEC, REMOTE_TYPES, decode_messages, encode_mes
 from nokv.raft.types import ConfState, Entry, EntryKind, HardState, Message, MessageType, RaftSnapshot, SnapshotMetadata
 
 
-# -- the model: docs/formats/raft_message.md and raft_log.md, word for word -----------------------------------------
+# -- the model: docs/internals/formats/raft_message.md and raft_log.md, word for word ----------------------------------
 def varint(value: int) -> bytes:
     out = b""
     while value >= 128:

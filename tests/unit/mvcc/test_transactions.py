@@ -1,4 +1,5 @@
-"""Tests of transaction steps: every cell of the table in docs/transactions.md, and random histories against a model."""
+"""Tests of transaction steps: every cell of the table in docs/internals/transactions.md, and random histories against a
+model."""
 
 from __future__ import annotations
 
@@ -34,7 +35,7 @@ from nokv.mvcc.steps import Answer, Outcome, scan_locks
 from tests.support.steps import decoded_step, packed_step
 from tests.unit.mvcc.test_mvcc import DictView
 
-DOCS = Path(__file__).parents[3] / "docs" / "transactions.md"
+DOCS = Path(__file__).parents[3] / "docs/internals/transactions.md"
 NAMES = {1: "lock", 2: "write", 3: "default", 4: "local"}
 KEY, OTHER = b"k", b"other"
 SECOND = 1000 << 18

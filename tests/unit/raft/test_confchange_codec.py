@@ -1,4 +1,4 @@
-"""The binary form of membership changes (docs/formats/conf_change.md)."""
+"""The binary form of membership changes (docs/internals/formats/conf_change.md)."""
 
 from __future__ import annotations
 

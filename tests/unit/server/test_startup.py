@@ -111,4 +111,4 @@ def test_a_renewal_keeps_the_hosts_and_a_failed_reload_is_reported(tmp_path: Pat
 
 
 def test_the_page_of_metrics_is_current() -> None:
-    assert (ROOT / "docs/metrics.md").read_text() == reference(), "run scripts/dev/gen_metrics.py"
+    assert (ROOT / "docs/reference/metrics.md").read_text() == reference(), "run scripts/dev/gen_metrics.py"
