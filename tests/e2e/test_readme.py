@@ -38,7 +38,9 @@ def environment(tmp_path: Path) -> dict[str, str]:
 
 
 def blocks(page: str, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / "docs/guide" / page).read_text(), re.DOTALL | re.MULTILINE)
+    return re.findall(
+        rf"^```{language}\n(.*?)^```$", (ROOT / "docs/guide" / page).read_text(), re.DOTALL | re.MULTILINE
+    )
 
 
 @pytest.mark.e2e

@@ -17,7 +17,14 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "803c394", "0.2.0": "48beb85", "0.3.0": "a534cec", "0.4.0": "df4a954", "0.5.0": "f9b6f63a"}
+RELEASES = {
+    "0.1.0": "803c394",
+    "0.2.0": "48beb85",
+    "0.3.0": "a534cec",
+    "0.4.0": "df4a954",
+    "0.5.0": "f9b6f63a",
+    "0.6.0": "d869539e",
+}
 PREVIOUS = list(RELEASES)[-1]
 
 

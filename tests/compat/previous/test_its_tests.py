@@ -26,15 +26,18 @@ PUBLIC = {
         unit/engine/test_mapping.py unit/engine/test_scan.py unit/engine/test_transaction.py unit/engine/test_ttl.py
         unit/engine/test_typed.py shared/test_methods.py shared/test_watch.py
         cache/test_cache.py cache/test_diskcache.py cache/test_types.py e2e/test_readme.py
+        cache/test_arguments.py unit/api/test_declared_data.py
     """,
     "commands": """
         unit/cli/test_files.py unit/cli/test_foreign.py unit/cli/test_keys.py unit/cli/test_main.py
         unit/cli/test_transfer.py unit/transfer/test_parquet_types.py unit/transfer/test_tables.py
         unit/shell/test_script.py unit/shell/test_scripts.py unit/backup/test_backup.py shared/test_commands.py
+        unit/cli/test_du.py unit/shell/test_families.py unit/transfer/test_ordinary_tables.py
     """,
     "servers": """
         e2e/test_same_programs.py unit/etcd/test_differential.py
         redis_gateway/test_back_ends.py redis_gateway/test_server.py
+        redis_gateway/test_logins.py grpc_api/test_data_service.py grpc_api/test_store_calls.py
     """,
 }
 
