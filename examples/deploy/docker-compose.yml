@@ -1,5 +1,6 @@
-# The cluster of raft_config.example.json, with two Redis gateways and the dashboard. docs/guide/deployment.md explains
-# it. It is meant for one machine: the containers talk in plain text, and ports are published on loopback only.
+# The cluster of raft_config.example.json, with two Redis gateways, a gRPC server and the dashboard.
+# docs/guide/deployment.md explains it. It is meant for one machine: the containers talk in plain text, and ports are
+# published on loopback only.
 name: nokv
 
 x-server: &server
@@ -105,6 +106,15 @@ services:
     volumes: [*topology]
     hostname: redis-2
     ports: ["127.0.0.1:6380:6379"]
+
+  grpc:
+    <<: *server
+    command: grpc --db coordinator-1:2379 --addr 0.0.0.0:50051 --insecure-listen --metrics-addr 127.0.0.1:9160
+    ports: ["127.0.0.1:50051:50051"]
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:9160/readyz', timeout=5)"]
+      interval: 5s
+      start_period: 1m
 
   dashboard:
     <<: *server

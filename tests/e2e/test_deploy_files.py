@@ -45,7 +45,8 @@ def test_the_compose_file_has_the_processes_of_the_example_topology() -> None:
     for section, command in expected:
         service = services.pop(name := section.addr.partition(":")[0])
         assert service["command"].startswith(command) and f"{name}:{section.work_dir}" in service["volumes"]
-    assert f"--db {topology.coordinator.addr} " in services.pop("dashboard")["command"]
+    for name in ("dashboard", "grpc"):
+        assert f"--db {topology.coordinator.addr} " in services.pop(name)["command"]
     ((peer, *others),) = (region.peers for region in topology.regions)
     targets = re.findall(r"--target (\S+)@", services["expand"]["command"])
     assert targets == [f"{other.store_id}:{other.peer_id}" for other in others]
@@ -80,6 +81,8 @@ def test_the_compose_file_runs_a_cluster_that_outlives_the_volume_of_its_first_s
             "6380",
         ]
         assert "NoKV" in until(lambda: net.ask("curl -sSf -H 'Host: 127.0.0.1:8379' http://dashboard:8379/"))
+        probe = json.loads(config)["services"]["grpc"]["healthcheck"]["test"][1:]
+        until(lambda: net.run(Container("grpc", probe, {}, {})) == "")
         until(lambda: net.run(expand))
         net.run(expand)  # Each `docker compose up` runs it again.
         net.stop("store-1")
@@ -152,8 +155,11 @@ def test_the_pods_of_the_manifests_become_ready_and_serve(tmp_path: Path) -> Non
 @pytest.mark.e2e
 @pytest.mark.long
 @needs_root
-@pytest.mark.parametrize(("name", "write"), [("redis", "redis-cli set k v"), ("etcd", "etcdctl put k v")])
-def test_a_unit_serves_without_any_settings(tmp_path: Path, name: str, write: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "request_line"),
+    [("redis", "redis-cli set k v"), ("etcd", "etcdctl put k v"), ("grpc", "curl -sSf http://127.0.0.1:9151/readyz")],
+)
+def test_a_unit_serves_without_any_settings(tmp_path: Path, name: str, request_line: str) -> None:
     unit = (
         (DEPLOY / f"nokv-{name}.service").read_text().replace("/opt/nokv/current", sys.prefix).replace("%H", "client")
     )
@@ -161,7 +167,7 @@ def test_a_unit_serves_without_any_settings(tmp_path: Path, name: str, write: st
     command = shlex.split(Template(re.search("(?m)^ExecStart=(.*)", unit)[1]).substitute(variables))
     with network(tmp_path, []) as net:
         net.start(Container("client", command, {"/var/lib/nokv": tmp_path / "state"}, variables))
-        until(lambda: net.ask(write) == "OK")
+        until(lambda: net.ask(request_line).upper() == "OK")
         net.stop("client")
     assert (tmp_path / "state" / name).is_dir()
 

@@ -1,4 +1,5 @@
-# Three meta-roots, two coordinators, three stores and two Redis gateways. docs/guide/deployment.md explains them.
+# Three meta-roots, two coordinators, three stores, two Redis gateways and two gRPC servers.
+# docs/guide/deployment.md explains them.
 # The pods talk in plain text, so the network plugin must enforce the NetworkPolicy.
 apiVersion: v1
 kind: Service
@@ -15,6 +16,13 @@ spec:
   selector: {app: nokv, role: redis}
   ports: [{name: redis, port: 6379}]
 ---
+apiVersion: v1
+kind: Service
+metadata: {name: nokv-grpc}
+spec:
+  selector: {app: nokv, role: grpc}
+  ports: [{name: grpc, port: 50051, appProtocol: kubernetes.io/h2c}]
+---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: nokv}
@@ -24,7 +32,7 @@ spec:
     - from:
         - podSelector: {matchLabels: {app: nokv}}
         - podSelector: {matchLabels: {nokv-client: "true"}}
-    - from: [{podSelector: {}}]  # Any pod of the namespace may log in to a gateway, and read metrics.
+    - from: [{podSelector: {}}]  # Any pod of the namespace may log in to a Redis gateway, and read metrics.
       ports: [{port: 6379}, {port: 9160}]
 ---
 apiVersion: apps/v1
@@ -245,6 +253,55 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: nokv-redis}
 spec: {maxUnavailable: 1, selector: {matchLabels: {app: nokv, role: redis}}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: nokv-grpc}
+spec:
+  serviceName: nokv
+  replicas: 2
+  ordinals: {start: 1}
+  podManagementPolicy: Parallel
+  selector: {matchLabels: {app: nokv, role: grpc}}
+  template:
+    metadata: {labels: {app: nokv, role: grpc}}
+    spec:
+      terminationGracePeriodSeconds: 60
+      enableServiceLinks: false  # They would look like options, such as NOKV_REDIS_PORT.
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: nokv, role: grpc}}
+      containers:
+        - name: grpc
+          image: nokv
+          imagePullPolicy: IfNotPresent
+          args:
+            - grpc
+            - --addr=0.0.0.0:50051
+            - --db=nokv-coordinator-1.nokv:2379,nokv-coordinator-2.nokv:2379
+            - --metrics-addr=0.0.0.0:9160
+            - --insecure-listen
+          # The Service needs a moment to stop sending new connections to a pod that ends.
+          lifecycle: {preStop: {sleep: {seconds: 5}}}
+          startupProbe: {httpGet: {path: /healthz, port: 9160}, periodSeconds: 2, failureThreshold: 300}
+          livenessProbe: {httpGet: {path: /healthz, port: 9160}, timeoutSeconds: 10}
+          readinessProbe: {httpGet: {path: /readyz, port: 9160}, periodSeconds: 2, timeoutSeconds: 5}
+          resources: {requests: {cpu: 100m, memory: 256Mi}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: nokv-grpc}
+spec: {maxUnavailable: 1, selector: {matchLabels: {app: nokv, role: grpc}}}
 ---
 # Gives the first region its other two replicas. The coordinators keep three from then on.
 apiVersion: batch/v1
