@@ -1,0 +1,118 @@
+"""The line on which a long command shows how far it is, and how long the rest will take."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from dataclasses import dataclass
+from typing import Self
+
+from nokv.cli.layout import columns, cut
+from nokv.cli.output import harmless, note, size_text
+
+__all__ = ["ProgressLine", "Stage"]
+
+REDRAW_S = 0.25
+BAR_WIDTH = 12
+
+
+@dataclass(slots=True)
+class Stage:
+    """The progress of one kind of work. `total` may be an estimate, and is 0 if it is unknown."""
+
+    label: str
+    unit: str
+    began_s: float
+    first: int
+    """The amount that was done at `began_s`. It does not count towards the rate."""
+    done: int = 0
+    total: int = 0
+
+    def text(self, now_s: float) -> str:
+        elapsed_s, bar = now_s - self.began_s, ""
+        rate = (self.done - self.first) / max(elapsed_s, 1e-3)
+        unit = "" if self.unit == "bytes" else f" {self.unit}"
+        parts = []
+        if self.total:
+            total = max(self.total, self.done)
+            bar = f"[{'#' * (BAR_WIDTH * self.done // total):<{BAR_WIDTH}}] {self.done / total:4.0%} "
+            parts.append(f"{self._amount(self.done)} of {self._amount(total)}{unit}")
+        elif self.done:
+            parts.append(self._amount(self.done) + unit)
+        if rate > 0 and self.done <= self.total:
+            parts.append(f"{_time_text((self.total - self.done) / rate)} left")
+        else:
+            parts.append(f"{_time_text(elapsed_s)} so far")
+        if rate >= 1:
+            parts.append(f"{self._amount(rate)}/s")
+        return f"{bar}{self.label}: {', '.join(parts)}"
+
+    def _amount(self, amount: float) -> str:
+        return size_text(amount) if self.unit == "bytes" else f"{amount:,.0f}"
+
+
+class ProgressLine:
+    """A line on stderr that a thread redraws during a `with` block. It is shown only on a terminal.
+
+    Any thread may call the methods. `update` is cheap, unless it begins a stage."""
+
+    def __init__(self) -> None:
+        self.shown = sys.stderr.isatty()
+        self._stage: Stage | None = None
+        self._drawing = threading.Lock()
+        self._ended = threading.Event()
+        self._thread = threading.Thread(target=self._redraw, name="nokv-progress", daemon=True)
+
+    def update(self, label: str, done: int = 0, total: int = 0, unit: str = "bytes") -> None:
+        """Record the progress. Another label or unit begins a new stage, with a new estimate of the time left."""
+        stage = self._stage
+        if stage is not None and (stage.label, stage.unit) == (label, unit):
+            stage.done, stage.total, stage.first = done, total, min(stage.first, done)
+        else:
+            self._stage = Stage(label, unit, time.monotonic(), done, done, total)
+            self._draw()
+
+    def say(self, text: str) -> None:
+        """Print an ordinary line to stderr, above the progress."""
+        with self._drawing:
+            self._show("")
+            note(text)
+
+    def clear(self) -> None:
+        """Remove the line until the next `update`, so that the caller can print or ask something."""
+        self._draw()  # A recording of the terminal then has the stage's last state.
+        with self._drawing:
+            self._show("")
+            self._stage = None
+
+    def __enter__(self) -> Self:
+        if self.shown:
+            self._thread.start()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._ended.set()
+        if self.shown:
+            self._thread.join()
+        self.clear()
+
+    def _redraw(self) -> None:
+        while not self._ended.wait(REDRAW_S):
+            self._draw()
+
+    def _draw(self) -> None:
+        with self._drawing:
+            if self.shown and (stage := self._stage) is not None:
+                self._show(cut(harmless(stage.text(time.monotonic())), columns() - 1))
+
+    def _show(self, text: str) -> None:
+        if self.shown and self._stage is not None:
+            sys.stderr.write(f"\r{text}\x1b[K")
+            sys.stderr.flush()
+
+
+def _time_text(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
