@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
+from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from nokv.env import Clock
 from nokv.env.ports import Randrange
@@ -36,10 +37,29 @@ if TYPE_CHECKING:
     from nokv.multiraft.host import MultiRaftHost
     from nokv.raftstore.kv.dating import TimestampGate
 
-__all__ = ["Background", "LoadPages", "StoreContext"]
+__all__ = ["Background", "Lane", "LoadPages", "StoreContext"]
 
-Background = Callable[[Callable[[], Any], Callable[[Any, BaseException | None], None]], None]
-"""`background(work, done)`: run `work()` on another thread, then `done(result, error)` on the store's thread."""
+
+class Lane(Enum):
+    """A kind of background work. Each has threads of its own, so that it never queues behind another kind."""
+
+    CLIENTS = "clients"
+    """Bounded reads for which a client waits."""
+    UPKEEP = "upkeep"
+    """Short steps, such as flushes, size estimates and the search for garbage."""
+    EXPORTS = "exports"
+    INSTALLS = "installs"
+    JOBS = "jobs"
+    """Work that was asked for and grows with the data, such as digests and compactions."""
+
+
+class Background(Protocol):
+    def __call__(
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: Lane = Lane.UPKEEP, /
+    ) -> None:
+        """Run `work()` on another thread, and then `done(result, error)` on the store's thread."""
+
+
 LoadPages = Callable[[Callable[[], object], Callable[[], None]], None]
 """See `QueueStore.load_pages`."""
 

@@ -6,7 +6,7 @@ requests, closes the transport and the server, and then flushes and closes the d
 
 The traffic with the coordinators is in control/heartbeats.py, control/publisher.py and lifecycle/registration.py. The
 data path does not depend on it, so the store keeps serving when the coordinator is down. Everything runs on the asyncio
-loop's thread, except that exports, digests and verification run on one background thread.
+loop's thread, except the work that is given to the threads of tasks.py.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from nokv.multiraft.host import MultiRaftHost, exit_process, exit_with_message
 from nokv.multiraft.raftlog import RaftLog
 from nokv.multiraft.transport import RaftTransport
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2
+from nokv.raftstore.context import Lane
 from nokv.raftstore.control.link import ControlLink
 from nokv.raftstore.control.operations import OperationRunner
 from nokv.raftstore.kv.cleanup import Rider, SendStep
@@ -443,7 +444,7 @@ class StoreNode:
         store, options = self.store, self.store.options
 
         async def size_of(region: Region) -> int:
-            return (await self.in_thread(lambda: region_size(store.db, region))).used_bytes
+            return (await self._tasks.in_thread(lambda: region_size(store.db, region))).used_bytes
 
         def calm() -> list[Replica]:
             """Leave out the regions whose reads would soon cause another split."""
@@ -576,8 +577,8 @@ class StoreNode:
         self._tasks.spawn(step())
 
     # -- for the admin service ----------------------------------------------------------------------------------------
-    async def in_thread(self, work: Callable[[], T]) -> T:
-        return await self._tasks.in_thread(work)
+    async def in_thread(self, work: Callable[[], T], lane: Lane = Lane.JOBS) -> T:
+        return await self._tasks.in_thread(work, lane)
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float, otherwise: str) -> None:
         """Wait for `condition()`, or raise DeadlineExceeded with the text `otherwise`.

@@ -32,6 +32,7 @@ from nokv.multiraft.ports import SnapshotOffer, SnapshotPayload, SnapshotStaging
 from nokv.multiraft.snapshot_files import IncomingFiles
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.raft import ConfState, Message, RaftSnapshot, SnapshotMetadata, SnapshotTemporarilyUnavailable
+from nokv.raftstore.context import Lane
 from nokv.raftstore.kv.collected import (
     collected_records,
     decode_kept,
@@ -438,7 +439,7 @@ class RegionSnapshots:
             snapshot = RaftSnapshot(metadata, encode_manifest(manifest))
             self._ready[region_id] = _Export(directory, snapshot, manifest, EXPORT_TICKS_MAX)
 
-        self._store.background(work, done)
+        self._store.background(work, done, Lane.EXPORTS)
 
     def payload(self, region_id: int, message: Message) -> SnapshotPayload:
         """Return the files of a snapshot that Raft wants to send. They are kept until the attempt ends."""
@@ -526,7 +527,7 @@ class RegionSnapshots:
             verify()
             self._store.db.flush()
 
-        self._store.background(work, lambda _, error: done(error))
+        self._store.background(work, lambda _, error: done(error), Lane.INSTALLS)
 
     def _check_blank(self, manifest: SnapshotManifest) -> None:
         """Raise PreconditionFailed if the snapshot has linked tables, and this store has entries in their range."""

@@ -1,7 +1,7 @@
-"""Runs the background work of a store's process: permanent loops, one-off tasks, and one worker thread.
+"""Runs the background work of a store's process: permanent loops, one-off tasks, and worker threads.
 
 No failure goes unnoticed. A store whose loop has ended would look ready but not work, so the owner of the tasks is told
-and ends the process. Everything except the worker runs on one event loop.
+and ends the process. Everything except the workers runs on one event loop.
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ from typing import Any, TypeVar, cast
 
 from nokv.env import Clock
 from nokv.errors import DeadlineExceeded, InvariantError
+from nokv.raftstore.context import Lane
 from nokv.server.cold_reads import ColdReads
 
 __all__ = ["StoreTasks", "outcome_of", "wait_until"]
 
 POLL_S = 0.005
+CLIENT_THREADS = 8
+"""The threads of `Lane.CLIENTS`. Every other lane has one, and does its work in order."""
 
 T = TypeVar("T")
 
@@ -55,7 +58,10 @@ class StoreTasks:
 
     def __init__(self, thread_name: str, on_failure: Callable[[BaseException], None]) -> None:
         self._on_failure = on_failure
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix=thread_name)
+        self._lanes = {
+            lane: ThreadPoolExecutor(CLIENT_THREADS if lane is Lane.CLIENTS else 1, f"{thread_name}-{lane.value}")
+            for lane in Lane
+        }
         self.cold_reads = ColdReads()
         self._running: set[asyncio.Task[None]] = set()
         self._stopped = False
@@ -90,9 +96,11 @@ class StoreTasks:
         if not self._stopped:
             self._on_failure(error)
 
-    # -- on the worker thread -----------------------------------------------------------------------------------------
-    def background(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        """Run `work()` on the worker thread, and then call `done(result, error)` on the event loop."""
+    # -- on the worker threads ----------------------------------------------------------------------------------------
+    def background(
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: Lane = Lane.UPKEEP
+    ) -> None:
+        """Run `work()` on a thread of the lane, and then call `done(result, error)` on the event loop."""
         loop = asyncio.get_running_loop()
 
         def finished(future: Any) -> None:
@@ -101,10 +109,10 @@ class StoreTasks:
             error = future.exception()
             loop.call_soon_threadsafe(done, None if error else future.result(), error)
 
-        self._thread.submit(work).add_done_callback(finished)
+        self._lanes[lane].submit(work).add_done_callback(finished)
 
-    async def in_thread(self, work: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+    async def in_thread(self, work: Callable[[], T], lane: Lane = Lane.UPKEEP) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._lanes[lane], work)
 
     # -- shutdown -----------------------------------------------------------------------------------------------------
     async def stop(self) -> None:
@@ -117,5 +125,10 @@ class StoreTasks:
         await asyncio.gather(*running, return_exceptions=True)
 
     async def join_thread(self) -> None:
-        """Wait until the worker thread has finished all submitted work."""
-        await asyncio.get_running_loop().run_in_executor(None, self._thread.shutdown)
+        """Wait until the worker threads have finished all submitted work."""
+
+        def join() -> None:
+            for threads in self._lanes.values():
+                threads.shutdown()
+
+        await asyncio.get_running_loop().run_in_executor(None, join)

@@ -51,7 +51,7 @@ class Meter:
 
         monkeypatch.setattr(VirtualLoop, "_run", step)
         monkeypatch.setattr(
-            SimTasks, "background", lambda tasks, work, done: background(tasks, lambda: in_thread(work), done)
+            SimTasks, "background", lambda tasks, work, done, *_: background(tasks, lambda: in_thread(work), done)
         )
 
     def _counted(self, scan: Any) -> Any:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from nokv.raftstore.context import Lane
 from nokv.raftstore.kv.views import region_ranges
 from nokv.raftstore.tasks import outcome_of
 from nokv.region import Region
@@ -25,7 +26,7 @@ async def compact(store: RegionStore, start: bytes, end: bytes) -> None:
         if peer.hosted and peer.region.overlaps(span):
             await outcome_of(partial(_sweep, store, peer))
     work = partial(_compact, store.db, span)
-    await outcome_of(lambda done: store.background(work, lambda result, error: done(error, result)))
+    await outcome_of(lambda done: store.background(work, lambda result, error: done(error, result), Lane.JOBS))
     store.cut_logs()
 
 

@@ -9,6 +9,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from nokv.errors import Busy, NoKVError, ReadOnly
+from nokv.raftstore.context import Lane
 from nokv.raftstore.kv.commit_index import CommitIndex, Fill, IndexedRange, delete_index, stored_indexes
 
 if TYPE_CHECKING:
@@ -140,4 +141,4 @@ class CommitIndexes:
                     self._fill_step(peer, index, indexed, fill)
 
         fill.running = True
-        self._store.background(work, done)
+        self._store.background(work, done, Lane.CLIENTS)

@@ -30,6 +30,7 @@ from nokv.mvcc import TS_MAX
 from nokv.mvcc.locks import decode_lock, lock_key
 from nokv.mvcc.reader import FAMILY_LOCK
 from nokv.pb import admin_pb2, admin_pb2_grpc, diagnostics_pb2, kv_pb2, kv_pb2_grpc, raft_pb2
+from nokv.raftstore.context import Lane
 from nokv.raftstore.control.cut_off import hand_over_all
 from nokv.raftstore.kv.calls import commands_for
 from nokv.raftstore.kv.changes import changes
@@ -323,7 +324,7 @@ class AdminNode(Protocol):
     mode: str
 
     def stats(self) -> ServerStats: ...
-    async def in_thread(self, work: Callable[[], T]) -> T: ...
+    async def in_thread(self, work: Callable[[], T], lane: Lane = Lane.JOBS) -> T: ...
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float, otherwise: str) -> None: ...
 
 
@@ -471,7 +472,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Usage(self, request: admin_pb2.UsageRequest, context: Any) -> admin_pb2.UsageResponse:
         regions = [self._store.router.hosted(region_id).region for region_id in request.region_ids]
         now_ms = self._store.time_ms()
-        return await self._node.in_thread(lambda: estimate_usage(self._store.db, regions, request, now_ms))
+        return await self._node.in_thread(
+            lambda: estimate_usage(self._store.db, regions, request, now_ms), Lane.CLIENTS
+        )
 
     async def _view_at_index(
         self, peer: StorePeer, index: int, timeout_s: float
@@ -493,7 +496,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Expiries(self, request: admin_pb2.ExpiriesRequest, context: Any) -> admin_pb2.ExpiriesResponse:
         _, low, high = await self._readable(request)
         found, next_key = await self._node.in_thread(
-            lambda: expiries(self._store.db, low, high, request.read_ts or TS_MAX)
+            lambda: expiries(self._store.db, low, high, request.read_ts or TS_MAX), Lane.CLIENTS
         )
         return admin_pb2.ExpiriesResponse(
             found=[admin_pb2.Expiry(key=key, expires_at_ms=at_ms) for key, at_ms in found], next_key=next_key
@@ -503,7 +506,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         region, low, high = await self._readable(request)
         bounds = region.start_key, region.end_key
         found = await self._node.in_thread(
-            lambda: changes(self._store.db, bounds, low, high, request.after_ts, request.read_ts)
+            lambda: changes(self._store.db, bounds, low, high, request.after_ts, request.read_ts), Lane.CLIENTS
         )
         listed = [
             admin_pb2.KeyChange(commit_ts=ts, key=key, value=value, range_end=end)

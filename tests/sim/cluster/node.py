@@ -37,7 +37,9 @@ __all__ = ["StorePeers", "StoreProcess"]
 class SimTasks(StoreTasks):
     """Runs the work of a background thread on the event loop, all at once and after a short delay."""
 
-    def background(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+    def background(
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: object = None
+    ) -> None:
         def run() -> None:
             if self._stopped:
                 return

@@ -114,7 +114,9 @@ class SimStore:
             self.check_lists()
             self.sim.loop.call_later(TICK_S, self._tick, host)
 
-    def _background(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+    def _background(
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: object = None
+    ) -> None:
         db = self.db
 
         def run() -> None:

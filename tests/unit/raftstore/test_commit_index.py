@@ -71,7 +71,7 @@ class Store:
     def now_ns(self):
         return self.now
 
-    def background(self, work, done):
+    def background(self, work, done, lane):
         self.jobs.append((work, done))
 
     def work(self):
