@@ -453,6 +453,11 @@ class CoordinatorCalls:
         )
         return response
 
+    async def release_holds(self, client: str, *, watchers: bool) -> None:
+        """End the snapshots and timestamps that a client holds now, or the positions of its watchers."""
+        request = diagnostics_pb2.ReleaseHoldsRequest(client=client, watchers=watchers)
+        await self._coordinators.call(lambda stub, limit: stub.ReleaseHolds(request, timeout=limit))
+
     async def report_stall(self, store_id: int, detail: str) -> None:
         """Tell all coordinators why the event loop of a store stands still."""
         await self._everywhere("ReportStall", diagnostics_pb2.ReportStallRequest(store_id=store_id, detail=detail))

@@ -500,6 +500,8 @@ class Coordinators:
         self._cluster = cluster
         self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
         self._streams: dict[str, TimestampStream] = {}
+        self.watchers_resume = True
+        """If False, the position of a watcher that has ended is not held for the cluster's retention."""
 
     def include(self, addresses: Sequence[str]) -> None:
         """Also call the coordinators at these addresses."""
@@ -537,6 +539,7 @@ class Coordinators:
     ) -> int:
         """Keep the changes of these ranges after `held`, or after the first of `count` new timestamps. Return that."""
         request = coordinator_pb2.TsoRequest(count=count, hold_ms=hold_ms, held=held, purpose=FOR_WATCH)
+        request.never_resumes = not self.watchers_resume
         request.watched.SetInParent()
         for low, high in ranges:
             request.watched.ranges.add(start_key=low, end_key=high)

@@ -1,6 +1,6 @@
 """Records which client holds which timestamp, so that an operator can see who holds the safe point back. Pure.
 
-No decision depends on these records. The holds themselves are in safepoint.py, where all clients share them.
+No decision depends on these records. The holds themselves are in safepoint.py.
 """
 
 from __future__ import annotations
@@ -8,15 +8,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from nokv.coordinator.safepoint import BUCKET_BITS, HOLD_MS_MAX, WATCH_BUCKETS
+from nokv.coordinator.safepoint import BUCKET_BITS, HOLD_MS_MAX, READ_HOLD_MS_MAX, WATCH_BUCKETS
 from nokv.timestamps import compose
 
 __all__ = ["Held", "HoldKind", "Holders"]
 
 RECORDS_MAX = 8192
 """Maximum number of records of each kind. Further holds are not recorded until some have ended."""
-READ_HOLD_MS_MAX = 15_000
-"""Clients ask for no longer a hold than this when they begin a scan or a transaction."""
 RENEWED_NS = 12_000_000_000
 """A client renews a hold that it still needs at least twice in this time."""
 SWEEP_NS = 5_000_000_000
@@ -68,6 +66,11 @@ class Holders:
         """Record that the position of a watcher is held for `for_s` seconds."""
         held = Held(HoldKind.WATCHER, client, timestamp, now_ns, now_ns + for_s * 1_000_000_000)
         self._add(held, timestamp // (compose(for_s * 1000) // WATCH_BUCKETS))
+
+    def release(self, client: str, *, watchers: bool) -> None:
+        """Record a call of `SafePoint.release`."""
+        for kind in [HoldKind.WATCHER] if watchers else [HoldKind.SNAPSHOT, HoldKind.TIMESTAMP]:
+            self._records[kind] = {key: held for key, held in self._records[kind].items() if held.client != client}
 
     def oldest(self, now_ns: int) -> list[Held]:
         """Return the oldest hold of each client and kind, the oldest first.

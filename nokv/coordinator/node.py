@@ -609,7 +609,7 @@ class CoordinatorNode:
         return found
 
     async def read_timestamp(
-        self, count: int, hold_ms: int, *, timeout_s: float = 2.0, for_writes: bool = False
+        self, count: int, hold_ms: int, client: str, *, timeout_s: float = 2.0, for_writes: bool = False
     ) -> tuple[int, int]:
         """Allocate timestamps like `tso`, and keep the versions that a reader at the first one sees.
 
@@ -617,14 +617,14 @@ class CoordinatorNode:
         commits, so they do not wait for write leases.
         """
         first, era = await self.tso(count, timeout_s=timeout_s, for_writes=for_writes)
-        self._hold(first, hold_ms, self._clock.monotonic_ns())
+        self._hold(first, hold_ms, client, self._clock.monotonic_ns())
         return first, era
 
-    def try_read_timestamp(self, count: int, hold_ms: int) -> tuple[int, int] | None:
+    def try_read_timestamp(self, count: int, hold_ms: int, client: str) -> tuple[int, int] | None:
         """Like `read_timestamp`, but return None instead of waiting."""
         found = self.try_tso(count)
         if found is not None:
-            self._hold(found[0], hold_ms, self._clock.monotonic_ns())
+            self._hold(found[0], hold_ms, client, self._clock.monotonic_ns())
         return found
 
     async def write_timestamp(self, count: int, lessee: Lessee, *, timeout_s: float = 2.0) -> tuple[int, int]:
@@ -651,36 +651,42 @@ class CoordinatorNode:
         released, self._released = self._released, asyncio.Event()
         released.set()
 
-    def renew_hold(self, timestamp: int, hold_ms: int) -> tuple[int, int]:
+    def renew_hold(self, timestamp: int, hold_ms: int, client: str) -> tuple[int, int]:
         """Keep the versions of `timestamp` for another `hold_ms`. Raises NotLeaseHolder.
 
         Return (timestamp, era), or (0, era) if the versions may already be gone.
         """
         now = self._clock.monotonic_ns()
         era = self._serving_or_raise(now)
-        return (timestamp if self._hold(timestamp, hold_ms, now) else 0), era
+        return (timestamp if self._hold(timestamp, hold_ms, client, now, renewal=True) else 0), era
 
-    def _hold(self, timestamp: int, hold_ms: int, now_ns: int) -> bool:
-        held = self._safe_point.hold(timestamp, hold_ms, now_ns)
+    def _hold(self, timestamp: int, hold_ms: int, client: str, now_ns: int, *, renewal: bool = False) -> bool:
+        held = self._safe_point.hold(timestamp, hold_ms, now_ns, client)
+        if held and client:
+            self._holders.hold(client, timestamp, hold_ms, now_ns, renewal=renewal)
         self._tell_successor(now_ns)
         return held
 
-    def hold_position(self, timestamp: int, ranges: Sequence[KeyRange], client: str, hold_ms: int) -> int:
+    def hold_position(
+        self, timestamp: int, ranges: Sequence[KeyRange], client: str, hold_ms: int, *, resumes: bool
+    ) -> int:
         """Keep the changes of these ranges after a watcher's position for the retention, and at least for `hold_ms`.
 
-        Return the era. Raises NotLeaseHolder.
+        The retention applies only to a watcher that `resumes`. Return the era. Raises NotLeaseHolder.
         """
         now_ns = self._clock.monotonic_ns()
         era = self._serving_or_raise(now_ns)
-        for_s = self._safe_point.position_hold_s(hold_ms)
-        held = self._safe_point.hold_position(timestamp, ranges, for_s, self._tso.last, now_ns)
+        for_s = self._safe_point.position_hold_s(hold_ms, resumes=resumes)
+        held = self._safe_point.hold_position(timestamp, ranges, for_s, self._tso.last, now_ns, client)
         self._tell_successor(now_ns)
         self._holders.hold_position(client, held, for_s, now_ns)
         return era
 
-    def note_holder(self, timestamp: int, client: str, hold_ms: int, *, renewal: bool = False) -> None:
-        """Record the client of a hold that `read_timestamp` or `renew_hold` has granted."""
-        self._holders.hold(client, timestamp, hold_ms, self._clock.monotonic_ns(), renewal=renewal)
+    def release_holds(self, client: str, *, watchers: bool) -> None:
+        """End the present holds of a client's readers, or of its watchers. Raises NotLeaseHolder."""
+        self._serving_or_raise(self._clock.monotonic_ns())
+        self._safe_point.release(client, self._tso.last, watchers=watchers)
+        self._holders.release(client, watchers=watchers)
 
     def holds(self) -> HoldsReport:
         """Return the safe point and the oldest holds of each client. Raises NotLeaseHolder."""

@@ -14,26 +14,38 @@ RANGES_MAX = 128
 """Maximum number of ranges. Beyond it, the most similar neighbours are joined, with the keys between them."""
 BOUND_BYTES_MAX = 128
 """A range with a longer bound is widened, because every heartbeat carries all ranges."""
+OWNED_MAX = 512
+"""Beyond this many entries in one `Holds`, new holds have no owner. They cannot be released, and only run out."""
 
 
 class Holds:
-    """Timestamps that are held for a time. Those of one bucket count as the oldest of them, until the last one ends."""
+    """Timestamps that are held for a time.
+
+    Those of one bucket and owner count as the oldest of them, until the last one ends. The owner "" is anonymous.
+    """
 
     __slots__ = ("_buckets", "_oldest")
 
     def __init__(self) -> None:
-        self._buckets: dict[int, tuple[int, int]] = {}  # bucket -> (timestamp, until when it is held)
+        self._buckets: dict[tuple[int, str], tuple[int, int]] = {}  # (bucket, owner) -> (timestamp, end of the hold)
         self._oldest: tuple[int, int] | None = None
 
-    def add(self, bucket: int, timestamp: int, until_ns: int) -> None:
-        oldest, known_until_ns = self._buckets.get(bucket, (timestamp, 0))
-        held = self._buckets[bucket] = (min(oldest, timestamp), max(known_until_ns, until_ns))
+    def add(self, bucket: int, timestamp: int, until_ns: int, owner: str) -> None:
+        key = (bucket, owner)
+        if owner and len(self._buckets) >= OWNED_MAX and key not in self._buckets:
+            key = (bucket, "")
+        oldest, known_until_ns = self._buckets.get(key, (timestamp, 0))
+        held = self._buckets[key] = (min(oldest, timestamp), max(known_until_ns, until_ns))
         if self._oldest is None or held[0] <= self._oldest[0]:
             self._oldest = held
 
     def include(self, other: Holds) -> None:
-        for bucket, held in other._buckets.items():
-            self.add(bucket, *held)
+        for (bucket, owner), held in other._buckets.items():
+            self.add(bucket, *held, owner)
+
+    def release(self, owner: str) -> None:
+        self._buckets = {key: held for key, held in self._buckets.items() if key[1] != owner}
+        self._oldest = min(self._buckets.values(), default=None)
 
     def oldest(self, now_ns: int) -> int | None:
         """Return the oldest timestamp that is still held, or None."""
@@ -42,7 +54,7 @@ class Holds:
         return None if self._oldest is None else self._oldest[0]
 
     def drop_ended(self, now_ns: int) -> None:
-        self._buckets = {bucket: held for bucket, held in self._buckets.items() if held[1] > now_ns}
+        self._buckets = {key: held for key, held in self._buckets.items() if held[1] > now_ns}
         self._oldest = min(self._buckets.values(), default=None)
 
 
@@ -50,14 +62,18 @@ class Positions:
     def __init__(self) -> None:
         self._ranges: dict[KeyRange, Holds] = {}
 
-    def add(self, low: bytes, high: bytes, bucket: int, timestamp: int, until_ns: int) -> None:
+    def add(self, low: bytes, high: bytes, bucket: int, timestamp: int, until_ns: int, owner: str) -> None:
         if high and high <= low:
             return
         if len(high) > BOUND_BYTES_MAX:
             high = successor(high[:BOUND_BYTES_MAX]) or b""
-        self._ranges.setdefault((low[:BOUND_BYTES_MAX], high), Holds()).add(bucket, timestamp, until_ns)
+        self._ranges.setdefault((low[:BOUND_BYTES_MAX], high), Holds()).add(bucket, timestamp, until_ns, owner)
         if len(self._ranges) > RANGES_MAX:
             self._join_neighbours()
+
+    def release(self, owner: str) -> None:
+        for holds in self._ranges.values():
+            holds.release(owner)
 
     def current(self, now_ns: int) -> list[RangeHistory]:
         """Return the oldest position in each range. The ranges may overlap."""
@@ -82,9 +98,10 @@ class Positions:
         joined: dict[KeyRange, Holds] = {}
         for group in groups:
             highs = [high for _, high in group]
-            holds = joined.setdefault((group[0][0], max(highs) if all(highs) else b""), Holds())
+            holds = joined.setdefault((group[0][0], max(highs) if all(highs) else b""), self._ranges[group[0]])
             for bounds in group:
-                holds.include(self._ranges[bounds])
+                if self._ranges[bounds] is not holds:
+                    holds.include(self._ranges[bounds])
         self._ranges = joined
 
 

@@ -7,6 +7,9 @@ that time has passed.
 
 The position of a watcher is held in the same way, but only for its own keys, and for the time that the operator has
 chosen. So there are two results: a `Horizon` with a timestamp for each key, and one safe point that is valid for all.
+
+An administrator may release the holds of a client. That cannot cause a wrong read, because each replica refuses the
+timestamps whose versions it has removed.
 """
 
 from __future__ import annotations
@@ -18,17 +21,27 @@ from nokv.coordinator.positions import Holds, Positions
 from nokv.keyspace import KeyRange
 from nokv.timestamps import LOGICAL_BITS, compose, physical_ms
 
-__all__ = ["BUCKET_BITS", "HOLD_MS_MAX", "WATCH_BUCKETS", "WATCH_RETENTION_S", "WATCH_RETENTION_S_MAX", "SafePoint"]
+__all__ = [
+    "BUCKET_BITS",
+    "HOLD_MS_MAX",
+    "READ_HOLD_MS_MAX",
+    "WATCH_BUCKETS",
+    "WATCH_RETENTION_S",
+    "WATCH_RETENTION_S_MAX",
+    "SafePoint",
+]
 
 HOLD_MS_MAX = 600_000
 """Maximum duration of a hold without a renewal. A client that names no duration gets this one."""
+READ_HOLD_MS_MAX = 15_000
+"""Clients ask for no longer a hold than this when they begin a scan or a transaction. Such a hold has no owner."""
 HOLD_STEP_S = 15
 """`longest_hold_s` is rounded up to a multiple of this, so that it rarely changes."""
 READ_STEP_S = 45
 """If only watchers hold for so long, `longest_hold_s` has a remainder: the longest hold of a reader, in this unit."""
 assert HOLD_MS_MAX <= (HOLD_STEP_S - 1) * READ_STEP_S * 1000
 BUCKET_BITS = LOGICAL_BITS + 10
-"""Holds are grouped into buckets of about one second of timestamps, so many clients cost no more than one."""
+"""Holds are grouped into buckets of about one second of timestamps, so many reads cost no more than one."""
 WATCH_RETENTION_S = 900
 """The default time for which the changes after a watcher's position are kept when the watcher is away."""
 WATCH_RETENTION_S_MAX = 259_200
@@ -59,6 +72,8 @@ class SafePoint:
         """The safe point of the readers alone, and the watched ranges that are behind it, as of the last `advance`."""
         self._holds = Holds()
         self._positions = Positions()
+        self._released_readers: dict[str, int] = {}  # client -> the oldest timestamp that it may still hold
+        self._released_watchers: dict[str, int] = {}
         readers_s, watchers_s = (0, 0) if fresh else _durations_s(longest_hold_s)
         self._began_ns = now_ns
         self._has_inherited_watchers = watchers_s > 0
@@ -66,35 +81,45 @@ class SafePoint:
         self._watchers_until_ns = now_ns + min(watchers_s, self._retention_s) * _SECOND_NS
         self._silent_until_ns = max(self._readers_until_ns, self._watchers_until_ns)
 
-    def hold(self, timestamp: int, for_ms: int, now_ns: int) -> bool:
+    def hold(self, timestamp: int, for_ms: int, now_ns: int, client: str = "") -> bool:
         """Keep the versions that a reader at `timestamp` sees for `for_ms`, or as long as possible if that is 0.
 
-        Return False if they may be gone already.
+        Return False if they may be gone already, or if this hold of the client was released.
         """
-        if timestamp < self.horizon.timestamp:
+        if timestamp < self.horizon.timestamp or timestamp < self._released_readers.get(client, 0):
             return False
         until_ns = now_ns + min(for_ms or HOLD_MS_MAX, HOLD_MS_MAX) * 1_000_000
-        self._holds.add(timestamp >> BUCKET_BITS, timestamp, until_ns)
+        self._holds.add(timestamp >> BUCKET_BITS, timestamp, until_ns, "" if 0 < for_ms <= READ_HOLD_MS_MAX else client)
         self._readers_until_ns = max(self._readers_until_ns, until_ns)
         return True
 
-    def position_hold_s(self, asked_ms: int) -> int:
+    def position_hold_s(self, asked_ms: int, *, resumes: bool) -> int:
         """Return for how long a position is held, if its client asks for at least `asked_ms`."""
-        return max(self._retention_s, min(asked_ms, HOLD_MS_MAX) // 1000)
+        return max(self._retention_s if resumes else 1, min(asked_ms, HOLD_MS_MAX) // 1000)
 
-    def hold_position(self, timestamp: int, ranges: Iterable[KeyRange], for_s: int, newest: int, now_ns: int) -> int:
+    def hold_position(
+        self, timestamp: int, ranges: Iterable[KeyRange], for_s: int, newest: int, now_ns: int, client: str = ""
+    ) -> int:
         """Keep the changes of these ranges after a watcher's position, and return the timestamp that is held.
 
         A position below the safe point stops that where it is, because the stores may still have those changes.
         `newest` is the last timestamp handed out.
         """
+        if timestamp < self._released_watchers.get(client, 0):
+            timestamp = newest
         timestamp = max(timestamp, self.value, newest - compose(LAG_RETENTIONS_MAX * for_s * 1000))
         bucket = timestamp // (compose(for_s * 1000) // WATCH_BUCKETS)
         until_ns = now_ns + for_s * _SECOND_NS
         for low, high in ranges:
-            self._positions.add(low, high, bucket, timestamp, until_ns)
+            self._positions.add(low, high, bucket, timestamp, until_ns, client)
         self._watchers_until_ns = max(self._watchers_until_ns, until_ns)
         return timestamp
+
+    def release(self, client: str, newest: int, *, watchers: bool) -> None:
+        """End the holds of a client's readers, or of its watchers, and renew none up to the timestamp `newest`."""
+        assert client
+        (self._positions if watchers else self._holds).release(client)
+        (self._released_watchers if watchers else self._released_readers)[client] = newest + 1
 
     def kept_for_watchers_s(self, newest: int, now_ns: int) -> int:
         """Return how many seconds the oldest position that is held for a watcher is before the timestamp `newest`.

@@ -209,25 +209,24 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return pb.TsoResponse(first=first, count=request.count or 1, era=era)
 
     async def _hold_for_reader(self, request: pb.TsoRequest, context: Context) -> tuple[int, int]:
+        client = _holder_of(request, context)
         if request.held:
-            first, era = self._node.renew_hold(request.held, request.hold_ms)
-        else:
-            first, era = await self._new_timestamps(request, context)
-        if first:
-            self._node.note_holder(first, _holder_of(request, context), request.hold_ms, renewal=bool(request.held))
-        return first, era
+            return self._node.renew_hold(request.held, request.hold_ms, client)
+        return await self._new_timestamps(request, client, context)
 
     async def _hold_for_watcher(self, request: pb.TsoRequest, context: Context) -> tuple[int, int]:
         ranges = watched_from_pb(request)
         self._node.suspend_write_leases(request.hold_ms)
         first = request.held
         if not first:
-            first, _ = await self._new_timestamps(request, context)
-        return first, self._node.hold_position(first, ranges, _holder_of(request, context), request.hold_ms)
+            first, _ = await self._new_timestamps(request, "", context)  # Only the position is listed as the client's.
+        client, resumes = _holder_of(request, context), not request.never_resumes
+        return first, self._node.hold_position(first, ranges, client, request.hold_ms, resumes=resumes)
 
-    def _new_timestamps(self, request: pb.TsoRequest, context: Context) -> Awaitable[tuple[int, int]]:
+    def _new_timestamps(self, request: pb.TsoRequest, client: str, context: Context) -> Awaitable[tuple[int, int]]:
+        for_writes = request.purpose == pb.TSO_IDS
         return self._node.read_timestamp(
-            request.count or 1, request.hold_ms, timeout_s=_timeout_s(context), for_writes=request.purpose == pb.TSO_IDS
+            request.count or 1, request.hold_ms, client, timeout_s=_timeout_s(context), for_writes=for_writes
         )
 
     async def _relay(self, request: pb.TsoRequest, holder: str, context: Context) -> pb.TsoResponse | None:
@@ -257,8 +256,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         try:
             async for request in request_iterator:
                 count = request.count or 1
-                first, era = await self._node.read_timestamp(count, request.hold_ms)
-                self._node.note_holder(first, client, request.hold_ms)
+                first, era = await self._node.read_timestamp(count, request.hold_ms, client)
                 yield pb.TsoResponse(first=first, count=count, era=era)
         except NoKVError as error:
             await _abort(context, error)
@@ -267,13 +265,12 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         """Answer a request at once. Return False to leave it to `Tso`, which waits or reports the error."""
         count = request.count or 1
         try:
-            found = self._node.try_read_timestamp(count, request.hold_ms)
+            found = self._node.try_read_timestamp(count, request.hold_ms, client)
         except NoKVError:
             return False
         if found is None:
             return False
         first, era = found
-        self._node.note_holder(first, client, request.hold_ms)
         return bool(context.write_now(pb.TsoResponse(first=first, count=count, era=era)))
 
     async def DateWrites(
@@ -401,6 +398,14 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
                 ends_in_ms=(held.until_ns - now_ns) // 1_000_000,
             )
         return response
+
+    async def ReleaseHolds(
+        self, request: diagnostics_pb2.ReleaseHoldsRequest, context: Context
+    ) -> diagnostics_pb2.ReleaseHoldsResponse:
+        if not request.client:
+            raise UsageError("the request names no client")
+        self._node.release_holds(request.client, watchers=request.watchers)
+        return diagnostics_pb2.ReleaseHoldsResponse()
 
     async def ReportStall(
         self, request: diagnostics_pb2.ReportStallRequest, context: Context

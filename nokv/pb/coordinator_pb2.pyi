@@ -407,7 +407,7 @@ class WatchedKeys(_message.Message):
     def __init__(self, ranges: _Optional[_Iterable[_Union[WatchedKeys.Range, _Mapping]]] = ...) -> None: ...
 
 class TsoRequest(_message.Message):
-    __slots__ = ("count", "hold_ms", "held", "purpose", "relay", "client", "watched")
+    __slots__ = ("count", "hold_ms", "held", "purpose", "relay", "client", "watched", "never_resumes")
     COUNT_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
@@ -415,6 +415,7 @@ class TsoRequest(_message.Message):
     RELAY_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     WATCHED_FIELD_NUMBER: _ClassVar[int]
+    NEVER_RESUMES_FIELD_NUMBER: _ClassVar[int]
     count: int
     hold_ms: int
     held: int
@@ -422,7 +423,8 @@ class TsoRequest(_message.Message):
     relay: bool
     client: str
     watched: WatchedKeys
-    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: bool = ..., client: _Optional[str] = ..., watched: _Optional[_Union[WatchedKeys, _Mapping]] = ...) -> None: ...
+    never_resumes: bool
+    def __init__(self, count: _Optional[int] = ..., hold_ms: _Optional[int] = ..., held: _Optional[int] = ..., purpose: _Optional[_Union[TsoPurpose, str]] = ..., relay: bool = ..., client: _Optional[str] = ..., watched: _Optional[_Union[WatchedKeys, _Mapping]] = ..., never_resumes: bool = ...) -> None: ...
 
 class TsoResponse(_message.Message):
     __slots__ = ("first", "count", "era", "relayed")

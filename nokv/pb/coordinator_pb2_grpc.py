@@ -148,6 +148,11 @@ class CoordinatorStub(object):
                 request_serializer=nokv_dot_pb_dot_diagnostics__pb2.HoldsRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.HoldsResponse.FromString,
                 _registered_method=True)
+        self.ReleaseHolds = channel.unary_unary(
+                '/nokv.v1.Coordinator/ReleaseHolds',
+                request_serializer=nokv_dot_pb_dot_diagnostics__pb2.ReleaseHoldsRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_diagnostics__pb2.ReleaseHoldsResponse.FromString,
+                _registered_method=True)
         self.ReportStall = channel.unary_unary(
                 '/nokv.v1.Coordinator/ReportStall',
                 request_serializer=nokv_dot_pb_dot_diagnostics__pb2.ReportStallRequest.SerializeToString,
@@ -292,6 +297,12 @@ class CoordinatorServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReleaseHolds(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReportStall(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -410,6 +421,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.Holds,
                     request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.HoldsRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_diagnostics__pb2.HoldsResponse.SerializeToString,
+            ),
+            'ReleaseHolds': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseHolds,
+                    request_deserializer=nokv_dot_pb_dot_diagnostics__pb2.ReleaseHoldsRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_diagnostics__pb2.ReleaseHoldsResponse.SerializeToString,
             ),
             'ReportStall': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportStall,
@@ -1013,6 +1029,33 @@ class Coordinator(object):
             '/nokv.v1.Coordinator/Holds',
             nokv_dot_pb_dot_diagnostics__pb2.HoldsRequest.SerializeToString,
             nokv_dot_pb_dot_diagnostics__pb2.HoldsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseHolds(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Coordinator/ReleaseHolds',
+            nokv_dot_pb_dot_diagnostics__pb2.ReleaseHoldsRequest.SerializeToString,
+            nokv_dot_pb_dot_diagnostics__pb2.ReleaseHoldsResponse.FromString,
             options,
             channel_credentials,
             insecure,

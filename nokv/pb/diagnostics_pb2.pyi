@@ -44,15 +44,31 @@ class HotKeyList(_message.Message):
     total: int
     def __init__(self, keys: _Optional[_Iterable[_Union[HotKey, _Mapping]]] = ..., total: _Optional[int] = ...) -> None: ...
 
+class HotClient(_message.Message):
+    __slots__ = ("client", "reads", "scanned", "writes", "scan_key")
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    READS_FIELD_NUMBER: _ClassVar[int]
+    SCANNED_FIELD_NUMBER: _ClassVar[int]
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    SCAN_KEY_FIELD_NUMBER: _ClassVar[int]
+    client: str
+    reads: int
+    scanned: int
+    writes: int
+    scan_key: bytes
+    def __init__(self, client: _Optional[str] = ..., reads: _Optional[int] = ..., scanned: _Optional[int] = ..., writes: _Optional[int] = ..., scan_key: _Optional[bytes] = ...) -> None: ...
+
 class HotKeysResponse(_message.Message):
-    __slots__ = ("reads", "writes", "conflicts")
+    __slots__ = ("reads", "writes", "conflicts", "clients")
     READS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
     reads: HotKeyList
     writes: HotKeyList
     conflicts: HotKeyList
-    def __init__(self, reads: _Optional[_Union[HotKeyList, _Mapping]] = ..., writes: _Optional[_Union[HotKeyList, _Mapping]] = ..., conflicts: _Optional[_Union[HotKeyList, _Mapping]] = ...) -> None: ...
+    clients: _containers.RepeatedCompositeFieldContainer[HotClient]
+    def __init__(self, reads: _Optional[_Union[HotKeyList, _Mapping]] = ..., writes: _Optional[_Union[HotKeyList, _Mapping]] = ..., conflicts: _Optional[_Union[HotKeyList, _Mapping]] = ..., clients: _Optional[_Iterable[_Union[HotClient, _Mapping]]] = ...) -> None: ...
 
 class SlowRequestsRequest(_message.Message):
     __slots__ = ()
@@ -162,6 +178,18 @@ class HoldsResponse(_message.Message):
     unknown_for_ms: int
     holds: _containers.RepeatedCompositeFieldContainer[HeldTimestamp]
     def __init__(self, safe_point: _Optional[int] = ..., safe_point_age_ms: _Optional[int] = ..., unknown_for_ms: _Optional[int] = ..., holds: _Optional[_Iterable[_Union[HeldTimestamp, _Mapping]]] = ...) -> None: ...
+
+class ReleaseHoldsRequest(_message.Message):
+    __slots__ = ("client", "watchers")
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    WATCHERS_FIELD_NUMBER: _ClassVar[int]
+    client: str
+    watchers: bool
+    def __init__(self, client: _Optional[str] = ..., watchers: bool = ...) -> None: ...
+
+class ReleaseHoldsResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class ElectionsRequest(_message.Message):
     __slots__ = ()

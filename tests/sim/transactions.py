@@ -95,8 +95,9 @@ class World:
         self.last_ts = first + count - 1
         return first
 
-    async def renew(self, timestamp: int, hold_ms: int, timeout_s: float) -> None:
+    async def renew(self, timestamp: int, hold_ms: int, timeout_s: float) -> bool:
         await self.delay()
+        return True
 
     async def route(self, key: bytes, timeout_s: float) -> Route | None:
         await self.delay()

@@ -53,12 +53,17 @@ class Holds:
             if not timestamps:
                 return
             renewed_ms: set[int] = set()
+            refused: set[int] = set()
             for timestamp, renew_ms in sorted(timestamps):
                 if renew_ms in renewed_ms:
                     continue  # The hold on an older timestamp keeps these versions too, and for as long.
                 with contextlib.suppress(NoKVError):  # try again later; at worst a store reports it as too old
                     if await self._control.renew(timestamp, renew_ms, pause_s):
                         renewed_ms.add(renew_ms)
+                    else:
+                        refused.add(timestamp)
+            # The next lease holder would not know that these have ended or were released, and would accept them.
+            self._holds -= [hold for hold in self._holds if hold.timestamp in refused]
 
     async def close(self) -> None:
         if self._renewing is not None:

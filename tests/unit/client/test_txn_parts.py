@@ -135,7 +135,7 @@ async def test_only_the_oldest_hold_of_each_length_that_the_coordinator_accepts_
     assert asked == [1, 2, 6]
     kept[1].released = True
     await asyncio.sleep(5)
-    assert asked[3:] == [1, 3, 6]
+    assert asked[3:] == [3, 6]
     await holds.close()
 
 

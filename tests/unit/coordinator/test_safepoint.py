@@ -2,6 +2,7 @@
 
 from random import Random
 
+from nokv.coordinator import positions
 from nokv.coordinator.positions import BOUND_BYTES_MAX, RANGES_MAX
 from nokv.coordinator.safepoint import HOLD_MS_MAX, LAG_RETENTIONS_MAX, SafePoint
 from nokv.raftstore.kv.horizons import highest_in, lowest_in
@@ -147,3 +148,36 @@ def test_the_announced_duration_covers_every_hold_for_any_successor():
                 successor = SafePoint(retention_s)
                 successor.begin(fresh=False, now_ns=now_ns, longest_hold_s=announced_s)
                 assert now_ns + successor.unknown_for_ns(now_ns) >= until_ns, seed
+
+
+def test_a_release_ends_only_the_present_holds_of_one_client():
+    point = SafePoint()
+    point.hold(5000 * TS, 75_000, 0, "report")
+    point.hold(5001 * TS, 20_000, 0, "web")  # in the same bucket
+    point.release("report", 9000 * TS, watchers=False)
+    assert not point.hold(5000 * TS, 75_000, 0, "report")
+    assert point.advance(9000 * TS, 0) == 5001 * TS
+    assert point.hold(9001 * TS, 75_000, 0, "report")
+    assert point.advance(30_000 * TS, 20_000 * MS) == 9001 * TS
+
+
+def test_the_watchers_of_a_client_are_released_apart_from_its_snapshots():
+    point = SafePoint()
+    point.hold_position(5000 * TS, ALL_KEYS, 900, 9000 * TS, 0, "slow")
+    point.hold_position(5001 * TS, [(b"a", b"b")], 900, 9000 * TS, 0, "other")
+    point.release("slow", 9000 * TS, watchers=False)
+    assert point.advance(9000 * TS, 0) == 5000 * TS
+    point.release("slow", 9000 * TS, watchers=True)
+    point.hold_position(5000 * TS, ALL_KEYS, 900, 9000 * TS, 0, "slow")
+    assert point.advance(9000 * TS, 0) == 5001 * TS
+    assert lowest_in(b"b", b"", point.horizon) == 9000 * TS
+
+
+def test_a_released_hold_among_very_many_runs_out(monkeypatch):
+    monkeypatch.setattr(positions, "OWNED_MAX", 0)
+    point = SafePoint()
+    for client in ("report", "web"):
+        point.hold(5000 * TS, 75_000, 0, client)
+    point.release("report", 9000 * TS, watchers=False)
+    assert not point.hold(5000 * TS, 75_000, 74_000 * MS, "report")
+    assert [point.advance(9000 * TS, at_ms * MS) for at_ms in (74_000, 75_000)] == [5000 * TS, 9000 * TS]
