@@ -37,6 +37,18 @@ def manifests(name: str) -> list[dict]:
     return list(yaml.safe_load_all((DEPLOY / "kubernetes" / f"{name}.yaml").read_text()))
 
 
+def test_voters_never_share_a_node_unless_the_command_for_a_single_node_is_used() -> None:
+    expected = manifests("cluster")
+    for one in expected:
+        if one["kind"] == "StatefulSet" and "volumeClaimTemplates" in one["spec"]:
+            rules = one["spec"]["template"]["spec"].pop("affinity")["podAntiAffinity"]
+            apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": one["spec"]["selector"]}
+            assert rules == {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}
+    path = DEPLOY / "kubernetes" / "cluster.yaml"
+    script = path.read_text().split("sed '")[1].split("'")[0]
+    assert list(yaml.safe_load_all(subprocess.check_output(["sed", script, path]))) == expected
+
+
 def test_the_compose_file_has_the_processes_of_the_example_topology() -> None:
     services = yaml.safe_load((DEPLOY / "docker-compose.yml").read_text())["services"]
     topology = load_scoped(str(TOPOLOGY), "docker")

@@ -1,5 +1,6 @@
 # Three meta-roots, two coordinators, three stores, two Redis gateways and two gRPC servers.
 # docs/guide/deployment.md explains them.
+# They need three nodes. To try them on a single node: sed '/^ *affinity:/,/labelSelector:/d' cluster.yaml | kubectl apply -f -
 # The pods talk in plain text, so the network plugin must enforce the NetworkPolicy.
 apiVersion: v1
 kind: Service
@@ -56,11 +57,11 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app: nokv, role: meta-root}}
+      affinity:  # Two of these pods on one node could be a majority.
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {app: nokv, role: meta-root}}
       containers:
         - name: meta-root
           image: nokv
@@ -165,11 +166,11 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app: nokv, role: store}}
+      affinity:  # Two of these pods on one node could be a majority.
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {app: nokv, role: store}}
       containers:
         - name: store
           image: nokv
