@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.client.client import AsyncClusterClient
 from nokv.dashboard.responses import Process, Responses, Route
-from nokv.errors import NoKVError, Unavailable
+from nokv.errors import DeadlineExceeded, NoKVError, Unavailable
 from nokv.keyspace import PREFIX_BYTES, in_area
 from nokv.keytext import format_raw_key
 from nokv.operator.connections import TIMEOUT_S, connected
@@ -86,7 +86,7 @@ class Watcher:
                     process.answer = await ask[process.role](process, connection)
                     process.answered_ms, process.error = self._now_ms(), ""
                 except NoKVError as error:
-                    process.error = str(error)
+                    process.error, process.timed_out = str(error), isinstance(error, DeadlineExceeded)
                 await asyncio.sleep(POLL_S)
 
     async def _ask_root(self, process: Process, connection: _Connection) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from nokv.coordinator.disks import Disk
 from nokv.dashboard.regions import RegionTable
 from nokv.dashboard.responses import Json, Process, Responses
-from nokv.operator.facts import HEARTBEAT_DUE_MS, Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
+from nokv.operator.facts import Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
 from nokv.operator.health import LAG_ENTRIES, Finding, Severity, cluster_findings, next_commands
 
 __all__ = ["planes"]
@@ -131,11 +131,9 @@ def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
     for one in responses.of("store"):
         store = facts.stores.setdefault(one.id, StoreFacts(one.id, one.address))
         store.error, store.replica_count = one.error, regions.replicas[one.id]
-        if one.error and store.silent_ms is not None:
-            # Its last heartbeat is recent, and was sent well after its last answer.
-            beat_ms = responses.routes_ms - store.silent_ms
-            store.still_beats = store.silent_ms < HEARTBEAT_DUE_MS < beat_ms - one.answered_ms
+        store.still_beats, store.timed_out = responses.still_beats(one), one.timed_out
         if one.state == "up":
+            store.overloaded = one.answer.overloaded
             store.problems, figures = tuple(one.answer.problems), one.answer.figures
             store.disk = Disk(figures.disk_free_bytes, figures.disk_size_bytes, store.used_bytes)
     return facts

@@ -19,9 +19,9 @@ The stores are polled at different times, so a region that changes its leader or
 class Row(NamedTuple):
     route: Route
     leader: int  # a store, or 0
-    health: (
-        str  # well, weak (a voter is silent), single (one replica beside empty stores), leaderless, lost (no majority)
-    )
+    health: str
+    """One of well, single (one replica beside empty stores), unseen (a voter runs, but cannot be reached from here),
+    weak (a voter is silent), leaderless and lost (no majority)."""
 
 
 class RegionTable:
@@ -43,7 +43,8 @@ class RegionTable:
         stores = responses.answering("store")
         draining = {number for number, view in responses.store_views.items() if view.drains}
         wants_one = any(one.answer.replicas == 1 for one in responses.answering("coordinator"))
-        inputs = (responses.routes, {store.id: store.leads for store in stores}, draining, wants_one)
+        unseen = {store.id for store in responses.of("store") if responses.still_beats(store)}
+        inputs = (responses.routes, {store.id: store.leads for store in stores}, draining, wants_one, unseen)
         if inputs == self._inputs and not self._doubts:
             return
         self._inputs = inputs
@@ -58,7 +59,7 @@ class RegionTable:
         self.replicas = Counter(store for route in responses.routes for store in route.voters + route.learners)
         self.spare = [] if wants_one else sorted(up - self.replicas.keys() - draining)
         routes = (route for route in responses.routes if route.id not in unconfirmed)
-        rows = (_row(route, leaders.get(route.id, 0), up, has_spare=bool(self.spare)) for route in routes)
+        rows = (_row(route, leaders.get(route.id, 0), up, unseen, has_spare=bool(self.spare)) for route in routes)
         self.rows = [before[row.route.id] if before.get(row.route.id) == row else row for row in rows]
         self.health = Counter(row.health for row in self.rows)
         self.leaders = Counter(row.leader for row in self.rows)
@@ -69,21 +70,24 @@ class RegionTable:
     def problems(self) -> tuple[list[str], list[str]]:
         """Return the problems that stop writes, and those that only reduce redundancy."""
         grave = {"lost": "no majority in {}", "leaderless": "no leader in {}"}
-        slight = {"weak": "a replica is missing in {}"}
+        slight = {"weak": "a replica is missing in {}", "unseen": "a replica cannot be reached from here in {}"}
         return self._describe(grave), self._describe(slight)
 
     def _describe(self, texts: dict[str, str]) -> list[str]:
         return [text.format(counted(self.health[name])) for name, text in texts.items() if self.health[name]]
 
 
-def _row(route: Route, leader: int, up: set[int], *, has_spare: bool) -> Row:
-    there = len(up.intersection(route.voters))
+def _row(route: Route, leader: int, up: set[int], unseen: set[int], *, has_spare: bool) -> Row:
+    hidden = len(unseen.intersection(route.voters))
+    there = len(up.intersection(route.voters)) + hidden
     if 2 * there <= len(route.voters):
         return Row(route, 0, "lost")
-    if not leader:
+    if not leader and not hidden:
         return Row(route, 0, "leaderless")
     if there < len(route.voters):
         return Row(route, leader, "weak")
+    if hidden:
+        return Row(route, leader, "unseen")
     return Row(route, leader, "single" if len(route.voters) == 1 and has_spare else "well")
 
 

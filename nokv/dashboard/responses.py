@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from nokv.operator.facts import CoordinatorFacts, coordinator_facts
+from nokv.operator.facts import HEARTBEAT_DUE_MS, CoordinatorFacts, coordinator_facts
 from nokv.operator.probes import Probes
 
 __all__ = ["Json", "Process", "Responses", "Route"]
@@ -24,6 +24,8 @@ class Process:
     answered_ms: int = 0
     error: str = ""
     """The reason why the latest request failed, or "" if it succeeded."""
+    timed_out: bool = False
+    """True if `error` is only a timeout."""
     leads: frozenset[int] = frozenset()
     """The regions that a store says it leads."""
     view_ms: int = 0
@@ -69,6 +71,14 @@ class Responses:
 
     def answering(self, role: str) -> list[Process]:
         return [one for one in self.of(role) if one.state == "up"]
+
+    def still_beats(self, store: Process) -> bool:
+        """Return True if a store does not answer, but has sent a recent heartbeat well after its last answer."""
+        view = self.store_views.get(store.id)
+        if not store.error or view is None or not view.HasField("silent_ms"):
+            return False
+        silent_ms: int = view.silent_ms
+        return silent_ms < HEARTBEAT_DUE_MS < self.routes_ms - silent_ms - store.answered_ms
 
     def coordinator_facts(self) -> list[CoordinatorFacts]:
         """Return the coordinators in the form that `nokv cluster status` judges."""

@@ -15,7 +15,7 @@ from nokv.control import Reach
 from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import Candidate, host_of
 from nokv.coordinator.wire import reach_from_pb
-from nokv.errors import NoKVError, Unavailable
+from nokv.errors import DeadlineExceeded, NoKVError, Unavailable
 from nokv.operator.connections import TIMEOUT_S, Connections, connected
 from nokv.operator.probes import LedRegion, Probes, run_probes
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, StoreView
@@ -105,6 +105,8 @@ class StoreFacts:
     silent_ms: int | None = None  # the time since its last heartbeat, if the coordinator has measured that
     stall: str = ""  # the reason why its event loop stands still, if it has reported one
     still_beats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
+    timed_out: bool = False  # True if `error` is only a timeout, which a slow store causes too
+    overloaded: bool = False
 
     def candidate(self, *, live: bool) -> Candidate:
         """Return the store as the planner sees it, without its load."""
@@ -444,14 +446,14 @@ async def _ask_store(connections: Connections, store: StoreFacts) -> None:
         with connections.store(store.address) as client:
             answer = await client.execution_status()
     except NoKVError as error:
-        store.error = str(error)
+        store.error, store.timed_out = str(error), isinstance(error, DeadlineExceeded)
         return
     if answer.store_id != store.store_id:
         store.error = f"store {answer.store_id} answers there"
         return
     store.regions = {region.region_id: region for region in map(region_from_pb, answer.regions)}
     store.leads = tuple(answer.leader_region_ids)
-    store.problems = tuple(answer.problems)
+    store.problems, store.overloaded = tuple(answer.problems), answer.overloaded
 
 
 async def _ask_leader(connections: Connections, store: StoreFacts, region_id: int) -> RegionStatus | None:

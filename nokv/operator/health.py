@@ -34,12 +34,15 @@ __all__ = [
     "next_commands",
     "reach_problem",
     "region_json",
+    "risks",
 ]
 
 LAG_ENTRIES = 1_000
 """A replica is reported if it is more than this many entries behind its leader."""
 ALIKE_MAX = 3
 """Maximum number of problems that differ only in their numbers. More of them are counted in one line."""
+SLOW_MS_MAX = 300_000
+"""A store whose calls time out may be merely slow, until it has sent no heartbeat for this long."""
 
 DEGRADED = {
     "coordinator-degraded": "no holder of the lease is known to {}",
@@ -112,7 +115,7 @@ def judge(facts: Facts, target: str = "") -> Health:
     return {
         "healthy": not findings,
         "problems": [one.text for one in findings],
-        "warnings": [one.text for one in findings if one.severity is Severity.WARNS],
+        "warnings": [one.text for one in findings if one.severity is Severity.WARNS] + _zone_risks(regions, facts),
         "next": next_commands(findings),
         "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
         "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),
@@ -171,6 +174,11 @@ def next_commands(findings: Iterable[Finding]) -> list[str]:
 def disruptions(health: Verdict) -> list[str]:
     """Return the problems that are worth waiting for. Warnings, such as an expiring certificate, need an operator."""
     return [problem for problem in health["problems"] if problem not in health["warnings"]]
+
+
+def risks(health: Verdict) -> list[str]:
+    """Return the warnings that leave the cluster healthy, because the operator may have chosen that layout."""
+    return [warning for warning in health["warnings"] if warning not in health["problems"]]
 
 
 # -- meta-roots and coordinators --------------------------------------------------------------------------------------
@@ -278,11 +286,23 @@ def _judge_stores(facts: Facts, target: str) -> Iterator[Finding]:
     for store in members:
         for text in store.problems:
             yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(facts, store.store_id)])
+        if store.overloaded:
+            text = f"store {store.store_id} is overloaded: writes wait for their turn, and some may be refused"
+            yield Finding(Severity.WARNS, text, [_show_load(target)])
         if store.disk.nearly_full and not store.error:
             free, needed = store.disk.free_bytes >> 20, store.disk.reserve_bytes >> 20
             text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
             move = f"nokv store replace {store.store_id} --with NEW_ID {target}  # if its disk cannot grow"
             yield Finding(Severity.WARNS, text, [_NEW_STORE, move])
+
+
+def _show_load(target: str) -> str:
+    return f"nokv hot {target}  # shows the keys and clients that cause the load"
+
+
+def _may_be_slow(store: StoreFacts | None, now_ms: int) -> bool:
+    """Return True if only a timeout speaks against the store. No advice may then treat it as lost."""
+    return store is not None and store.timed_out and not (store.heard_ms and now_ms - store.heard_ms > SLOW_MS_MAX)
 
 
 def _is_silent(store: StoreFacts) -> bool:
@@ -297,17 +317,25 @@ def _judge_silence(store: StoreFacts, now_ms: int, target: str) -> Finding:
     """Return the problem of a store that has not answered."""
     name = f"store {store.store_id} at {store.address or 'an unknown address'}"
     rebuild = f"nokv store replace {store.store_id} {target}"
+    inspect = f"nokv execution --addr {shlex.quote(store.address)}"
+    since = f" for {duration(now_ms - store.heard_ms)}" if store.heard_ms else ""
+    may_be_slow = _may_be_slow(store, now_ms)
     if store.stall:
         text = f"{name} stands still: {store.stall}"
-        commands = [f"{rebuild}  # if it does not recover"]
+        commands = [inspect if may_be_slow else f"{rebuild}  # if it does not recover"]
     elif store.still_beats:
         text = (
             f"{name} runs and sends heartbeats, but cannot be reached from here; "
             f"check the firewall and its --advertise-addr ({store.error})"
         )
-        commands = [f"nokv execution --addr {shlex.quote(store.address)}  # try this on another machine"]
+        commands = [f"{inspect}  # try this on another machine"]
+        if store.timed_out:
+            text += "; it may also be overloaded"
+            commands.append(_show_load(target))
+    elif may_be_slow:
+        text = f"{name} is silent{since}: it may be overloaded, paused or cut off"
+        commands = [inspect, _show_load(target)]
     else:
-        since = f" for {duration(now_ms - store.heard_ms)}" if store.heard_ms else ""
         text = f"{name} is silent{since}"
         start = f"nokv serve --store-id {store.store_id} ...  # start it on its machine"
         commands = [start, f"{rebuild}  # if it is lost for good"]
@@ -395,6 +423,23 @@ def _wanted_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> tuple
     return wanted, _BASES[basis].format(wanted=wanted, idle=idle)
 
 
+def _zone_risks(regions: Iterable[RegionRow], facts: Facts) -> list[str]:
+    """Describe each zone whose loss would stop replicated regions, unless all stores are in one zone."""
+    zones = {store.store_id: store.zone for store in _members(facts)}
+    if len(set(zones.values())) < 2:
+        return []
+    exposed: dict[str, list[int]] = {}
+    for region in regions:
+        voters = Counter(zones.get(peer["store_id"], "") for peer in region["peers"] if peer["voter"])
+        for zone, count in voters.items():
+            if zone and count > 1 and _spare(voters.total(), count) < 0:
+                exposed.setdefault(zone, []).append(region["id"])
+    return [
+        f"{_have(region_ids)} too many voters in zone {zone} to survive its loss; nokv region move spreads them"
+        for zone, region_ids in sorted(exposed.items())
+    ]
+
+
 def _have(region_ids: Sequence[int]) -> str:
     return f"region {region_ids[0]} has" if len(region_ids) == 1 else f"{len(region_ids):,} regions have"
 
@@ -438,7 +483,12 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     missing = [peer for peer in voters if not _is_there(region, peer, facts)]
     has_majority = _spare(len(voters), len(missing)) >= 0
     leader = region.peer(status.local_peer_id) if status is not None and has_majority else None
-    if not has_majority:
+    slow = [peer for peer in missing if _may_be_slow(facts.stores.get(peer.store_id), facts.now_ms)]
+    if leader is None and slow and _spare(len(voters), len(missing) - len(slow)) >= 0:
+        doubt = "may be slow or unavailable"
+        several = f"{doubt}: {_stores(slow)} did not answer in time"
+        found.append(_RegionFinding(Severity.STOPS, f"{name} {several}", several, f"{doubt}: stores did not answer"))
+    elif not has_majority:
         lost = "no majority and cannot be written"
         advice = "if they never come back: nokv region recover"
         text = f"{name} has {lost}: {_peers(missing)} {_is_or_are(missing)} not there; {advice}"

@@ -117,7 +117,7 @@ class OperationRow(TypedDict):
 
 class Verdict(TypedDict):
     problems: list[str]  # missing processes first, and then the worst
-    warnings: list[str]  # those problems that do not go away by waiting
+    warnings: list[str]  # those problems that do not go away by waiting, and then risks that are no problems
 
 
 class _Cluster(Verdict):

@@ -353,7 +353,7 @@ class RestartPosture(_message.Message):
     def __init__(self, state: _Optional[str] = ..., region_count: _Optional[int] = ..., raft_group_count: _Optional[int] = ..., missing_raft_pointers: _Optional[_Iterable[int]] = ..., pending_root_events: _Optional[int] = ...) -> None: ...
 
 class ExecutionStatusResponse(_message.Message):
-    __slots__ = ("store_id", "mode", "last_admission", "topology", "restart", "regions", "leader_region_ids", "incarnation", "cluster_id", "problems", "token", "newest_timestamp", "leaderless_region_ids", "waiting", "starts_known", "figures", "release")
+    __slots__ = ("store_id", "mode", "last_admission", "topology", "restart", "regions", "leader_region_ids", "incarnation", "cluster_id", "problems", "token", "newest_timestamp", "leaderless_region_ids", "waiting", "starts_known", "figures", "release", "overloaded")
     class StartsKnownEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -378,6 +378,7 @@ class ExecutionStatusResponse(_message.Message):
     STARTS_KNOWN_FIELD_NUMBER: _ClassVar[int]
     FIGURES_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
+    OVERLOADED_FIELD_NUMBER: _ClassVar[int]
     store_id: int
     mode: str
     last_admission: _containers.RepeatedCompositeFieldContainer[Admission]
@@ -395,7 +396,8 @@ class ExecutionStatusResponse(_message.Message):
     starts_known: _containers.ScalarMap[int, int]
     figures: StoreFigures
     release: _meta_pb2.Release
-    def __init__(self, store_id: _Optional[int] = ..., mode: _Optional[str] = ..., last_admission: _Optional[_Iterable[_Union[Admission, _Mapping]]] = ..., topology: _Optional[_Iterable[_Union[Topology, _Mapping]]] = ..., restart: _Optional[_Union[RestartPosture, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., leader_region_ids: _Optional[_Iterable[int]] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., token: _Optional[str] = ..., newest_timestamp: _Optional[int] = ..., leaderless_region_ids: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., starts_known: _Optional[_Mapping[int, int]] = ..., figures: _Optional[_Union[StoreFigures, _Mapping]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ...) -> None: ...
+    overloaded: bool
+    def __init__(self, store_id: _Optional[int] = ..., mode: _Optional[str] = ..., last_admission: _Optional[_Iterable[_Union[Admission, _Mapping]]] = ..., topology: _Optional[_Iterable[_Union[Topology, _Mapping]]] = ..., restart: _Optional[_Union[RestartPosture, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., leader_region_ids: _Optional[_Iterable[int]] = ..., incarnation: _Optional[int] = ..., cluster_id: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., token: _Optional[str] = ..., newest_timestamp: _Optional[int] = ..., leaderless_region_ids: _Optional[_Iterable[int]] = ..., waiting: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., starts_known: _Optional[_Mapping[int, int]] = ..., figures: _Optional[_Union[StoreFigures, _Mapping]] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., overloaded: bool = ...) -> None: ...
 
 class MeasureRequest(_message.Message):
     __slots__ = ("for_ms",)

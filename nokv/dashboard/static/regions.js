@@ -7,8 +7,8 @@ import { change } from "./state.js";
 
 const PAGE = 6;
 const MAP_HEIGHT_MAX = 220;
-const HEALTH = { lost: "no majority", leaderless: "no leader", weak: "replica missing", single: "one replica", well: "healthy" };
-const RANKS = { lost: 0, leaderless: 1, weak: 2, single: 3, well: 4 };
+const HEALTH = { lost: "no majority", leaderless: "no leader", weak: "replica missing", unseen: "replica unreachable", single: "one replica", well: "healthy" };
+const RANKS = { lost: 0, leaderless: 1, weak: 2, unseen: 3, single: 4, well: 5 };
 const ORDERS = {
   "worst first": (a, b) => RANKS[a.health] - RANKS[b.health],
   "by key": () => 0,
@@ -73,7 +73,8 @@ function table(execution, rows) {
 function replica({ members }, region, store) {
   const up = members.some((member) => member.id === store && member.state === "up");
   const kind = !up ? "silent" : store === region.leader ? "leader" : region.learners.includes(store) ? "learner" : "follower";
-  const label = `store-${store}: ${kind}`;
+  const runs = members.some((member) => member.id === store && member.still_beats);
+  const label = `store-${store}: ${runs ? "unreachable" : kind}`;
   return h("span.replica", { class: kind, role: "img", title: label, "aria-label": label, "--colour": `var(${storeColour(store)})` }, store);
 }
 

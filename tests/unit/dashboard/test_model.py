@@ -89,6 +89,9 @@ def test_a_store_behind_a_firewall_is_told_from_a_dead_one(silent_ms: int, still
     viewer.look()
     stores = viewer.frame["picture"]["execution"]["members"]
     assert [store["still_beats"] for store in stores] == [False, still_beats, False]
+    said = "cannot be reached from here" if still_beats else "is missing"
+    problems = viewer.frame["picture"]["health"]["problems"]
+    assert [text for text in problems if text.startswith("a replica")] == [f"a replica {said} in 1 region"]
 
 
 def test_the_page_shares_the_judgement_of_the_status() -> None:

@@ -310,6 +310,39 @@ def test_stores_behind_a_firewall_are_neither_silent_nor_lost(facts: Facts) -> N
     assert "firewall" in said and not any(word in said for word in ("silent", "recover", "replace"))
 
 
+@pytest.mark.parametrize("stall", ["", "its event loop has been blocked"])
+@pytest.mark.parametrize(("heard_ms", "is_lost"), [(0, False), (990_000, False), (400_000, True)])
+def test_a_timeout_alone_brings_no_advice_for_lost_stores(
+    facts: Facts, stall: str, heard_ms: int, is_lost: bool
+) -> None:
+    for store_id in (1, 2):
+        silence(facts, store_id, heard_ms)
+        facts.stores[store_id].timed_out, facts.stores[store_id].stall = True, stall
+    facts.leaders.clear()
+    found = judge(facts)
+    said = " ".join(found["problems"] + found["next"])
+    assert [words in said for words in ("no majority", "region recover", "store replace")] == [is_lost] * 3
+
+
+def test_an_overloaded_store_leads_to_its_hot_keys(facts: Facts) -> None:
+    facts.stores[1].overloaded = True
+    found = judge(facts)
+    assert found["problems"][0].startswith("store 1 is overloaded") and not disruptions(found)
+    assert found["next"][0].startswith("nokv hot --db h:9")
+
+
+@pytest.mark.parametrize(
+    ("zones", "warns"), [("aabc", True), ("aaab", True), ("abca", False), ("aaaa", False), ("  bc", False)]
+)
+def test_a_majority_in_one_zone_is_a_warning_of_a_healthy_cluster(facts: Facts, zones: str, warns: bool) -> None:
+    facts.stores[4] = StoreFacts(4, "h:4")
+    for store, zone in zip(facts.stores.values(), zones, strict=True):
+        store.zone = zone.strip()
+    found = judge(facts)
+    assert found["healthy"]
+    assert ["region 1 has too many voters in zone a" in text for text in health.risks(found)] == [True] * warns
+
+
 def test_regions_are_healthy_only_if_they_cover_every_key_once(facts: Facts) -> None:
     bounds = [b"", b"a", b"b", b""]
     ranges = [Region(1, low, high) for low, high in itertools.combinations(bounds, 2)]

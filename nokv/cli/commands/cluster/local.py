@@ -229,9 +229,11 @@ def status_text(payload: ClusterStatus) -> str:
     """Format a cluster's status, problems first."""
     from nokv.cli.commands.cluster.routes import peer_text
     from nokv.cli.commands.cluster.stores import operations_text
+    from nokv.operator.health import risks
 
     text = "\n".join(f"PROBLEM  {problem}" for problem in payload["problems"]) or "healthy"
-    text += "".join(f"\n  next   {command}" for command in payload["next"]) + "\n\n"
+    text += "".join(f"\n  next   {command}" for command in payload["next"])
+    text += "".join(f"\nwarning  {risk}" for risk in risks(payload)) + "\n\n"
     if "processes" in payload:
         rows = [
             (p["name"], p["state"], p["pid"] or "-", p["address"], p["metrics_address"]) for p in payload["processes"]

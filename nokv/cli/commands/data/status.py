@@ -43,7 +43,7 @@ def status(target: Target, backups: str | None, output: str) -> None:
         return
     view = cluster_view(target)
     payload: dict[str, object] = {"healthy": view["healthy"], "problems": view["problems"], "next": view["next"]}
-    payload["root_leader"] = view["root_leader"]
+    payload |= {"warnings": view["warnings"], "root_leader": view["root_leader"]}
     payload |= {"target": f"nokv://{','.join(target.coordinators)}", "mode": "cluster"}
     payload |= {"lease": view["lease_holder"] or "", "regions": len(view["regions"]), "stores": len(view["stores"])}
     if output != "table":
@@ -122,12 +122,14 @@ def _of_coordinator(target: Target) -> dict[str, object]:
 
 def health_text(view: ClusterStatus) -> str:
     """Format the problems, followed by one line for each plane."""
+    from nokv.operator.health import risks
 
     def up(members: Sequence[RootRow | StoreRow], noun: str) -> str:
         return f"{sum(member['state'] == 'up' for member in members)} of {counted(len(members), noun)} up"
 
     lines = [f"PROBLEM  {problem}" for problem in view["problems"]] or ["healthy"]
     lines += [f"  next   {command}" for command in view["next"]]
+    lines += [f"warning  {risk}" for risk in risks(view)]
     lines += [
         f"truth      {up(view['meta_roots'], 'meta-root')}, {view['root_leader'] or 'none'} leads",
         f"control    {view['lease_holder'] or 'no coordinator'} holds the lease",
