@@ -16,7 +16,7 @@ class RegionStatusRequest(_message.Message):
     def __init__(self, region_id: _Optional[int] = ...) -> None: ...
 
 class RegionStatusResponse(_message.Message):
-    __slots__ = ("hosted", "region", "local_peer_id", "leader_peer_id", "leader_store_id", "leader_address", "term", "commit_index", "applied_index", "applied_term", "progress", "mode", "used_bytes", "keys", "merged_into")
+    __slots__ = ("hosted", "region", "local_peer_id", "leader_peer_id", "leader_store_id", "leader_address", "term", "commit_index", "applied_index", "applied_term", "progress", "mode", "used_bytes", "keys", "merged_into", "format_v4")
     HOSTED_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     LOCAL_PEER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -32,6 +32,7 @@ class RegionStatusResponse(_message.Message):
     USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     MERGED_INTO_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
     hosted: bool
     region: _meta_pb2.Region
     local_peer_id: int
@@ -47,7 +48,8 @@ class RegionStatusResponse(_message.Message):
     used_bytes: int
     keys: int
     merged_into: int
-    def __init__(self, hosted: bool = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ...) -> None: ...
+    format_v4: bool
+    def __init__(self, hosted: bool = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., format_v4: bool = ...) -> None: ...
 
 class PeerProgress(_message.Message):
     __slots__ = ("peer_id", "state", "match_index", "next_index", "learner", "active")
@@ -66,14 +68,16 @@ class PeerProgress(_message.Message):
     def __init__(self, peer_id: _Optional[int] = ..., state: _Optional[str] = ..., match_index: _Optional[int] = ..., next_index: _Optional[int] = ..., learner: bool = ..., active: bool = ...) -> None: ...
 
 class AddPeerRequest(_message.Message):
-    __slots__ = ("region_id", "peer", "store_address")
+    __slots__ = ("region_id", "peer", "store_address", "destination")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     STORE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    DESTINATION_FIELD_NUMBER: _ClassVar[int]
     region_id: int
     peer: _meta_pb2.Peer
     store_address: str
-    def __init__(self, region_id: _Optional[int] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., store_address: _Optional[str] = ...) -> None: ...
+    destination: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, region_id: _Optional[int] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., store_address: _Optional[str] = ..., destination: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PromotePeerRequest(_message.Message):
     __slots__ = ("region_id", "peer_id")
@@ -82,6 +86,16 @@ class PromotePeerRequest(_message.Message):
     region_id: int
     peer_id: int
     def __init__(self, region_id: _Optional[int] = ..., peer_id: _Optional[int] = ...) -> None: ...
+
+class SwapVotersRequest(_message.Message):
+    __slots__ = ("region_id", "store_ids", "conf_version")
+    REGION_ID_FIELD_NUMBER: _ClassVar[int]
+    STORE_IDS_FIELD_NUMBER: _ClassVar[int]
+    CONF_VERSION_FIELD_NUMBER: _ClassVar[int]
+    region_id: int
+    store_ids: _containers.RepeatedScalarFieldContainer[int]
+    conf_version: int
+    def __init__(self, region_id: _Optional[int] = ..., store_ids: _Optional[_Iterable[int]] = ..., conf_version: _Optional[int] = ...) -> None: ...
 
 class RemovePeerRequest(_message.Message):
     __slots__ = ("region_id", "peer_id")

@@ -218,7 +218,7 @@ class StoreHeartbeatRequest(_message.Message):
     def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., operations_per_s: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
-    __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason", "share_percent")
+    __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason", "share_percent", "destination", "conf_version")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
@@ -228,6 +228,8 @@ class Operation(_message.Message):
     TARGET_STORE_ID_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SHARE_PERCENT_FIELD_NUMBER: _ClassVar[int]
+    DESTINATION_FIELD_NUMBER: _ClassVar[int]
+    CONF_VERSION_FIELD_NUMBER: _ClassVar[int]
     operation_id: int
     kind: str
     region_id: int
@@ -237,7 +239,9 @@ class Operation(_message.Message):
     target_store_id: int
     reason: str
     share_percent: int
-    def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ..., share_percent: _Optional[int] = ...) -> None: ...
+    destination: _containers.RepeatedScalarFieldContainer[int]
+    conf_version: int
+    def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ..., share_percent: _Optional[int] = ..., destination: _Optional[_Iterable[int]] = ..., conf_version: _Optional[int] = ...) -> None: ...
 
 class RangeHistory(_message.Message):
     __slots__ = ("start_key", "end_key", "after_ts")
@@ -258,7 +262,7 @@ class Horizon(_message.Message):
     def __init__(self, timestamp: _Optional[int] = ..., kept: _Optional[_Iterable[_Union[RangeHistory, _Mapping]]] = ...) -> None: ...
 
 class StoreHeartbeatResponse(_message.Message):
-    __slots__ = ("operations", "timestamp", "safe_point", "horizon", "stores", "membership_epoch", "view", "format_v3", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts")
+    __slots__ = ("operations", "timestamp", "safe_point", "horizon", "stores", "membership_epoch", "view", "format_v3", "format_v4", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts")
     class LostStartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -274,6 +278,7 @@ class StoreHeartbeatResponse(_message.Message):
     MEMBERSHIP_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VIEW_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FENCE_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -287,12 +292,13 @@ class StoreHeartbeatResponse(_message.Message):
     membership_epoch: int
     view: str
     format_v3: bool
+    format_v4: bool
     timestamp_fence: int
     coordinator_id: str
     address: str
     reach: Reach
     lost_starts: _containers.ScalarMap[int, int]
-    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., format_v4: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class OperationOutcome(_message.Message):
     __slots__ = ("operation_id", "outcome", "detail")
@@ -305,7 +311,7 @@ class OperationOutcome(_message.Message):
     def __init__(self, operation_id: _Optional[int] = ..., outcome: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class LeaderReport(_message.Message):
-    __slots__ = ("region", "leader", "term", "applied_index", "used_bytes", "keys", "reads_per_s", "writes_per_s")
+    __slots__ = ("region", "leader", "term", "applied_index", "used_bytes", "keys", "reads_per_s", "writes_per_s", "unmeasured")
     REGION_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -314,6 +320,7 @@ class LeaderReport(_message.Message):
     KEYS_FIELD_NUMBER: _ClassVar[int]
     READS_PER_S_FIELD_NUMBER: _ClassVar[int]
     WRITES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    UNMEASURED_FIELD_NUMBER: _ClassVar[int]
     region: _meta_pb2.Region
     leader: _meta_pb2.Peer
     term: int
@@ -322,7 +329,8 @@ class LeaderReport(_message.Message):
     keys: int
     reads_per_s: int
     writes_per_s: int
-    def __init__(self, region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., leader: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., applied_index: _Optional[int] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., reads_per_s: _Optional[int] = ..., writes_per_s: _Optional[int] = ...) -> None: ...
+    unmeasured: bool
+    def __init__(self, region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., leader: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., applied_index: _Optional[int] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., reads_per_s: _Optional[int] = ..., writes_per_s: _Optional[int] = ..., unmeasured: bool = ...) -> None: ...
 
 class RegionHeartbeatRequest(_message.Message):
     __slots__ = ("regions",)
@@ -530,13 +538,15 @@ class ListStoresResponse(_message.Message):
     def __init__(self, stores: _Optional[_Iterable[_Union[StoreView, _Mapping]]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreIdentityRequest(_message.Message):
-    __slots__ = ("store_id",)
+    __slots__ = ("store_id", "supports_v4")
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_V4_FIELD_NUMBER: _ClassVar[int]
     store_id: int
-    def __init__(self, store_id: _Optional[int] = ...) -> None: ...
+    supports_v4: bool
+    def __init__(self, store_id: _Optional[int] = ..., supports_v4: bool = ...) -> None: ...
 
 class StoreIdentityResponse(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "heartbeat_number")
+    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "format_v4", "lost", "heartbeat_number")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -544,6 +554,8 @@ class StoreIdentityResponse(_message.Message):
     HEARD_MS_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
     SWITCHES_FORMATS_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     incarnation: int
@@ -552,8 +564,10 @@ class StoreIdentityResponse(_message.Message):
     heard_ms: int
     format_v3: bool
     switches_formats: bool
+    format_v4: bool
+    lost: bool
     heartbeat_number: int
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ..., switches_formats: bool = ..., heartbeat_number: _Optional[int] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ..., switches_formats: bool = ..., format_v4: bool = ..., lost: bool = ..., heartbeat_number: _Optional[int] = ...) -> None: ...
 
 class PublishRootEventRequest(_message.Message):
     __slots__ = ("events",)
@@ -628,7 +642,7 @@ class CoordinatorStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class CoordinatorStatusResponse(_message.Message):
-    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to", "plans_repairs")
+    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to", "plans_repairs", "rooted_replicas")
     class OperationsEndedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -658,6 +672,7 @@ class CoordinatorStatusResponse(_message.Message):
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_UP_TO_FIELD_NUMBER: _ClassVar[int]
     PLANS_REPAIRS_FIELD_NUMBER: _ClassVar[int]
+    ROOTED_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     coordinator_id: str
     lease_holder: bool
     lease: _root_pb2.RootLease
@@ -680,4 +695,5 @@ class CoordinatorStatusResponse(_message.Message):
     address: str
     replicas_up_to: bool
     plans_repairs: bool
-    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: bool = ..., plans_repairs: bool = ...) -> None: ...
+    rooted_replicas: int
+    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: bool = ..., plans_repairs: bool = ..., rooted_replicas: _Optional[int] = ...) -> None: ...

@@ -53,20 +53,24 @@ class Peer(_message.Message):
     def __init__(self, peer_id: _Optional[int] = ..., store_id: _Optional[int] = ..., role: _Optional[_Union[PeerRole, str]] = ...) -> None: ...
 
 class Region(_message.Message):
-    __slots__ = ("region_id", "start_key", "end_key", "epoch", "peers", "state")
+    __slots__ = ("region_id", "start_key", "end_key", "epoch", "peers", "state", "destination", "former_voters")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     START_KEY_FIELD_NUMBER: _ClassVar[int]
     END_KEY_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    DESTINATION_FIELD_NUMBER: _ClassVar[int]
+    FORMER_VOTERS_FIELD_NUMBER: _ClassVar[int]
     region_id: int
     start_key: bytes
     end_key: bytes
     epoch: RegionEpoch
     peers: _containers.RepeatedCompositeFieldContainer[Peer]
     state: RegionState
-    def __init__(self, region_id: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., epoch: _Optional[_Union[RegionEpoch, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., state: _Optional[_Union[RegionState, str]] = ...) -> None: ...
+    destination: _containers.RepeatedScalarFieldContainer[int]
+    former_voters: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, region_id: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., epoch: _Optional[_Union[RegionEpoch, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., state: _Optional[_Union[RegionState, str]] = ..., destination: _Optional[_Iterable[int]] = ..., former_voters: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Store(_message.Message):
     __slots__ = ("store_id", "address", "state")

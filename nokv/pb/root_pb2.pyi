@@ -16,6 +16,8 @@ class RootEventKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ROOT_EVENT_STORE_LEFT: _ClassVar[RootEventKind]
     ROOT_EVENT_ALLOCATOR_FENCED: _ClassVar[RootEventKind]
     ROOT_EVENT_STORE_STARTED: _ClassVar[RootEventKind]
+    ROOT_EVENT_STORE_LOST: _ClassVar[RootEventKind]
+    ROOT_EVENT_STORE_DRAIN_SET: _ClassVar[RootEventKind]
     ROOT_EVENT_REGION_BOOTSTRAPPED: _ClassVar[RootEventKind]
     ROOT_EVENT_REGION_PUBLISHED: _ClassVar[RootEventKind]
     ROOT_EVENT_REGION_TOMBSTONED: _ClassVar[RootEventKind]
@@ -25,6 +27,8 @@ class RootEventKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ROOT_EVENT_PEER_REMOVAL_PLANNED: _ClassVar[RootEventKind]
     ROOT_EVENT_PEER_REMOVED: _ClassVar[RootEventKind]
     ROOT_EVENT_PEER_REMOVAL_CANCELLED: _ClassVar[RootEventKind]
+    ROOT_EVENT_SWAP_BEGUN: _ClassVar[RootEventKind]
+    ROOT_EVENT_SWAP_ENDED: _ClassVar[RootEventKind]
     ROOT_EVENT_SPLIT_PLANNED: _ClassVar[RootEventKind]
     ROOT_EVENT_SPLIT_COMMITTED: _ClassVar[RootEventKind]
     ROOT_EVENT_SPLIT_CANCELLED: _ClassVar[RootEventKind]
@@ -38,15 +42,19 @@ class RootEventKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ROOT_EVENT_HANDOFF_CONFIRMED: _ClassVar[RootEventKind]
     ROOT_EVENT_HANDOFF_CLOSED: _ClassVar[RootEventKind]
     ROOT_EVENT_HANDOFF_REATTACHED: _ClassVar[RootEventKind]
+    ROOT_EVENT_HOLDS_ANNOUNCED: _ClassVar[RootEventKind]
     ROOT_EVENT_CLUSTER_NAMED: _ClassVar[RootEventKind]
     ROOT_EVENT_ROOT_JOINED: _ClassVar[RootEventKind]
     ROOT_EVENT_ROOT_LEFT: _ClassVar[RootEventKind]
     ROOT_EVENT_TRUTH_RECOVERED: _ClassVar[RootEventKind]
+    ROOT_EVENT_REPLICAS_WANTED: _ClassVar[RootEventKind]
 ROOT_EVENT_UNSPECIFIED: RootEventKind
 ROOT_EVENT_STORE_JOINED: RootEventKind
 ROOT_EVENT_STORE_LEFT: RootEventKind
 ROOT_EVENT_ALLOCATOR_FENCED: RootEventKind
 ROOT_EVENT_STORE_STARTED: RootEventKind
+ROOT_EVENT_STORE_LOST: RootEventKind
+ROOT_EVENT_STORE_DRAIN_SET: RootEventKind
 ROOT_EVENT_REGION_BOOTSTRAPPED: RootEventKind
 ROOT_EVENT_REGION_PUBLISHED: RootEventKind
 ROOT_EVENT_REGION_TOMBSTONED: RootEventKind
@@ -56,6 +64,8 @@ ROOT_EVENT_PEER_ADDITION_CANCELLED: RootEventKind
 ROOT_EVENT_PEER_REMOVAL_PLANNED: RootEventKind
 ROOT_EVENT_PEER_REMOVED: RootEventKind
 ROOT_EVENT_PEER_REMOVAL_CANCELLED: RootEventKind
+ROOT_EVENT_SWAP_BEGUN: RootEventKind
+ROOT_EVENT_SWAP_ENDED: RootEventKind
 ROOT_EVENT_SPLIT_PLANNED: RootEventKind
 ROOT_EVENT_SPLIT_COMMITTED: RootEventKind
 ROOT_EVENT_SPLIT_CANCELLED: RootEventKind
@@ -69,10 +79,12 @@ ROOT_EVENT_LEASE_SEALED: RootEventKind
 ROOT_EVENT_HANDOFF_CONFIRMED: RootEventKind
 ROOT_EVENT_HANDOFF_CLOSED: RootEventKind
 ROOT_EVENT_HANDOFF_REATTACHED: RootEventKind
+ROOT_EVENT_HOLDS_ANNOUNCED: RootEventKind
 ROOT_EVENT_CLUSTER_NAMED: RootEventKind
 ROOT_EVENT_ROOT_JOINED: RootEventKind
 ROOT_EVENT_ROOT_LEFT: RootEventKind
 ROOT_EVENT_TRUTH_RECOVERED: RootEventKind
+ROOT_EVENT_REPLICAS_WANTED: RootEventKind
 
 class RootPeer(_message.Message):
     __slots__ = ("node_id", "peer_id", "address", "directory")
@@ -86,8 +98,16 @@ class RootPeer(_message.Message):
     directory: str
     def __init__(self, node_id: _Optional[int] = ..., peer_id: _Optional[int] = ..., address: _Optional[str] = ..., directory: _Optional[str] = ...) -> None: ...
 
+class HoldTimes(_message.Message):
+    __slots__ = ("readers_s", "watchers_s")
+    READERS_S_FIELD_NUMBER: _ClassVar[int]
+    WATCHERS_S_FIELD_NUMBER: _ClassVar[int]
+    readers_s: int
+    watchers_s: int
+    def __init__(self, readers_s: _Optional[int] = ..., watchers_s: _Optional[int] = ...) -> None: ...
+
 class RootEvent(_message.Message):
-    __slots__ = ("kind", "token", "time_ms", "author", "store", "region", "peer", "transition_id", "allocator", "fence", "holder", "era", "lease_until_ms", "id_frontier", "tso_frontier", "address", "lease_ttl_ms", "incarnation", "other", "folded", "cluster_id", "format_v3", "root", "start")
+    __slots__ = ("kind", "token", "time_ms", "author", "store", "region", "peer", "transition_id", "allocator", "fence", "holder", "era", "lease_until_ms", "id_frontier", "tso_frontier", "address", "lease_ttl_ms", "incarnation", "other", "folded", "cluster_id", "format_v3", "root", "start", "format_v4", "drains", "replicas", "holds")
     KIND_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +132,10 @@ class RootEvent(_message.Message):
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
     ROOT_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
+    DRAINS_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_FIELD_NUMBER: _ClassVar[int]
     kind: RootEventKind
     token: _meta_pb2.RootToken
     time_ms: int
@@ -136,7 +160,11 @@ class RootEvent(_message.Message):
     format_v3: bool
     root: RootPeer
     start: int
-    def __init__(self, kind: _Optional[_Union[RootEventKind, str]] = ..., token: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., time_ms: _Optional[int] = ..., author: _Optional[str] = ..., store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., transition_id: _Optional[str] = ..., allocator: _Optional[str] = ..., fence: _Optional[int] = ..., holder: _Optional[str] = ..., era: _Optional[int] = ..., lease_until_ms: _Optional[int] = ..., id_frontier: _Optional[int] = ..., tso_frontier: _Optional[int] = ..., address: _Optional[str] = ..., lease_ttl_ms: _Optional[int] = ..., incarnation: _Optional[str] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., folded: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format_v3: bool = ..., root: _Optional[_Union[RootPeer, _Mapping]] = ..., start: _Optional[int] = ...) -> None: ...
+    format_v4: bool
+    drains: bool
+    replicas: int
+    holds: HoldTimes
+    def __init__(self, kind: _Optional[_Union[RootEventKind, str]] = ..., token: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., time_ms: _Optional[int] = ..., author: _Optional[str] = ..., store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., transition_id: _Optional[str] = ..., allocator: _Optional[str] = ..., fence: _Optional[int] = ..., holder: _Optional[str] = ..., era: _Optional[int] = ..., lease_until_ms: _Optional[int] = ..., id_frontier: _Optional[int] = ..., tso_frontier: _Optional[int] = ..., address: _Optional[str] = ..., lease_ttl_ms: _Optional[int] = ..., incarnation: _Optional[str] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., folded: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format_v3: bool = ..., root: _Optional[_Union[RootPeer, _Mapping]] = ..., start: _Optional[int] = ..., format_v4: bool = ..., drains: bool = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ...) -> None: ...
 
 class RootBatch(_message.Message):
     __slots__ = ("proposer", "request_id", "expected_revision", "events")
@@ -221,17 +249,21 @@ class PendingRangeChange(_message.Message):
     def __init__(self, transition_id: _Optional[str] = ..., merge: bool = ..., target: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ...) -> None: ...
 
 class StoreIncarnation(_message.Message):
-    __slots__ = ("store_id", "number", "token")
+    __slots__ = ("store_id", "number", "token", "lost", "drains")
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    DRAINS_FIELD_NUMBER: _ClassVar[int]
     store_id: int
     number: int
     token: str
-    def __init__(self, store_id: _Optional[int] = ..., number: _Optional[int] = ..., token: _Optional[str] = ...) -> None: ...
+    lost: bool
+    drains: bool
+    def __init__(self, store_id: _Optional[int] = ..., number: _Optional[int] = ..., token: _Optional[str] = ..., lost: bool = ..., drains: bool = ...) -> None: ...
 
 class RootState(_message.Message):
-    __slots__ = ("last", "cluster_epoch", "membership_epoch", "id_fence", "tso_fence", "lease", "stores", "regions", "pending", "sealed", "finished", "era", "pending_ranges", "cluster_id", "incarnations", "roots", "format_v3")
+    __slots__ = ("last", "cluster_epoch", "membership_epoch", "id_fence", "tso_fence", "lease", "stores", "regions", "pending", "sealed", "finished", "era", "pending_ranges", "cluster_id", "incarnations", "roots", "format_v3", "format_v4", "replicas", "holds")
     LAST_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     MEMBERSHIP_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -249,6 +281,9 @@ class RootState(_message.Message):
     INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
     ROOTS_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_FIELD_NUMBER: _ClassVar[int]
     last: _meta_pb2.RootToken
     cluster_epoch: int
     membership_epoch: int
@@ -266,7 +301,10 @@ class RootState(_message.Message):
     incarnations: _containers.RepeatedCompositeFieldContainer[StoreIncarnation]
     roots: _containers.RepeatedCompositeFieldContainer[RootPeer]
     format_v3: bool
-    def __init__(self, last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., cluster_epoch: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., id_fence: _Optional[int] = ..., tso_fence: _Optional[int] = ..., lease: _Optional[_Union[RootLease, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., pending: _Optional[_Iterable[_Union[PendingPeerChange, _Mapping]]] = ..., sealed: _Optional[_Union[RootLease, _Mapping]] = ..., finished: _Optional[_Iterable[_Union[FinishedTransition, _Mapping]]] = ..., era: _Optional[int] = ..., pending_ranges: _Optional[_Iterable[_Union[PendingRangeChange, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., incarnations: _Optional[_Iterable[_Union[StoreIncarnation, _Mapping]]] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., format_v3: bool = ...) -> None: ...
+    format_v4: bool
+    replicas: int
+    holds: HoldTimes
+    def __init__(self, last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., cluster_epoch: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., id_fence: _Optional[int] = ..., tso_fence: _Optional[int] = ..., lease: _Optional[_Union[RootLease, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., pending: _Optional[_Iterable[_Union[PendingPeerChange, _Mapping]]] = ..., sealed: _Optional[_Union[RootLease, _Mapping]] = ..., finished: _Optional[_Iterable[_Union[FinishedTransition, _Mapping]]] = ..., era: _Optional[int] = ..., pending_ranges: _Optional[_Iterable[_Union[PendingRangeChange, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., incarnations: _Optional[_Iterable[_Union[StoreIncarnation, _Mapping]]] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., format_v3: bool = ..., format_v4: bool = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ...) -> None: ...
 
 class RootCheckpoint(_message.Message):
     __slots__ = ("state", "events", "applied_index", "applied_term", "membership")
