@@ -149,6 +149,7 @@ NETWORK_FILES = frozenset(
         "nokv/raftstore/kv/dating.py",
         "nokv/raftstore/control/link.py",
         "nokv/raftstore/upkeep.py",
+        "nokv/raftstore/kv/outcomes.py",
         "nokv/raftstore/kv/reaper.py",
         "nokv/raftstore/merge/small.py",
         "nokv/raftstore/lifecycle/registration.py",

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from nokv.mvcc.requests import CheckStatus, CommitLocks, Forget, Step
-from nokv.mvcc.steps import Answer, Outcome
+from nokv.mvcc.requests import CheckStatus, CommitLocks, Step
+from nokv.mvcc.steps import Answer
 
 if TYPE_CHECKING:
     from nokv.client.cluster import ClusterBackend
@@ -54,17 +54,17 @@ class Unlocker:
         client = self._connected()
         return await client.steps.check_keys(keys, start_ts, client.deadlines.deadline(None), expired=False)
 
-    def commit_later(self, primary: bytes, keys: Sequence[bytes], start_ts: int, commit_ts: int) -> None:
-        """Commit the last keys of a committed transaction in the background, and then remove its outcome record."""
+    def commit_later(self, keys: Sequence[bytes], start_ts: int, commit_ts: int) -> None:
+        """Commit more keys of a committed transaction in the background."""
         client = self._connected()
+        step_for = partial(CommitLocks, start_ts, commit_ts=commit_ts)
+        client.finishing.start(client.steps.everywhere(keys, step_for, client.deadlines.deadline(None)))
 
-        async def commit() -> None:
-            step_for = partial(CommitLocks, start_ts, commit_ts=commit_ts)
-            answers = await client.steps.everywhere(keys, step_for, client.deadlines.deadline(None))
-            if all(answer.outcome is Outcome.DONE for answer in answers):
-                await self.send(Forget(start_ts, [(primary, None)]))
+    async def lock_owners(self) -> set[int]:
+        """Return the start_ts of each transaction that has a lock in any region."""
+        from nokv.client.txn.locks import lock_owners
 
-        client.finishing.start(commit())
+        return await lock_owners(self._connected().sender)
 
     async def catalog(self) -> Catalog:
         """Return the newest catalog of families."""

@@ -19,8 +19,10 @@ from nokv.region import Region
 
 __all__ = [
     "Guard",
+    "PrimaryNotFirst",
     "Refused",
     "Undecided",
+    "guard_commit",
     "guard_finish",
     "guard_prewrite",
     "guard_primary",
@@ -39,6 +41,14 @@ class Undecided(PreconditionFailed):
         super().__init__("the primary key must be committed or rolled back first")
         self.key = key
         self.lock = lock
+
+
+class PrimaryNotFirst(PreconditionFailed):
+    """The commit would record the outcome at another key than `primary`, where no reader looks for it."""
+
+    def __init__(self, primary: bytes) -> None:
+        super().__init__("the primary key must be the first key of its commit")
+        self.primary = primary
 
 
 class Refused(PreconditionFailed):
@@ -88,6 +98,17 @@ def guard_finish(step: Step, decided: bytes | None, view: RegionView) -> None:
     for key, lock in locks.items():
         if lock.primary in undecided_or_parallel:
             _require_decided(key, lock, decided)
+
+
+def guard_commit(step: CommitLocks, decided: bytes | None, view: RegionView) -> None:
+    """Like `guard_finish`. If the step commits the primary key, that must also be its first key."""
+    guard_finish(step, decided, view)
+    for at, key in enumerate(step.keys):
+        lock = lock_of(view, key, step.start_ts)
+        if lock is not None and lock.primary == key:
+            if at:
+                raise PrimaryNotFirst(key)
+            return
 
 
 def guard_whole_commit(step: CommitLocks, others: Answer, decided: bytes | None, view: RegionView) -> None:

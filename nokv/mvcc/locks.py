@@ -17,6 +17,7 @@ from nokv.timestamps import physical_ms
 __all__ = [
     "KIND_DELETE",
     "KIND_PUT",
+    "SCAN_LOCK_OWNERS",
     "Lock",
     "LockedKeys",
     "blocks_reader",
@@ -33,6 +34,8 @@ __all__ = [
     "outcome_key",
 ]
 
+SCAN_LOCK_OWNERS = 10
+"""The flags of a scan command that asks for the transactions with locks (docs/internals/formats/command.md)."""
 KIND_PUT = 1
 KIND_DELETE = 2
 _KIND_OUTCOME = 8

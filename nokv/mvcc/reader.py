@@ -26,6 +26,7 @@ from nokv._ext.cluster.mvcc import (
     committed_many,
     decode_key,
     encode_key,
+    lock_start_ts,
     resolve,
     scan_visible,
     versioned_key,
@@ -237,6 +238,14 @@ class MvccReader:
             for low, high in _spans(start, end, families=families):
                 self._check_range(low, high, ts, passing)
         return pairs, more
+
+    def lock_owners(self, start: bytes, end: bytes) -> Iterator[int]:
+        """Yield the start_ts of each lock on a key in [start, end), and of each range lock of the region."""
+        for range_lock in self._ranges.locks.values():
+            yield range_lock.start_ts
+        for key in self._locked_keys.between(encode_key(start), encode_key(end) if end else None):
+            if (record := self._lock.get(key)) is not None:
+                yield lock_start_ts(record)
 
     def _commits(self, low: bytes, high: bytes, floor: int, reverse: bool) -> Iterator[Pair]:
         """Return the commit records of [low, high). Those below `floor` are left out if the others are known."""

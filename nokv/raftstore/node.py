@@ -38,6 +38,7 @@ from nokv.raftstore.context import Lane
 from nokv.raftstore.control.link import ControlLink
 from nokv.raftstore.control.operations import OperationRunner
 from nokv.raftstore.kv.cleanup import Rider, SendStep
+from nokv.raftstore.kv.outcomes import OutcomeCollector
 from nokv.raftstore.kv.reaper import FinishLock, LockReaper
 from nokv.raftstore.membership.leader import MemberChanges
 from nokv.raftstore.membership.stale_peers import StalePeerChecker
@@ -139,7 +140,7 @@ class StorePorts:
     finish_lock: FinishLock | None = None
     send_step: SendStep | None = None
     client: ClusterPort | None = None
-    """Without it, the store does not offer the service `TxnKv`."""
+    """Without it, the store neither offers the service `TxnKv` nor collects the outcomes of transactions."""
     remove_seed: Callable[[str, Files], None] | None = None
     """Removes the seed snapshot of a promotion from the store's directory, if it has one."""
 
@@ -422,6 +423,8 @@ class StoreNode:
         self.link.start(self._tasks, self.transport)
         if self._ports.finish_lock is not None:
             self._tasks.loop(self._reap_locks(self._ports.finish_lock))
+        if self._ports.client is not None and self._ports.send_step is not None:
+            self._tasks.loop(OutcomeCollector(self.store, self._ports.client.lock_owners, self._ports.send_step).run())
         self.store.cleanup.forward = self._forward
         if self.store.options.merge_after_s:
             self._tasks.loop(self._merge_small())

@@ -105,7 +105,7 @@ def test_large_answers_come_in_parts(client, db):
     assert dict(client.scan(b"big", b"bih", client.timestamp())) == large
 
 
-def test_a_transaction_across_families_leaves_nothing_behind(cluster, client, db, keys):
+def test_a_transaction_across_families(client, db, keys):
     family = db.family("created", create=True)
     primary, other = keys[0], prefix_of(client, "created") + b"k"
     db.put(primary, b"old")
@@ -120,17 +120,25 @@ def test_a_transaction_across_families_leaves_nothing_behind(cluster, client, db
     assert (client.get(primary, commit_ts - 1), client.get(primary, commit_ts)) == (b"old", None)
     assert family.get(b"k") == b"v" * 999
     assert 0 < family.ttl(b"k") <= 600_000
-
-    def is_forgotten():
-        db.compact()  # This flushes the store, so that its directory shows the records.
-        with nokv.open(cluster.get("store-1").workdir, read_only=True, mode="cluster") as stored:
-            assert any(primary in key for key, _ in stored.family("write").scan())
-            return stored.family("lock").get(outcome_key(primary, start_ts)) is None
-
-    until(is_forgotten)
     db.drop_family("created")
     with fails("NOT_FOUND"):
         client.prewrite(client.timestamp(), other, b"v", other)
+
+
+@pytest.mark.long(ci=True)
+def test_an_outcome_is_recorded_at_the_primary_key_and_collected(cluster, client, db, keys):
+    def has_outcome():
+        db.compact()  # This flushes the store, so that its directory shows the records.
+        with nokv.open(cluster.get("store-1").workdir, read_only=True, mode="cluster") as stored:
+            return stored.family("lock").get(outcome_key(primary, start_ts)) is not None
+
+    primary, unnamed = keys
+    start_ts = lock_all(client, [primary, primary + b"+", unnamed])
+    commit_ts = client.timestamp()
+    client.call("KvCommit", primary, start_ts=start_ts, commit_ts=commit_ts, keys=[primary + b"+", primary])
+    assert has_outcome()
+    assert client.get(unnamed, commit_ts) is not None
+    until(lambda: not has_outcome())
 
 
 def test_locks_and_conflicts_are_typed(client, db, keys):

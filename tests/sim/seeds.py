@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
+from tests.sim.cluster.percolator import PERCOLATOR_MUTANTS, PercolatorSim
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.watching import WATCH_MUTANTS, run_watch
 from tests.sim.cluster.world import ClusterReport, ClusterSim
@@ -79,6 +80,11 @@ def _run_ledger(seed: int, mutant: str) -> ClusterReport:
         return LedgerSim(seed).run()
 
 
+def _run_percolator(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, PERCOLATOR_MUTANTS):
+        return PercolatorSim(seed).run()
+
+
 def _run_liveness(seed: int, mutant: str) -> ClusterReport:
     with planted(mutant, LIVENESS_MUTANTS):
         return LivenessSim(seed).run()
@@ -94,6 +100,7 @@ SYSTEMS = {
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),
     "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
+    "percolator": System(_run_percolator, tuple(PERCOLATOR_MUTANTS)),
     "liveness": System(_run_liveness, tuple(LIVENESS_MUTANTS), draws_knobs=False),
     "repair": System(_run_repair, tuple(REPAIR_MUTANTS), draws_knobs=False),
     "watch": System(run_watch, tuple(WATCH_MUTANTS)),

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from nokv._ext.cluster.command import pack_scan
+from nokv._ext.cluster.command import pack_reads, pack_scan
 from nokv.client.routing.attempt import results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
-from nokv.errors import Corruption
-from nokv.mvcc.locks import Lock, decode_lock
+from nokv.errors import Corruption, NotSupported
+from nokv.mvcc.locks import SCAN_LOCK_OWNERS, Lock, decode_lock
 
-__all__ = ["scan_locks"]
+__all__ = ["lock_owners", "scan_locks"]
 
 
 async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
@@ -32,3 +32,27 @@ async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
         low = await sender.at(low, read, deadline)
         if not low or len(found) >= limit:
             return found
+
+
+async def lock_owners(sender: Sender) -> set[int]:
+    """Return the start_ts of the transactions that have locked a key or a range. Raise unless every region answers.
+
+    The regions are read in key order, so a lock that exists during the whole call is found despite splits and merges.
+    """
+    owners: set[int] = set()
+    low = b""
+
+    async def read(route: Route) -> bytes:
+        commands = pack_reads([(low, b"", 0, SCAN_LOCK_OWNERS)])
+        answer = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
+        (result,) = results_of(answer[1], 1)
+        if not isinstance(result, bytes):
+            raise NotSupported(f"the leader of region {route.region.region_id} is too old to list its range locks")
+        owners.update(int.from_bytes(result[at : at + 8], "big") for at in range(0, len(result), 8))
+        return route.region.end_key
+
+    while True:
+        deadline = sender.deadlines.deadline(None)
+        low = await sender.at(low, read, deadline)
+        if not low:
+            return owners

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
-from itertools import count, islice
+from itertools import count
 
+from nokv._ext.cluster.mvcc import decode_key
 from nokv.errors import NoKVError
-from nokv.mvcc.locks import Lock, LockedKeys, decode_lock
-from nokv.mvcc.steps import scan_locks
+from nokv.mvcc.locks import Lock, LockedKeys, decode_lock, is_lock, lock_key
+from nokv.mvcc.view import FAMILY_LOCK, Pair
 from nokv.raftstore.applier import Applier
 
 __all__ = ["FinishLock", "LockReaper"]
@@ -25,6 +26,8 @@ RANGE_CHECKS = 10
 """A store without locked keys checks its regions for range locks once in this many rounds."""
 LOCKS_PER_CHECK = 256
 """Maximum number of live locks that one round skips in a region. The next round continues after them."""
+RECORDS_PER_CHECK = 8192
+"""The same limit for all records, because outcomes pile up between the locks while any region is down."""
 
 
 class LockReaper:
@@ -63,16 +66,27 @@ class LockReaper:
     async def _check(self, applier: Applier, cursor: bytes) -> None:
         alive: set[int] = set()
         while (region := applier.region) is not None:
-            locks = list(
-                islice(scan_locks(applier.view, max(cursor, region.start_key), region.end_key), LOCKS_PER_CHECK)
-            )
+            high = lock_key(region.end_key) if region.end_key else None
+            stored = applier.view.family(FAMILY_LOCK).scan(max(cursor, lock_key(region.start_key)), high)
+            locks, next_cursor = _first_locks(stored)
             now_ms = self._time_ms()
             expired = [(key, lock) for key, lock in locks if lock.expires_ms() < now_ms and lock.start_ts not in alive]
             if not expired:
-                if len(locks) == LOCKS_PER_CHECK:
-                    self._cursors[applier] = locks[-1][0] + b"\0"
+                if next_cursor is not None:
+                    self._cursors[applier] = next_cursor
                 return
             key, lock = expired[0]
             if await self._finish(key, lock, 0):
                 alive.add(lock.start_ts)
-            cursor = key + b"\0"
+            cursor = lock_key(key) + b"\0"
+
+
+def _first_locks(stored: Iterable[Pair]) -> tuple[list[tuple[bytes, Lock]], bytes | None]:
+    """Return the locks for one check, and the stored key at which the next begins, or None if there are no more."""
+    locks = []
+    for seen, (stored_key, record) in enumerate(stored, 1):
+        if is_lock(record):
+            locks.append((decode_key(stored_key), decode_lock(record)))
+        if len(locks) == LOCKS_PER_CHECK or seen == RECORDS_PER_CHECK:
+            return locks, stored_key + b"\0"
+    return locks, None

@@ -14,7 +14,7 @@ from nokv._ext.cluster.command import PackedPairs
 from nokv._ext.cluster.mvcc import Budget
 from nokv.errors import KeyLocked
 from nokv.mvcc.counting import present_version
-from nokv.mvcc.locks import encode_lock
+from nokv.mvcc.locks import SCAN_LOCK_OWNERS, encode_lock
 from nokv.mvcc.steps import scan_locks
 
 if TYPE_CHECKING:
@@ -49,6 +49,8 @@ def run_scan(
     It yields after each step that has found nothing. Only a caller whose view is a snapshot may resume it.
     """
     start, end, limit, flags = command
+    if flags == SCAN_LOCK_OWNERS:
+        return (yield from _lock_owners(reader, start, end))
     if flags & LOCKS:
         return _locks(view, start, end, limit)
     keys_only, reverse = bool(flags & KEYS_ONLY), bool(flags & REVERSE)
@@ -84,6 +86,15 @@ def run_scan(
         for key, value in found:
             pairs.append(key, present_version(view, key, now_ms, ts).to_bytes(8, "big") + value)
     return pairs, more
+
+
+def _lock_owners(reader: MvccReader, start: bytes, end: bytes) -> Generator[None, None, bytes]:
+    owners: set[int] = set()
+    for count, start_ts in enumerate(reader.lock_owners(start, end), 1):
+        owners.add(start_ts)
+        if count % ROWS_PER_STEP == 0:
+            yield
+    return b"".join(start_ts.to_bytes(8, "big") for start_ts in sorted(owners))
 
 
 def _locks(view: ReadView, start: bytes, end: bytes, limit: int) -> PackedResult:

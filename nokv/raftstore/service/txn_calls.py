@@ -22,7 +22,7 @@ from nokv._ext.rpc.metering import TimedReply
 from nokv.errors import Busy, KeyLocked, NoKVError, NotFound, UsageError
 from nokv.keyspace import PLAIN_NAME, Catalog, check_family_name, in_area
 from nokv.mvcc import guards
-from nokv.mvcc.guards import Guard, Refused, Undecided
+from nokv.mvcc.guards import Guard, PrimaryNotFirst, Refused, Undecided
 from nokv.mvcc.locks import Lock, encode_lock
 from nokv.mvcc.requests import (
     CheckStatus,
@@ -62,7 +62,7 @@ _READS = ("KvGet", "KvBatchGet", "KvScan")
 
 
 class ClusterPort(Protocol):
-    """The requests that the service makes to regions which any store may lead."""
+    """The requests that a store makes to regions which any store may lead."""
 
     async def catalog(self) -> Catalog:
         """Return the newest catalog of families."""
@@ -80,8 +80,12 @@ class ClusterPort(Protocol):
         """Find out whether a transaction has locked all of these keys, without changing anything."""
         ...
 
-    def commit_later(self, primary: bytes, keys: Sequence[bytes], start_ts: int, commit_ts: int) -> None:
-        """Commit the last keys of a committed transaction in the background, and then remove its outcome record."""
+    def commit_later(self, keys: Sequence[bytes], start_ts: int, commit_ts: int) -> None:
+        """Commit more keys of a committed transaction in the background."""
+        ...
+
+    async def lock_owners(self) -> set[int]:
+        """Return the start_ts of each transaction that has a lock in any region."""
         ...
 
 
@@ -202,16 +206,26 @@ class _TxnCall:
         await self._check_keys(keys + others)
         await self._check_timestamps(request, commit_ts=commit_ts)
 
-        step = CommitLocks(start_ts, wire.without_values(keys), commit_ts=commit_ts, records_outcome=bool(others))
-        guard = partial(guards.guard_finish, step)
-        if others:
-            guard = partial(guards.guard_whole_commit, step, await self._cluster.check_keys(others, start_ts))
-        answer = await self._finish(request, step, guard, commit_ts)
+        try:
+            answer = await self._commit(request, keys, others)
+        except PrimaryNotFirst as misplaced:
+            keys.remove(misplaced.primary)
+            answer = await self._commit(request, [misplaced.primary, *keys], others)
         if answer.outcome is not Outcome.DONE:
             return pb.KvCommitResponse(error=wire.txn_error(answer))
         if others:
-            self._cluster.commit_later(keys[0], others, start_ts, answer.ts)
+            self._cluster.commit_later(others, start_ts, answer.ts)
         return pb.KvCommitResponse(commit_ts=answer.ts)
+
+    async def _commit(self, request: pb.KvCommitRequest, keys: list[bytes], others: list[bytes]) -> Answer:
+        # The transaction may have locks that its caller does not name, so only kv/outcomes.py removes the outcome.
+        step = CommitLocks(
+            request.start_ts, wire.without_values(keys), commit_ts=request.commit_ts, records_outcome=True
+        )
+        guard = partial(guards.guard_commit, step)
+        if others:
+            guard = partial(guards.guard_whole_commit, step, await self._cluster.check_keys(others, request.start_ts))
+        return await self._finish(request, step, guard, request.commit_ts)
 
     async def KvBatchRollback(self, request: pb.KvBatchRollbackRequest) -> pb.KvBatchRollbackResponse:
         wire.check_count("keys", request.keys, 1, wire.KEYS_MAX)
@@ -243,6 +257,8 @@ class _TxnCall:
             return Answer(Outcome.ALIVE, key=key, lock=encode_lock(lock))
         if _commit_ts_of(status) != commit_ts:
             return status
+        if isinstance(step, CommitLocks):
+            step = replace(step, records_outcome=False)  # The primary key has the outcome already.
         answer = await self._step(request, step, partial(guard, lock.primary))
         if answer.outcome is Outcome.TOO_EARLY:
             raise UsageError(

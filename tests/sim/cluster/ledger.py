@@ -282,9 +282,11 @@ class Absences:
 class LedgerSim(ClusterSim):
     """One schedule. Most have fewer stores than other schedules, because they last much longer."""
 
+    store_counts: tuple[int, ...] = (1, 2, 1, 3)
+
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        for store in self.stores[(1, 2, 1, 3)[seed % 4] :]:
+        for store in self.stores[self.store_counts[seed % len(self.store_counts)] :]:
             self.stores.remove(store)
             del self.processes[store.node_id]
         self.ledger = Ledger()

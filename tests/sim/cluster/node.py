@@ -215,7 +215,7 @@ class StoreProcess(Process):
         """Add the client with which the store finishes transactions."""
         unlocker = Unlocker(self.coordinators, None)
         unlocker._client = connect(self.rpc, life, self.coordinators, random.Random(self.node_id)).backend
-        return replace(ports, finish_lock=unlocker.finish, send_step=unlocker.send)
+        return replace(ports, finish_lock=unlocker.finish, send_step=unlocker.send, client=unlocker)
 
     def _store_ports(self, life: Life) -> StorePorts:
         def server(_message_bytes_max: int, cluster: ClusterId) -> Any:

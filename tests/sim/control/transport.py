@@ -20,6 +20,7 @@ import errno
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from nokv.errors import WrongCluster
@@ -149,6 +150,15 @@ class RpcServer:
     def add_registered_method_handlers(self, service: str, handlers: dict[str, Any]) -> None:
         for name, handler in handlers.items():
             self.handlers[f"/{service}/{name}"] = handler
+
+    def add_method(
+        self, path: str, behavior: Any, *, response_streaming: bool, deserialize: Any, serialize: Any
+    ) -> None:
+        """Register a unary method. Those that write to their call are not simulated, and answer UNIMPLEMENTED."""
+        if not response_streaming:
+            self.handlers[path] = SimpleNamespace(
+                unary_unary=behavior, request_deserializer=deserialize, response_serializer=serialize
+            )
 
     async def start(self) -> None:
         self._network.servers[self._address] = self
