@@ -547,10 +547,36 @@ class DB(Core, DirectoryMapping):
             return export_tables(self._versions, directory, ranges, snapshot.sequence, version=version, link=True)
 
     def _has_entries(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
-        """Return True if a table has anything in these ranges, even a delete. Linked tables are refused there."""
+        """Return True if these ranges have a value, a range delete, or a delete in a table.
+
+        Linked tables are refused there."""
         from nokv.engine.tree.ingest import has_entries
 
-        return has_entries(self._versions, ranges)
+        view = self._view
+        if has_entries(self._versions, [part for mem in (view.mem, *view.immutables) for part in mem.ranges()], ranges):
+            return True
+        return any(list(self.family(name).scan(start, end, values=False, limit=1)) for name, start, end in ranges)
+
+    def _clear_ranges(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> None:
+        """Delete the contents of these ranges without logging that, and start the flush that frees their tables."""
+        batch = self._new_batch()
+        for name, start, end in ranges:
+            if self._has_entries([(name, start, end)]):
+                batch.delete_range(start, end, self.family(name))
+        if len(batch):
+            self.write(batch, log=False)
+            self._writable().writer.flush_soon(self)
+
+    def _prepare_ingest(self, tables: int) -> None:
+        """Compact and flush on this thread, so that an ingest of this many tables is quick and stalls no writer."""
+        self._writable().writer.room_for_tables(self, tables)
+        self.flush()
+
+    def _replace_ranges(
+        self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], groups: Sequence[Sequence[str | CheckedTable]]
+    ) -> None:
+        """Like `ingest_sst`, and delete the older contents of `ranges` in the same atomic step."""
+        self._access.undisturbed(partial(self._ingest, [[], *groups], ranges))
 
     def _link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every live table into `directory`. The errors are those of `export_sst`."""
@@ -596,7 +622,11 @@ class DB(Core, DirectoryMapping):
         self._access.check_not_inside()
         self._access.undisturbed(partial(self._ingest, groups))
 
-    def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
+    def _ingest(
+        self,
+        groups: Sequence[Sequence[str | CheckedTable]],
+        cleared: Sequence[tuple[str, bytes | None, bytes | None]] = (),
+    ) -> None:
         from nokv.engine.tree.ingest import check_groups, first_sequence, ingest_tables
 
         checked = check_groups(self._writable().versions, groups)  # before the flush, which changes the directory
@@ -608,7 +638,7 @@ class DB(Core, DirectoryMapping):
                 first = first_sequence(checked, self.sequence)
                 sequences = list(range(first, first + len(groups)))
                 step = "ingest"
-                ingest_tables(background.versions, checked, sequences)
+                ingest_tables(background.versions, checked, sequences, cleared)
                 self._expiring = self._expiring or background.versions.expiring
                 self._family_count = max(self._family_count, max(background.versions.families.values()) + 1)
                 background.compactor.show(self)

@@ -141,7 +141,7 @@ class Replicas:
     def remove_peer(self, peer: StorePeer, region: Region) -> None:
         """Remove a replica that is no longer a member of its region.
 
-        The tombstone is made durable first, and then the log is removed. The data is deleted later, in small batches.
+        The tombstone is made durable first, and then the log is removed. The data is deleted at the next tick.
         """
         self._owner.keep_changes(peer.region_id)
         peer.mark_removed()
@@ -165,7 +165,6 @@ class Replicas:
         region = self._store.meta.region(lost.region_id)
         if region is not None and self._store.router.find(lost.region_id) is None:
             self._owner.keep_changes(lost.region_id)
-            # Since it was lost, a part of its range may have come back as another region, with data of its own.
-            self._store.removed.add(region, lost.peer_id, clear=not self._store.router.overlapping(region))
+            self._store.removed.add(region, lost.peer_id)
             self._store.raftlog.remove(lost.region_id)
         self._store.lost.settled(lost.region_id)

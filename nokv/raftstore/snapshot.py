@@ -83,6 +83,7 @@ class SnapshotFile:
     crc32c: int
     entries: int = 0
     linked: bool = False  # a table of the sender as it is, which only a store without entries in the range can take
+    ingested: bool = False  # a linked table that is an external one
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,13 +150,15 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
         body["undated"] = [list(span) for span in manifest.undated]
     if manifest.linked:
         body["linked"] = manifest.linked
+    if ingested := [file.name for file in manifest.files if file.ingested]:
+        body["ingested"] = ingested
     text = json.dumps(body, sort_keys=True, separators=(",", ":"))
     outer = {"format": _format_of(body), "crc32c": crc32c(text.encode()), "manifest": body}
     return json.dumps(outer, indent=1).encode() + b"\n"
 
 
 def _format_of(body: dict[str, Any]) -> int:
-    return 2 if "linked" in body else 1
+    return 3 if "ingested" in body else 2 if "linked" in body else 1
 
 
 def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> SnapshotManifest:
@@ -180,11 +183,12 @@ def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> Sna
 
 def _manifest(body: dict[str, Any]) -> SnapshotManifest:
     region = body["region"]
-    linked = set(body.get("linked", ()))
+    linked, ingested = set(body.get("linked", ())), set(body.get("ingested", ()))
     files = tuple(
-        SnapshotFile(str(n), _natural(s), _natural(c), _natural(e), n in linked) for n, s, c, e in body["files"]
+        SnapshotFile(str(n), _natural(s), _natural(c), _natural(e), n in linked, n in ingested)
+        for n, s, c, e in body["files"]
     )
-    if not linked <= {file.name for file in files}:
+    if not ingested <= linked <= {file.name for file in files}:
         raise ValueError("a linked table is not among the files")
     if len(files) > FILES_MAX or len({file.name for file in files}) != len(files):
         raise ValueError("too many files, or a name twice")
@@ -254,7 +258,7 @@ def export_region(
         max_ts=applied.max_ts,
         conf_state=applied.conf_state,
         families={name: db.family(name).id for name in (*MVCC_FAMILIES, *promoted_families(view))},
-        files=tuple(SnapshotFile(f.name, f.size, f.crc32c, f.entries, f.linked) for f in exported),
+        files=tuple(SnapshotFile(f.name, f.size, f.crc32c, f.entries, f.linked, f.ingested) for f in exported),
         collected_ts=read_collected(view, region.region_id),
         kept=read_kept(view, region.region_id),
         merged=merged,
@@ -330,6 +334,12 @@ class _Export:
     ticks_left: int
     sending: int = 0
     offered: set[int] = field(default_factory=set)  # the peers that it was sent to
+
+    def is_useful(self, peer: StorePeer) -> bool:
+        """Return False if the region has changed, or if all its members have come as far as this export."""
+        if not peer.hosted or peer.region.epoch != self.manifest.region.epoch:
+            return False
+        return any(progress.match < self.manifest.applied_index for progress in peer.raw.state.progress.values())
 
 
 @dataclass(slots=True)
@@ -464,7 +474,7 @@ class RegionSnapshots:
         def close() -> None:
             ready.sending -= 1
             if ready.sending == 0 and self._ready.get(region_id) is not ready:
-                self._remove_directory(directory)
+                self._remove_export(directory)
 
         return SnapshotPayload(ready.snapshot.data, manifest.total_bytes, lambda: contents, close, open_file)
 
@@ -472,7 +482,16 @@ class RegionSnapshots:
         """Forget the export. Its files are removed when the last transfer of them ends."""
         ready = self._ready.pop(region_id, None)
         if ready is not None and ready.sending == 0:
-            self._remove_directory(ready.directory)
+            self._remove_export(ready.directory)
+
+    def _remove_export(self, directory: str) -> None:
+        """Remove an export in the background, because freeing its files takes time."""
+
+        def done(_result: object, error: BaseException | None) -> None:
+            if error is not None:
+                logger.warning("%s keeps its disk space until the next start: %s", directory, error)
+
+        self._store.background(lambda: self._remove_directory(directory), done)
 
     # -- receiver -----------------------------------------------------------------------------------------------------
     def begin(self, offer: SnapshotOffer, /) -> SnapshotStaging:
@@ -520,12 +539,11 @@ class RegionSnapshots:
         self._files.makedirs(directory)
         return directory
 
-    def prepare(self, verify: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
-        """Run `verify` in the background, and flush, so that little is left for the loop to do in `publish`."""
+    def prepare(self, verify: Callable[[], list[CheckedTable]], done: Callable[[BaseException | None], None]) -> None:
+        """Run `verify` and make room for its tables in the background, so that little is left to do in `publish`."""
 
         def work() -> None:
-            verify()
-            self._store.db.flush()
+            self._store.db._prepare_ingest(len(verify()))
 
         self._store.background(work, lambda _, error: done(error), Lane.INSTALLS)
 
@@ -581,9 +599,6 @@ class RegionSnapshots:
             metadata.index, metadata.term, manifest.max_ts, True, metadata.conf_state, manifest.undated
         )
         groups: list[Sequence[str | CheckedTable]] = []
-        deletions = self.staging_directory(peer.region_id)
-        if cleared := self._write_tombstones(deletions, manifest.region):
-            groups.append(cleared)
         for linked in (True, False):  # the rewritten tables hold the newer versions
             if tables := [table for table in staged.tables if table.linked is linked]:
                 groups.append(tables)
@@ -609,25 +624,15 @@ class RegionSnapshots:
         write_external(self._files, meta_path, rows, families=self._store.db.families() | manifest.families)
         groups.append([meta_path])
         self._store.failpoint("snapshot-before-publish")
-        self._store.db.ingest_sst(groups)
+        self._store.db._replace_ranges(region_ranges(self._store.db, manifest.region), groups)
+        self._store.failpoint("snapshot-after-publish")
         self._merges.installed(merged, replaced)
         if gap is not None:
             self._children.gap_made(gap)
         self._garbage.opened(peer)
         self.installs += 1
-        self._remove_directory(deletions)
         self._remove_directory(directory)
         return manifest.region, applied
-
-    def _write_tombstones(self, directory: str, region: Region) -> list[str]:
-        """Write tables that delete every key now in the region's ranges, and return their paths."""
-        db = self._store.db
-        ranges = region_ranges(db, region)
-        if not any(
-            True for name, start, end in ranges for _ in db.family(name).scan(start, end, values=False, limit=1)
-        ):
-            return []
-        return [os.path.join(directory, table.name) for table in db.export_sst(directory, ranges, tombstones=True)]
 
     # -- housekeeping -------------------------------------------------------------------------------------------------
     def tick(self) -> None:
@@ -635,8 +640,7 @@ class RegionSnapshots:
         for region_id, ready in list(self._ready.items()):
             ready.ticks_left -= 1
             peer = self._store.router.find(region_id)
-            outdated = peer is None or not peer.hosted or peer.region.epoch != ready.manifest.region.epoch
-            if outdated or (ready.ticks_left <= 0 and ready.sending == 0):
+            if peer is None or not ready.is_useful(peer) or (ready.ticks_left <= 0 and ready.sending == 0):
                 self._retire(region_id)
         for key, staged in list(self._staged.items()):
             staged.ticks_left -= 1

@@ -117,10 +117,9 @@ class RegionStore(StoreContext):
         self.snapshots.open()
         posture = self.diagnostics.restart
         posture.raft_group_count = len(self.raftlog.group_ids())
-        regions = self.meta.regions()
         for region in self.meta.all_regions():
             if region.state is RegionState.TOMBSTONE:
-                self.removed.found(region, clear=not any(region.overlaps(other) for other in regions))
+                self.removed.found(region, clear=True)
                 if self.raftlog.has_group(region.region_id):
                     self.raftlog.group(region.region_id).remove()
                 continue

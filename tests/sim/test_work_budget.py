@@ -1,7 +1,4 @@
-"""No step on a store's event loop grows with the stored data. The simulator counts the rows of each step.
-
-It sees every scan. It does not see the passes over table files that install a snapshot, which still run in one step.
-"""
+"""No step on a store's event loop grows with the stored data. The simulator counts the rows of each step."""
 
 from __future__ import annotations
 
@@ -15,7 +12,6 @@ from nokv.engine.db import DB
 from nokv.engine.handles import Family, Snapshot, SnapshotFamily
 from nokv.mvcc import ranges
 from nokv.raftstore.kv import scans
-from nokv.raftstore.membership import removal
 from tests.sim.cluster.node import SimTasks
 from tests.sim.cluster.stage import Stage, play
 from tests.sim.control.host import VirtualLoop
@@ -150,7 +146,6 @@ def test_a_scan_jumps_over_a_deleted_range(rewritten: int, monkeypatch: pytest.M
 )
 def test_no_step_reads_more_than_its_budget(script: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scans, "ROWS_PER_STEP", ROWS)
-    monkeypatch.setattr(removal, "CLEAR_KEYS_PER_TICK", ROWS)
     meter = Meter(monkeypatch)
 
     async def loaded(stage: Stage) -> None:

@@ -17,7 +17,7 @@ from nokv.engine.access import Access, lacks_space, without_tracebacks
 from nokv.engine.background.cleaner import Cleaner, unflushed
 from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.compaction.cleanup import FLUSH
-from nokv.engine.compaction.picker import Compaction
+from nokv.engine.compaction.picker import Compaction, merge_into
 from nokv.engine.compaction.purge import covered_tables, hidden_ranges, step_bytes
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
@@ -105,6 +105,23 @@ class Compactor:
                 return
             self.show(store)
 
+    def shrink_level0(self, store: WritableStore, files: int) -> None:
+        """Compact on this thread until level 0 has at most `files` tables, although it may be within its bound."""
+        versions = self._versions
+
+        def step(snapshots: Iterable[int], expired_ms: int, _after_step: Callable[[], None]) -> bool:
+            levels = versions.current.files()
+            if len(levels[0]) <= files or self._drop_deleted(store):
+                return False
+            merge = merge_into(levels, levels[0], 1, "tables are about to be ingested")
+            return versions.maybe_compact(snapshots, expired_ms, cleanup=merge, first=True)
+
+        before = None
+        while len(versions.current.levels[0]) > files and versions.compactions != before:
+            before = versions.compactions
+            with self._turn():
+                self.merge(store, step)
+
     def clean_for_close(self, store: WritableStore, flush: Callable[[], None]) -> None:
         """Remove garbage on this thread if there is very much of it. The store's threads have ended."""
         versions = self._versions
@@ -166,6 +183,8 @@ class Compactor:
             self._access.compaction.release()
 
     def _step(self, store: WritableStore) -> bool:
+        if self._drop_deleted(store):
+            return True
         versions = self._versions
         began, before = self._clock.monotonic_ns(), versions.compacted_bytes_read
         loaded = self.load.tables_for_compaction
@@ -181,6 +200,20 @@ class Compactor:
         if more:
             versions.remove_inputs()  # otherwise the next flush removes them, which delays writers
         return more
+
+    def _drop_deleted(self, store: WritableStore) -> bool:
+        """Remove the tables that flushed range deletes cover wholly, unread. Return True if there were any.
+
+        Only a replicated store looks for them before each step, because its range deletes are few and large."""
+        if len(self._wal.retainers) == 1 or not self._versions.current.ranges():
+            return False
+        covered = covered_tables(self._versions.current, (), min([store.sequence, *store._snapshot_sequences()]))
+        if not covered:
+            return False
+        self._versions.drop_tables(covered)
+        del covered
+        self._free_inputs(store)
+        return True
 
     def _pick_cleanup(self, store: WritableStore) -> Compaction | None:
         step = self.cleaner.pick(store)

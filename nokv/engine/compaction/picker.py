@@ -12,7 +12,7 @@ urgent, `pick_oversized` therefore sizes them from the bottom, each at a `level_
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from nokv.engine.manifest.edit import FileMeta
@@ -119,25 +119,29 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
     return _relieve(levels, best, f"level {best} is at {best_score:.2f} of its bound")
 
 
-def pick_sinking(levels: Levels, arrived: Container[int]) -> Compaction | None:
-    """Return a move of `arrived` tables from level 0 to the deepest level that may hold them."""
-    depths = {table: _depth(levels, table) for table in levels[0] if table.number in arrived}
+def pick_sinking(levels: Levels, arrived: Mapping[int, bool]) -> Compaction | None:
+    """Return a move of `arrived` tables from level 0 to the deepest level that may hold them.
+
+    `arrived` has the numbers of the ingested tables that need no merge, each with True if the table is linked."""
+    depths = {
+        table: _depth(levels, table, linked=arrived[table.number]) for table in levels[0] if table.number in arrived
+    }
     level = max(depths.values(), default=0)
     if level < 2:
         return None
     return Compaction(tuple(table for table in depths if depths[table] == level), level, False, True, True, "ingested")
 
 
-def _depth(levels: Levels, table: FileMeta) -> int:
+def _depth(levels: Levels, table: FileMeta, *, linked: bool) -> int:
     """Return the deepest level to which a table of level 0 can move.
 
-    A linked table may pass any table, because the directory had none of its keys when it was ingested. An external
+    A linked table may pass any table, because the directory had none of its keys when it was ingested. Any other
     table stays above all older ones that it overlaps."""
     gaps = [not overlapping(files, table.smallest, table.largest) for files in levels[1:]]
-    if table.global_sequence is None:
+    if linked:
         return max((level for level, free in enumerate(gaps, 1) if free), default=0)
     beside = touching(levels[0], table.smallest, table.largest + b"\0")
-    return 0 if any(other.min_sequence < table.global_sequence for other in beside) else [*gaps, False].index(False)
+    return 0 if any(other.min_sequence < table.min_sequence for other in beside) else [*gaps, False].index(False)
 
 
 def _relieve(levels: Levels, level: int, reason: str) -> Compaction:

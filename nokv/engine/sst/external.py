@@ -5,7 +5,8 @@ The directory that takes it in gives it one sequence as a whole (`FileMeta.globa
 rewritten. Exports use table format 2, because the receiver may run an older release.
 
 An export may also *link* tables of the directory, which then travel as they are, with their own sequences. These mean
-nothing beside the receiver's, so it takes such a table only where it has no entry at all.
+nothing beside the receiver's, so it takes such a table only where it has no entry at all. A linked table that was
+ingested as an external one has no sequences, and gets a new one from each receiver.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
-from nokv.engine.compaction.picker import overlapping
+from nokv.engine.compaction.picker import touching
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import join, table_name, table_number
@@ -47,6 +48,7 @@ __all__ = [
     "key_bounds",
     "open_linked",
     "place",
+    "touches",
     "write_external",
 ]
 
@@ -66,10 +68,12 @@ class ExportedFile:
     smallest: bytes
     largest: bytes
     linked: bool = False
+    ingested: bool = False  # it is linked, and has come to the exporting directory as an external table
 
     @classmethod
     def of(cls, name: str, meta: FileMeta, *, linked: bool = False) -> ExportedFile:
-        return cls(name, meta.size, meta.crc32c, meta.entries, meta.smallest, meta.largest, linked)
+        ingested = linked and meta.global_sequence is not None
+        return cls(name, meta.size, meta.crc32c, meta.entries, meta.smallest, meta.largest, linked, ingested)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,23 +123,43 @@ def key_bounds(ranges: Sequence[tuple[int, bytes | None, bytes | None]]) -> list
     return bounds
 
 
+def touches(version: Version, first: bytes, last: bytes | None) -> bool:
+    """Return True if a table has a value, a delete or a range delete in first <= family || user key < last."""
+    cursor = version.cursor()
+    cursor.seek(first + LOWEST_TRAILER)
+    if cursor.valid and (last is None or cursor.entry[0] < last):
+        return True
+    return any(ranges.cut(first, last) for ranges in version.ranges())
+
+
 def _linkable(version: Version, bounds: Sequence[tuple[bytes, bytes | None]], sequence: int) -> list[Table]:
-    """Return the tables that lie wholly within `bounds`, hold the oldest versions of their keys, and need no other
+    """Return disjoint tables that lie wholly within `bounds`, hold the oldest versions of their keys, and need no other
     file. Whatever else a reader at `sequence` sees of these keys can be written into tables above them."""
-    metas, deleted = version.files(), version.ranges()
+    deleted, chosen = version.ranges(), list[Table]()
 
     def qualifies(table: Table) -> bool:
-        meta = table.meta
+        meta, end = table.meta, table.meta.largest + b"\0"
         return (
             any(first <= meta.smallest and (last is None or meta.largest < last) for first, last in bounds)
-            and meta.global_sequence is None
+            and table.properties["external"] == (meta.global_sequence is not None)
             and meta.max_sequence <= sequence
             and not table.properties["value_files"]
-            and not any(overlapping(deeper, meta.smallest, meta.largest) for deeper in metas[meta.level + 1 :])
-            and not any(ranges.cut(meta.smallest, meta.largest + b"\0") for ranges in deleted)
+            and not any(ranges.cut(meta.smallest, end) for ranges in deleted)
+            and not touching([other.meta for other in chosen], meta.smallest, end)
+            and not touches(_below(version, table), meta.smallest, end)
         )
 
-    return [table for level in version.levels[1:] for table in level if qualifies(table)]
+    for level in reversed(version.levels):
+        for table in level:
+            if qualifies(table):
+                chosen.append(table)
+    return chosen
+
+
+def _below(version: Version, table: Table) -> Version:
+    """Return the tables that a reader asks after `table`."""
+    level0, level = version.levels[0], table.meta.level
+    return Version([() if level else level0[level0.index(table) + 1 :], *version.levels[level + 1 :]])
 
 
 def export(
@@ -262,7 +286,7 @@ def open_linked(files: Files, path: str, checksum: int) -> CheckedTable:
     data = _content(files, path)
     table = Table(data, path, BlockCache(0))
     p = table.properties
-    if p["external"] or p["value_files"] or p["range_deletes"] or p["max_sequence"] > LINKED_SEQUENCE_MAX:
+    if p["value_files"] or p["range_deletes"] or p["max_sequence"] > (0 if p["external"] else LINKED_SEQUENCE_MAX):
         raise Corruption("a table that no export would link", path=path)
     return CheckedTable(table, memoryview(data).nbytes, checksum, linked=True)
 
@@ -340,7 +364,7 @@ def ingested_meta(checked: CheckedTable, number: int, sequence: int) -> FileMeta
         entries=p["entries"],
         smallest=p["smallest"],
         largest=p["largest"],
-        min_sequence=p["min_sequence"] if checked.linked else sequence,
-        max_sequence=p["max_sequence"] if checked.linked else sequence,
-        global_sequence=None if checked.linked else sequence,
+        min_sequence=sequence if p["external"] else p["min_sequence"],
+        max_sequence=sequence if p["external"] else p["max_sequence"],
+        global_sequence=sequence if p["external"] else None,
     )

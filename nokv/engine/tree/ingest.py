@@ -8,11 +8,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
+from nokv._ext.base.batch import KEY_BYTES_LIMIT
+from nokv._ext.base.ranges import Ranges
 from nokv._ext.read.version import Version
 from nokv.engine.manifest.edit import FileMeta, VersionEdit
 from nokv.engine.sst import external
 from nokv.engine.sst.external import CheckedTable, ExportedFile
 from nokv.engine.sst.table import join, table_name
+from nokv.engine.sst.writing import write_table
 from nokv.engine.tree.values import value_name
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import may_link
@@ -22,6 +25,7 @@ __all__ = ["check_groups", "export_tables", "first_sequence", "has_entries", "in
 
 SINKING_SHARE = 16
 """A table that comes with linked ones skips the merges of the upper levels if it has this share of `table_bytes`."""
+AFTER_ALL_KEYS = b"\xff" * (KEY_BYTES_LIMIT + 1) + b"\0"
 
 
 def export_tables(
@@ -77,18 +81,20 @@ def link_tables(versions: VersionSet, directory: str) -> list[ExportedFile]:
     return linked
 
 
-def has_entries(versions: VersionSet, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
-    """Return True if a table has a value, a delete or a range delete in one of the (family, start, end) ranges."""
-    bounds = external.key_bounds([(_family(versions, name), start, end) for name, start, end in ranges])
-    return any(_touches(versions.current, first, last) for first, last in bounds)
+def has_entries(
+    versions: VersionSet, unflushed: Sequence[Ranges], ranges: Sequence[tuple[str, bytes | None, bytes | None]]
+) -> bool:
+    """Return True if a table or one of the `unflushed` range deletes touches one of the (family, start, end) ranges."""
+    return any(
+        external.touches(versions.current, first, last) or any(part.cut(first, last) for part in unflushed)
+        for first, last in _bounds(versions, ranges)
+    )
 
 
-def _touches(version: Version, first: bytes, last: bytes | None) -> bool:
-    cursor = version.cursor()
-    cursor.seek(first + external.LOWEST_TRAILER)
-    if cursor.valid and (last is None or cursor.entry[0] < last):
-        return True
-    return any(ranges.cut(first, last) for ranges in version.ranges())
+def _bounds(
+    versions: VersionSet, ranges: Sequence[tuple[str, bytes | None, bytes | None]]
+) -> list[tuple[bytes, bytes | None]]:
+    return external.key_bounds([(_family(versions, name), start, end) for name, start, end in ranges])
 
 
 def check_groups(versions: VersionSet, groups: Sequence[Sequence[str | CheckedTable]]) -> list[list[CheckedTable]]:
@@ -107,13 +113,19 @@ def first_sequence(groups: Sequence[Sequence[str | CheckedTable]], newest: int) 
 
 
 def ingest_tables(
-    versions: VersionSet, groups: Sequence[Sequence[str | CheckedTable]], sequences: Sequence[int]
+    versions: VersionSet,
+    groups: Sequence[Sequence[str | CheckedTable]],
+    sequences: Sequence[int],
+    cleared: Sequence[tuple[str, bytes | None, bytes | None]] = (),
 ) -> list[FileMeta]:
     """Add groups of external tables, each group at its own sequence. Later groups override earlier ones.
 
     This is one manifest edit, so it is atomic, and durable on return. The caller has flushed all older data, and passes
     sequences above all existing ones. The source files stay in place. They are hard-linked, or copied if they are on
     another file system. Linked tables keep their sequences, and are refused where the directory has any entry.
+
+    The same edit deletes the older contents of the (family, start, end) ranges `cleared`. That takes the first
+    sequence, so the first group must then be empty.
     """
     if len(groups) != len(sequences) or list(sequences) != sorted(set(sequences)):
         raise UsageError("ingest needs one rising sequence per group")
@@ -125,22 +137,33 @@ def ingest_tables(
         for group, sequence in zip(groups, sequences, strict=True)
         for one in external.check_group(versions.files, group)
     ]
+    deletes = Ranges.of(
+        [
+            (first, last or AFTER_ALL_KEYS, sequences[0])
+            for first, last in _bounds(versions, cleared)
+            if external.touches(versions.current, first, last)
+        ]
+    )
     for one, _ in checked:
         path, p = one.table.path, one.table.properties
+        span = p["smallest"], p["largest"] + b"\0"
         families.update(_new_families(versions, path, external.decode_families(one.table)))
-        if one.linked and _touches(versions.current, p["smallest"], p["largest"] + b"\0"):
+        if one.linked and (external.touches(versions.current, *span) or deletes.cut(*span)):
             raise PreconditionFailed(f"{path} is a linked table, and this directory has entries in its range")
     placed: list[str] = []
     any_linked = any(one.linked for one, _ in checked)
     try:
         added = []
+        if deletes:
+            added.append(_write_deletes(versions, deletes))
+            placed.append(join(versions.path, table_name(added[0].number)))
         for one, sequence in checked:
             path, (number, target) = one.table.path, versions.new_file()
             external.place(versions.files, path, target, link=may_link(versions.files, path, target))
             placed.append(target)
             added.append(external.ingested_meta(one, number, sequence))
             if one.linked or (any_linked and one.size >= versions.options.table_bytes // SINKING_SHARE):
-                versions.sinking.add(number)
+                versions.sinking[number] = one.linked
         if added:
             versions.apply(VersionEdit(added=added, families=families, last_sequence=max(sequences)))
     except Exception:
@@ -150,6 +173,18 @@ def ingest_tables(
                     versions.files.remove(target)
         raise
     return added
+
+
+def _write_deletes(versions: VersionSet, deletes: Ranges) -> FileMeta:
+    """Write and sync a table of level 0 that holds only these range deletes."""
+    number, path = versions.new_file()
+    files, options = versions.files, versions.options
+    with write_table(files, number, path, options, compression="none", created_ms=versions.now_ms()) as (
+        builder,
+        table,
+    ):
+        builder.set_ranges(deletes)
+    return table.meta(0)
 
 
 def _new_families(versions: VersionSet, path: str, stated: dict[str, int]) -> dict[str, int]:

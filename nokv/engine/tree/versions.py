@@ -119,7 +119,7 @@ class VersionSet:
         self._removing = 0  # the files that `remove_inputs` has taken from `_unwanted`
         self._leftovers: list[str] = []  # files that an earlier process has left
         self.remove_error = ""
-        self.sinking: set[int] = set()  # the ingested tables that may leave level 0 without a merge
+        self.sinking: dict[int, bool] = {}  # see `pick_sinking`
         self.avoids_damage = False  # background compactions go around a damaged table, instead of failing
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
         self.lock = lock if lock is not None else interrupt_safe(threading.RLock())

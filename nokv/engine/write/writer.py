@@ -228,6 +228,11 @@ class Writer(WritePort):
             return True
         return used >= capacity + margin and self._pacer.backlog_is_full(store)
 
+    def room_for_tables(self, store: WritableStore, tables: int) -> None:
+        """Compact until level 0 can take this many tables, and a few flushes, before writers have to wait."""
+        spare = self._options.l0_files_slow // 4
+        self._compactor.shrink_level0(store, max(self._options.l0_files_slow - spare - tables, spare))
+
     def _stall(self, awaited: str) -> None:
         self.waits += 1
         self._access.warnings.warn("writes are stalled", f"they wait for {awaited}")

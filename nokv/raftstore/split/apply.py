@@ -141,14 +141,9 @@ class Children:
         self.clear_gaps()
 
     def clear_gaps(self) -> None:
-        """Schedule the deletion of the data in every gap that no local replica overlaps.
-
-        A lost replica counts as well, because its data may be the last copy.
-        """
-        regions = self._store.meta.regions() if self._gaps else []
+        """Schedule the deletion of the data in the gaps that belongs to no local replica."""
         for gap in self._gaps.values():
-            if not any(gap.overlaps(region) for region in regions):
-                self._store.removed.clear(gap)
+            self._store.removed.clear(gap)
 
     def forget_gaps(self) -> None:
         """Forget all gaps, because this directory is an older copy and may not know of replicas created in them."""

@@ -205,7 +205,6 @@ STORE: Table = {
     "raftstore.kv.writes.ENTRY_BYTES_MAX": (1, 100),
     "raftstore.kv.writes.PARTS_AHEAD_MAX": (1, 2),
     "raftstore.lifecycle.catching_up.CHECKS_PER_TICK": (1,),
-    "raftstore.membership.removal.CLEAR_KEYS_PER_TICK": (5, 50),
     "raftstore.merge.apply.TOLD_MAX": (1,),
     "raftstore.router.TOLD_MAX": (1,),
     "raftstore.service.replies.MESSAGE_BYTES": (1, 200),

@@ -48,10 +48,39 @@ def export(folder: Path, rng: random.Random):
             change(db, rng, 100)
             files = db._export_linked(str(folder / "out"), RANGE, view)
             expected = dict(view.scan(*RANGE[0][1:]))
-    linked = [open_linked(OsFiles(), f"{folder}/out/{f.name}", f.crc32c) for f in files if f.linked]
-    rest = [check_table(OsFiles(), f"{folder}/out/{f.name}") for f in files if not f.linked]
+    linked, rest = opened(folder / "out", files)
     assert linked and rest
     return [linked, rest], expected
+
+
+def opened(folder: Path, files):
+    linked = [open_linked(OsFiles(), f"{folder}/{f.name}", f.crc32c) for f in files if f.linked]
+    return linked, [check_table(OsFiles(), f"{folder}/{f.name}") for f in files if not f.linked]
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("seed", range(8))
+def test_ingested_tables_travel_on(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    expected = {key(number): rng.randbytes(40) for number in range(200, 1800)}
+    with nokv.open(tmp_path / "source", **SMALL) as db:
+        db.put_many(expected)
+        groups = opened(tmp_path / "out", db.export_sst(tmp_path / "out", RANGE))
+    for move in range(4):
+        executor, out = StepExecutor(), tmp_path / f"out-{move}"
+        with nokv.open(tmp_path / f"store-{move}", executor=executor, **SMALL) as db:
+            db.put_many([(b"0", b"below"), (b"2", b"above")])
+            db.compact()  # This table encloses the range, and has none of its keys.
+            db._replace_ranges(RANGE, groups)
+            if move and seed % 2:
+                executor.drain()
+            assert dict(db.scan(*RANGE[0][1:])) == expected
+            assert all(db.get(key(number)) == expected.get(key(number)) for number in range(200, 1800))
+            change(db, rng, 30)
+            with db.snapshot() as view:
+                files, expected = db._export_linked(str(out), RANGE, view), dict(view.scan(*RANGE[0][1:]))
+        assert sum(f.size for f in files if f.ingested) > sum(f.size for f in files) / 2
+        groups = opened(out, files)
 
 
 @pytest.mark.sample(1)
