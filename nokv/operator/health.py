@@ -281,6 +281,12 @@ def _inspection(facts: Facts, store_id: int) -> str:
 
 def _judge_stores(facts: Facts, target: str) -> Iterator[Finding]:
     members = _members(facts)
+    if not members and any(not c.error for c in facts.coordinators):
+        text = (
+            "the coordinators know no store, so no key can be read: none has joined, or the meta-root has lost its log"
+        )
+        recover = "nokv root recover --help  # if this cluster has had stores"
+        yield Finding(Severity.WARNS, text, ["nokv serve --store-id ID ...  # start the first store", recover])
     for store in filter(_is_silent, members):
         yield _judge_silence(store, facts.now_ms, target)
     for store in members:

@@ -351,3 +351,8 @@ def test_regions_are_healthy_only_if_they_cover_every_key_once(facts: Facts) -> 
             facts.coverage = coverage_problems(regions)
             exact = all(sum(region.contains(key) for region in regions) == 1 for key in bounds)
             assert judge(facts)["healthy"] == exact, regions
+
+
+def test_a_coordinator_that_knows_no_store_is_not_healthy(facts: Facts) -> None:
+    found = judge(replace(facts, stores={}, regions=[], leaders={}))
+    assert not found["healthy"] and "know no store" in found["problems"][0]

@@ -33,6 +33,8 @@ def regions(target: Target, output: str) -> None:
 
         with open_directory(target.workdir, write=False) as db:
             payload: Regions = {"source": "store-local", "workdir": target.workdir, "regions": hosted_regions(db)}
+            if db.mode == "cluster":
+                note("warning  this list may be out of date, because it is as of the last flush; use --db CLUSTER")
     else:
         from nokv.operator import views
 
