@@ -59,6 +59,7 @@ class TransportOptions:
     batch_bytes_max: int = 4 << 20
     """Maximum size of a batch. A single message may be larger."""
     snapshot_timeout_s: float = 600.0
+    """A snapshot is given up if its transfer has not advanced for this long."""
     snapshots_max: int = 2
     """Maximum number of snapshots that are sent concurrently."""
     snapshot_bytes_per_s: int = 0
@@ -124,6 +125,7 @@ class Endpoint:
                 "snapshots_failed",
                 "snapshots_received",
                 "snapshots_refused",
+                "snapshot_bytes_received",
             ),
             0,
         )

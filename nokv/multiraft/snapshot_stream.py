@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import mmap
 import socket
+import threading
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -39,7 +40,7 @@ __all__ = ["SnapshotStreams"]
 FILE_NAME_BYTES_MAX = 255
 CHUNK_BYTES = 60 << 10
 """A chunk fits into one HTTP/2 frame. Chunks of 1 MiB cost twice as much, because each copy gets fresh pages."""
-UNFRAMED_SEND_BYTES = 64 << 20
+UNFRAMED_SEND_BYTES = 16 << 20
 UNFRAMED_WRITE_BYTES = 4 << 20
 
 
@@ -56,6 +57,7 @@ class SnapshotStreams:
         self._deliver = deliver
         self._slots = asyncio.Semaphore(endpoint.options.snapshots_max)
         self._to_node: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._counting = threading.Lock()
         self._free_at = 0.0
         """The loop time at which `snapshot_bytes_per_s` allows more data to be sent."""
 
@@ -93,10 +95,9 @@ class SnapshotStreams:
             total_bytes=payload.total_bytes if payload is not None else 0,
         )
         contents = [(name, memoryview(data)) for name, data in payload.contents()] if payload is not None else []
-        async with self._endpoint.open_channel(address) as channel:
-            call = raft_pb2_grpc.RaftTransportStub(channel).InstallSnapshot(
-                timeout=self._time_for(header.total_bytes), metadata=self._endpoint.introduction()
-            )
+        async with self._endpoint.open_channel(address) as channel, asyncio.timeout(None) as stalled:
+            await self._sent(0, stalled)
+            call = raft_pb2_grpc.RaftTransportStub(channel).InstallSnapshot(metadata=self._endpoint.introduction())
             try:
                 await call.wait_for_connection()
                 connection, open_file = channel.live(), payload.open if payload is not None else None
@@ -106,24 +107,28 @@ class SnapshotStreams:
                 await call.write(raft_pb2.SnapshotChunk(header=header))
                 if (await self._answer(call)).unframed and header.port:
                     assert connection is not None and open_file is not None
-                    await self._send_unframed(connection, header, open_file)
+                    await self._send_unframed(connection, header, open_file, stalled)
                 else:
-                    await self._send_chunks(call, contents)
+                    await self._send_chunks(call, contents, stalled)
                 await call.done_writing()
                 await self._answer(call)
             finally:
                 call.cancel()
         return True
 
-    async def _send_chunks(self, call: Any, contents: list[tuple[str, memoryview]]) -> None:
+    async def _send_chunks(self, call: Any, contents: list[tuple[str, memoryview]], stalled: asyncio.Timeout) -> None:
         for name, content in contents:
             for at in range(0, len(content) or 1, CHUNK_BYTES):
                 data = bytes(content[at : at + CHUNK_BYTES])
                 await call.write(raft_pb2.SnapshotChunk(file=name, data=data, crc32c=crc32c(data)))
-                await self._pace(len(data))
+                await self._sent(len(data), stalled)
 
     async def _send_unframed(
-        self, connection: Connection, header: raft_pb2.SnapshotHeader, open_file: Callable[[str], BinaryIO]
+        self,
+        connection: Connection,
+        header: raft_pb2.SnapshotHeader,
+        open_file: Callable[[str], BinaryIO],
+        stalled: asyncio.Timeout,
     ) -> None:
         step = self._endpoint.options.snapshot_bytes_per_s // 8 or UNFRAMED_SEND_BYTES
 
@@ -137,19 +142,19 @@ class SnapshotStreams:
                 for at in range(0, piece.size, step):
                     size = min(step, piece.size - at)
                     await asyncio.wrap_future(thread.submit(send, piece.file, at, size))
-                    await self._pace(size)
+                    await self._sent(size, stalled)
 
-    def _time_for(self, size: int) -> float:
-        options = self._endpoint.options
-        rate = options.snapshot_bytes_per_s
-        return options.snapshot_timeout_s + (options.snapshots_max * size / rate if rate else 0.0)
-
-    async def _pace(self, size: int) -> None:
-        rate = self._endpoint.options.snapshot_bytes_per_s
-        if rate:
-            now = asyncio.get_running_loop().time()
-            self._free_at = max(self._free_at, now) + size / rate
-            await asyncio.sleep(self._free_at - now)
+    async def _sent(self, size: int, stalled: asyncio.Timeout) -> None:
+        """Postpone the transfer's timeout, because it has advanced by `size` bytes, and keep to the rate limit."""
+        options, now = self._endpoint.options, asyncio.get_running_loop().time()
+        pause_s = 0.0
+        if options.snapshot_bytes_per_s and size:
+            self._free_at = max(self._free_at, now) + size / options.snapshot_bytes_per_s
+            pause_s = self._free_at - now
+        if not stalled.expired():
+            stalled.reschedule(now + pause_s + options.snapshot_timeout_s)
+        if pause_s:
+            await asyncio.sleep(pause_s)
 
     @staticmethod
     async def _answer(call: Any) -> raft_pb2.SnapshotAck:
@@ -180,7 +185,7 @@ class SnapshotStreams:
                 _check_pieces(first.header)
                 with _borrowed(context.connection) as (incoming, thread):
                     yield raft_pb2.SnapshotAck(accepted=True, unframed=True)
-                    await asyncio.wrap_future(thread.submit(_receive, incoming, first.header, staging))
+                    await asyncio.wrap_future(thread.submit(_receive, incoming, first.header, staging, self._count))
                 if await anext(requests, None) is not None:
                     raise Corruption("snapshot stream: a chunk follows the unframed files")
             else:
@@ -204,6 +209,11 @@ class SnapshotStreams:
         self._endpoint.counters["snapshots_received"] += 1
         self._deliver(offer.from_node, [(offer.group_id, offer.message)])
         yield raft_pb2.SnapshotAck(accepted=True)
+
+    def _count(self, size: int) -> None:
+        """Count received bytes, from which a waiting command sees that a copy advances. Any thread may call this."""
+        with self._counting:
+            self._endpoint.counters["snapshot_bytes_received"] += size
 
     def _offer(self, header: Any) -> SnapshotOffer:
         if header.to_node != self._endpoint.node_id:
@@ -229,6 +239,7 @@ class SnapshotStreams:
             if found != chunk.crc32c:
                 raise Corruption("snapshot stream: checksum mismatch", path=name, expected=chunk.crc32c, found=found)
             total += len(data)
+            self._count(len(data))
             if total > offer.total_bytes:
                 raise Corruption(f"snapshot stream: more than the {offer.total_bytes} bytes announced")
             if staging is not None:
@@ -249,7 +260,9 @@ def _borrowed(connection: Connection) -> Iterator[tuple[socket.socket, ThreadPoo
             raise
 
 
-def _receive(incoming: socket.socket, header: raft_pb2.SnapshotHeader, staging: SnapshotStaging) -> None:
+def _receive(
+    incoming: socket.socket, header: raft_pb2.SnapshotHeader, staging: SnapshotStaging, count: Callable[[int], None]
+) -> None:
     buffer = memoryview(
         mmap.mmap(-1, UNFRAMED_WRITE_BYTES, mmap.MAP_PRIVATE)
     )  # aligned, for writes past the page cache
@@ -260,6 +273,7 @@ def _receive(incoming: socket.socket, header: raft_pb2.SnapshotHeader, staging: 
                 if not (received := incoming.recv_into(rest)):
                     raise ConnectionResetError(f"the sender went away in {piece.file}")
                 rest = rest[received:]
+                count(received)
             staging.write(piece.file, data)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
@@ -33,10 +33,12 @@ class Waiter:
     poll_interval_s: float = 0.2
     sleep: Callable[[float], None] = time.sleep
     monotonic: Callable[[], float] = time.monotonic
+    progress: Callable[[], object] = lambda: None
+    """Returns a value that changes while the awaited work advances. Each change starts `wait_s` again."""
 
     def until(self, waits_for: Callable[[], str]) -> None:
-        """Poll until `waits_for()` returns "". After `wait_s`, raise DeadlineExceeded with its last result."""
-        deadline = self.monotonic() + self.wait_s
+        """Poll until `waits_for()` returns "". After `wait_s` without progress, raise DeadlineExceeded."""
+        deadline, seen = self.monotonic() + self.wait_s, self.progress()
         while True:
             try:
                 reason = waits_for()
@@ -44,7 +46,9 @@ class Waiter:
                 reason = str(error)
             if not reason:
                 return
-            if self.monotonic() >= deadline:
+            if self.wait_s and (now := self.progress()) != seen:
+                deadline, seen = self.monotonic() + self.wait_s, now
+            elif self.monotonic() >= deadline:
                 raise DeadlineExceeded(
                     f"after {self.wait_s:g} s: {reason}",
                     hint="run the same command again to resume, or raise --wait",
@@ -138,5 +142,5 @@ def with_leader(
             return str(error)
         return ""
 
-    Waiter(max(waiter.wait_s, 5.0), waiter.poll_interval_s, waiter.sleep, waiter.monotonic).until(attempt)
+    replace(waiter, wait_s=waiter.left()).until(attempt)
     return done[-1]

@@ -135,6 +135,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_transport_received_messages": (COUNTER, "Raft messages in those batches."),
         "nokv_transport_rejected_batches": (COUNTER, "Received batches that were refused."),
         "nokv_transport_snapshots_*": (COUNTER, "Snapshot transfers with the outcome in the name."),
+        "nokv_transport_snapshot_bytes_received": (COUNTER, "Bytes of snapshot files that have arrived."),
         "nokv_transport_queued_messages": (GAUGE, "Raft messages that wait to be sent."),
         "nokv_transport_queued_bytes": (GAUGE, "Bytes of Raft messages that wait to be sent."),
         "nokv_transport_watchdog_active": (GAUGE, "1 if some peer has failed as often in a row as the threshold."),
