@@ -193,6 +193,9 @@ class AdminClient(_BlockingClient[StoreCalls]):
     measure = _blocking(StoreCalls.measure)
     measured = _blocking(StoreCalls.measured)
     digest = _blocking(StoreCalls.digest)
+    range_checksum = _blocking(StoreCalls.range_checksum)
+    reach_store = _blocking(StoreCalls.reach_store)
+    stats = _blocking(StoreCalls.stats)
 
 
 def first_answer(addresses: list[str], ask: Callable[[str], _T]) -> _T:

@@ -406,6 +406,14 @@ class CoordinatorCalls:
         )
         return response.first
 
+    async def renew_hold(self, timestamp: int, hold_ms: int) -> bool:
+        """Keep the versions that are visible at `timestamp` for `hold_ms`. Return False if they may be gone."""
+        request = pb.TsoRequest(held=timestamp, hold_ms=hold_ms)
+        response: pb.TsoResponse = await self._coordinators.call(
+            lambda stub, limit: stub.GetTimestamp(request, timeout=limit)
+        )
+        return response.first != 0
+
     async def write_timestamp(self, timeout_s: float) -> tuple[int, int]:
         """Return a timestamp for a store's writes, and its lease in milliseconds."""
         return await self._coordinators.call(self._dating.ask, timeout_s)

@@ -238,5 +238,14 @@ class StoreCalls:
         answer = await self._call("RegionDigest", request, timeout_s + (DIGEST_S if at_index else 1.0))
         return RegionDigest(answer.digest, answer.keys, answer.bytes, answer.applied_index)
 
+    async def range_checksum(self, request: admin_pb2.RangeChecksumRequest) -> admin_pb2.RangeChecksumResponse:
+        """Return the checksums of a range's first page. A store of an earlier release raises NotSupported."""
+        answer: admin_pb2.RangeChecksumResponse = await self._call("RangeChecksum", request)
+        return answer
+
+    async def reach_store(self, address: str, store_id: int) -> None:
+        """Make the store call another one, and raise its error. A store of an earlier release raises NotSupported."""
+        await self._call("ReachStore", admin_pb2.ReachStoreRequest(address=address, store_id=store_id))
+
     async def _call(self, method: str, request: object, timeout_s: float | None = None) -> Any:
         return await self._dispatcher.call(lambda stub, limit: getattr(stub, method)(request, timeout=limit), timeout_s)

@@ -1,7 +1,7 @@
 """Finds the records that a directory accepts and a cluster does not.
 
-Records that a cluster can still read cause a warning. Those that it cannot read block a promotion. Each function
-returns a sentence that names the first keys, or "" if there are none. It reads keys and sizes, never a large value.
+Records that a cluster can still read cause a warning. Those that it cannot read block a promotion. This is the only
+pass over the data while the application is down. It reads keys and sizes, never a large value.
 """
 
 from __future__ import annotations
@@ -11,65 +11,55 @@ from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT
 from nokv._ext.cluster.command import VALUE_MAX, WRITE_KEY_MAX
-from nokv._ext.cluster.sweep import find_larger
 from nokv.keyspace import PLAIN_NAME, PREFIX_BYTES
+from nokv.mvcc.walks import walks
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["large_values", "long_keys", "oversized"]
+__all__ = ["check_sizes"]
 
 NAMED_MAX = 10
-ANY = 1 << 62
 READ_MAX = 128 << 20
 """The largest value that a store reads. It builds the answer at once, with several copies of the value in memory."""
 
 
-def oversized(db: DB, families: Sequence[str] = ()) -> str:
-    """Describe the records of the plain family and of `families` that a cluster could not read."""
-    if named := _large_values(db, families, READ_MAX):
-        return f"a cluster reads values up to {READ_MAX >> 20} MiB; too large: {_list(named)}"
-    key_max = KEY_BYTES_LIMIT - PREFIX_BYTES
-    if named := _long_keys(db, families, key_max):
-        return f"a cluster reads keys up to {key_max:,} bytes in a named family; too long: {_list(named)}"
+def check_sizes(db: DB, families: Sequence[str] = ()) -> tuple[str, list[str]]:
+    """Check the plain family and `families`. Return the reason that blocks a promotion, or "", and the warnings."""
+    unreadable_values: list[str] = []
+    unreadable_keys: list[str] = []
+    large_values: list[str] = []
+    long_keys: list[str] = []
+    for family in (PLAIN_NAME, *families):
+        prefix = 0 if family == PLAIN_NAME else PREFIX_BYTES
+        for walk in walks(db, db.sequence, db.family(family).id):
+            for key, value_size in walk.larger(WRITE_KEY_MAX - prefix, min(VALUE_MAX, READ_MAX)):
+                for named, size, limit in (
+                    (unreadable_values, value_size, READ_MAX),
+                    (unreadable_keys, len(key), KEY_BYTES_LIMIT - prefix),
+                    (large_values, value_size, VALUE_MAX),
+                    (long_keys, len(key), WRITE_KEY_MAX - prefix),
+                ):
+                    if size > limit and len(named) <= NAMED_MAX:
+                        named.append(f"{_name(key, family)} ({size:,} bytes)")
+    return _blocker(unreadable_values, unreadable_keys), _warnings(large_values, long_keys, families)
+
+
+def _blocker(values: list[str], keys: list[str]) -> str:
+    if values:
+        return f"a cluster reads values up to {READ_MAX >> 20} MiB; too large: {_list(values)}"
+    if keys:
+        key_max = KEY_BYTES_LIMIT - PREFIX_BYTES
+        return f"a cluster reads keys up to {key_max:,} bytes in a named family; too long: {_list(keys)}"
     return ""
 
 
-def large_values(db: DB, families: Sequence[str] = ()) -> str:
-    """Describe the values that a cluster can read but not write."""
-    named = _large_values(db, families, VALUE_MAX)
-    limit = f"values above {VALUE_MAX >> 20} MiB can be read in a cluster, but not written"
-    return f"{limit}: {_list(named)}" if named else ""
-
-
-def long_keys(db: DB, families: Sequence[str] = ()) -> str:
-    """Describe the keys that a cluster can read but not write."""
-    named = _long_keys(db, [PLAIN_NAME], WRITE_KEY_MAX) + _long_keys(db, families, WRITE_KEY_MAX - PREFIX_BYTES)
-    limit = f"keys above {WRITE_KEY_MAX:,} bytes can be read in a cluster, but not written or deleted"
+def _warnings(values: list[str], keys: list[str], families: Sequence[str]) -> list[str]:
+    value_limit = f"values above {VALUE_MAX >> 20} MiB can be read in a cluster, but not written"
+    key_limit = f"keys above {WRITE_KEY_MAX:,} bytes can be read in a cluster, but not written or deleted"
     if families:
-        limit += f" (in a named family, above {WRITE_KEY_MAX - PREFIX_BYTES:,})"
-    return f"{limit}: {_list(named)}" if named else ""
-
-
-def _large_values(db: DB, families: Sequence[str], value_max: int) -> list[str]:
-    return [
-        f"{_name(key, family)} ({size:,} bytes)"
-        for family in (PLAIN_NAME, *families)
-        for key, size in _find(db, family, ANY, value_max)
-    ]
-
-
-def _long_keys(db: DB, families: Sequence[str], key_max: int) -> list[str]:
-    return [
-        f"{_name(key, family)} ({len(key):,} bytes)"
-        for family in families
-        for key, _ in _find(db, family, key_max, ANY)
-    ]
-
-
-def _find(db: DB, family: str, key_max: int, value_max: int) -> list[tuple[bytes, int]]:
-    number = db.family(family).id
-    return find_larger(db, db.sequence, key_max=key_max, value_max=value_max, limit=NAMED_MAX + 1, family=number)
+        key_limit += f" (in a named family, above {WRITE_KEY_MAX - PREFIX_BYTES:,})"
+    return [f"{limit}: {_list(named)}" for limit, named in ((value_limit, values), (key_limit, keys)) if named]
 
 
 def _list(named: list[str]) -> str:

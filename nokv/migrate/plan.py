@@ -28,7 +28,7 @@ from nokv.errors import Busy, Corruption, Locked, ModeError, NoKVError, NotFound
 from nokv.keyspace import FIRST_PROMOTED_ID
 from nokv.migrate.checkpoint import check_checkpoint_name
 from nokv.migrate.inspect import open_for_reading
-from nokv.migrate.oversize import large_values, long_keys, oversized
+from nokv.migrate.oversize import check_sizes
 from nokv.migrate.seed import check_seed_names
 
 if TYPE_CHECKING:
@@ -140,8 +140,7 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str]) -> Non
             answer.families = families_to_promote(db, leave_behind)
             left = [name for name in _named_families(db) if name not in answer.families]
             answer.families_left_behind = [name for name in left if family_in_use(db, name)]
-            too_large = oversized(db, answer.families)
-            told = [large_values(db, answer.families), long_keys(db, answer.families)]
+            too_large, warnings = check_sizes(db, answer.families)
     except (Locked, Busy) as error:
         answer.blockers.append(Blocker("locked", str(error), error.hint))
         return
@@ -162,7 +161,7 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str]) -> Non
     if too_large:
         hint = "store them elsewhere, or split them over several keys, and delete these"
         answer.blockers.append(Blocker("oversized", too_large, hint))
-    answer.warnings += filter(None, told)
+    answer.warnings += warnings
     if not stats:
         answer.warnings.append("the directory reports no statistics")
 

@@ -169,6 +169,59 @@ class RegionDigestResponse(_message.Message):
     applied_index: int
     def __init__(self, digest: _Optional[str] = ..., keys: _Optional[int] = ..., bytes: _Optional[int] = ..., applied_index: _Optional[int] = ...) -> None: ...
 
+class RangeChecksumRequest(_message.Message):
+    __slots__ = ("region_id", "start_key", "end_key", "read_ts", "expired_ms", "at_least_applied_index")
+    REGION_ID_FIELD_NUMBER: _ClassVar[int]
+    START_KEY_FIELD_NUMBER: _ClassVar[int]
+    END_KEY_FIELD_NUMBER: _ClassVar[int]
+    READ_TS_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_MS_FIELD_NUMBER: _ClassVar[int]
+    AT_LEAST_APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    region_id: int
+    start_key: bytes
+    end_key: bytes
+    read_ts: int
+    expired_ms: int
+    at_least_applied_index: int
+    def __init__(self, region_id: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., read_ts: _Optional[int] = ..., expired_ms: _Optional[int] = ..., at_least_applied_index: _Optional[int] = ...) -> None: ...
+
+class RangeChecksumResponse(_message.Message):
+    __slots__ = ("promoted", "visible", "next_key", "applied_index", "collected_ts", "time_ms")
+    class Checksum(_message.Message):
+        __slots__ = ("value", "keys", "size")
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        KEYS_FIELD_NUMBER: _ClassVar[int]
+        SIZE_FIELD_NUMBER: _ClassVar[int]
+        value: int
+        keys: int
+        size: int
+        def __init__(self, value: _Optional[int] = ..., keys: _Optional[int] = ..., size: _Optional[int] = ...) -> None: ...
+    PROMOTED_FIELD_NUMBER: _ClassVar[int]
+    VISIBLE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_KEY_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    COLLECTED_TS_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    promoted: RangeChecksumResponse.Checksum
+    visible: RangeChecksumResponse.Checksum
+    next_key: bytes
+    applied_index: int
+    collected_ts: int
+    time_ms: int
+    def __init__(self, promoted: _Optional[_Union[RangeChecksumResponse.Checksum, _Mapping]] = ..., visible: _Optional[_Union[RangeChecksumResponse.Checksum, _Mapping]] = ..., next_key: _Optional[bytes] = ..., applied_index: _Optional[int] = ..., collected_ts: _Optional[int] = ..., time_ms: _Optional[int] = ...) -> None: ...
+
+class ReachStoreRequest(_message.Message):
+    __slots__ = ("address", "store_id")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    store_id: int
+    def __init__(self, address: _Optional[str] = ..., store_id: _Optional[int] = ...) -> None: ...
+
+class ReachStoreResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class DrainStoreRequest(_message.Message):
     __slots__ = ("undo",)
     UNDO_FIELD_NUMBER: _ClassVar[int]

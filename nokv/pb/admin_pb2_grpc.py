@@ -81,6 +81,16 @@ class AdminStub(object):
                 request_serializer=nokv_dot_pb_dot_admin__pb2.RegionDigestRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_admin__pb2.RegionDigestResponse.FromString,
                 _registered_method=True)
+        self.RangeChecksum = channel.unary_unary(
+                '/nokv.v1.Admin/RangeChecksum',
+                request_serializer=nokv_dot_pb_dot_admin__pb2.RangeChecksumRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_admin__pb2.RangeChecksumResponse.FromString,
+                _registered_method=True)
+        self.ReachStore = channel.unary_unary(
+                '/nokv.v1.Admin/ReachStore',
+                request_serializer=nokv_dot_pb_dot_admin__pb2.ReachStoreRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_admin__pb2.ReachStoreResponse.FromString,
+                _registered_method=True)
         self.Usage = channel.unary_unary(
                 '/nokv.v1.Admin/Usage',
                 request_serializer=nokv_dot_pb_dot_admin__pb2.UsageRequest.SerializeToString,
@@ -206,6 +216,20 @@ class AdminServicer(object):
 
     def RegionDigest(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RangeChecksum(self, request, context):
+        """not implemented up to release 0.6.0
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReachStore(self, request, context):
+        """not implemented up to release 0.6.0
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -342,6 +366,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RegionDigest,
                     request_deserializer=nokv_dot_pb_dot_admin__pb2.RegionDigestRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_admin__pb2.RegionDigestResponse.SerializeToString,
+            ),
+            'RangeChecksum': grpc.unary_unary_rpc_method_handler(
+                    servicer.RangeChecksum,
+                    request_deserializer=nokv_dot_pb_dot_admin__pb2.RangeChecksumRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_admin__pb2.RangeChecksumResponse.SerializeToString,
+            ),
+            'ReachStore': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReachStore,
+                    request_deserializer=nokv_dot_pb_dot_admin__pb2.ReachStoreRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_admin__pb2.ReachStoreResponse.SerializeToString,
             ),
             'Usage': grpc.unary_unary_rpc_method_handler(
                     servicer.Usage,
@@ -657,6 +691,60 @@ class Admin(object):
             '/nokv.v1.Admin/RegionDigest',
             nokv_dot_pb_dot_admin__pb2.RegionDigestRequest.SerializeToString,
             nokv_dot_pb_dot_admin__pb2.RegionDigestResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RangeChecksum(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/RangeChecksum',
+            nokv_dot_pb_dot_admin__pb2.RangeChecksumRequest.SerializeToString,
+            nokv_dot_pb_dot_admin__pb2.RangeChecksumResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReachStore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/ReachStore',
+            nokv_dot_pb_dot_admin__pb2.ReachStoreRequest.SerializeToString,
+            nokv_dot_pb_dot_admin__pb2.ReachStoreResponse.FromString,
             options,
             channel_credentials,
             insecure,

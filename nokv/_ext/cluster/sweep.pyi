@@ -46,6 +46,3 @@ def index_batch(
     borders: list[bytes],
     touched_max: int,
 ) -> list[bytes] | None: ...
-def find_larger(
-    core: Store, sequence: int, *, key_max: int, value_max: int, limit: int, family: int = 0
-) -> list[tuple[bytes, int]]: ...

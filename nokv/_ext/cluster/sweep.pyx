@@ -7,7 +7,7 @@ drop unread.
 
 `sweep` only reads. If it is given a batch, nothing may be written between the call and the write of that batch.
 
-`find_commits` and `find_larger` are other passes over stored records, which delete nothing. `index_batch` does for a batch what
+`find_commits` is another pass over stored records, which deletes nothing. `index_batch` does for a batch what
 `find_commits` does for the stored records.
 
 See docs/internals/formats/mvcc.md.
@@ -24,13 +24,11 @@ from nokv._ext.cluster.mvcc cimport (
     is_write_record, put_timestamp, write_expires_ms,
 )
 from nokv._ext.base.batch cimport BATCH_HEADER_SIZE, WriteBatch
-from nokv._ext.base.codec cimport Reader, get_fixed32, read_byte, read_bytes, reader
+from nokv._ext.base.codec cimport Reader, read_byte, read_bytes, reader
 from nokv._ext.base.cursor cimport (
-    CURSOR_OK, EXPIRY_SIZE, KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, compare_bytes, kind_expires, kind_is_reference,
-    put_trailer, read_trailer,
+    CURSOR_OK, KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, compare_bytes, put_trailer, read_trailer,
 )
 from nokv._ext.sst.table cimport Table
-from nokv._ext.sst.valuefile cimport FORM_PLAIN, Reference, ValueFile, read_reference
 from nokv._ext.read.version cimport Version
 from nokv._ext.read.view cimport Store, View
 
@@ -594,75 +592,3 @@ def index_batch(WriteBatch batch not None, int write_family, int lock_family, in
         free(s.key.data)
         free(s.target.data)
     return touched
-
-
-cdef const uint8_t* _stored_value(View view, const Reference* reference) noexcept with gil:
-    """Return the address of a compressed value, which begins with its size, or NULL if the reference is wrong."""
-    cdef ValueFile file = view.version.values.get(reference.number)
-    return <const uint8_t*>NULL if file is None or reference.offset > file.size - 4 else file.base + reference.offset
-
-
-cdef uint64_t _value_size(View view, const Cursor* c, int kind) noexcept nogil:
-    """Return the size of the user's value, without reading it from a value file."""
-    cdef Slice stored = c.value
-    cdef Reference reference
-    if kind_expires(kind):
-        stored.data += EXPIRY_SIZE
-        stored.size -= EXPIRY_SIZE
-    if not kind_is_reference(kind):
-        return stored.size
-    if not read_reference(&stored, &reference):
-        return 0
-    if reference.form == FORM_PLAIN:
-        return reference.size
-    stored.data = _stored_value(view, &reference)
-    return 0 if stored.data == NULL else get_fixed32(stored.data)
-
-
-def find_larger(Store core not None, uint64_t sequence, *, uint64_t key_max, uint64_t value_max, Py_ssize_t limit, uint8_t family=0):
-    """Return (key, size of the value) for at most `limit` records of a family that exceed `key_max` or `value_max`."""
-    cdef View view
-    cdef Cursor* c
-    cdef Slice target
-    cdef uint8_t first[9]
-    cdef Buffer last
-    cdef uint64_t packed, size = 0
-    cdef size_t n = 0
-    cdef bint failed = False
-    cdef list out = []
-    core.check_open()
-    view = core._view
-    memset(&last, 0, sizeof(Buffer))
-    memset(first, 0, sizeof(first))
-    first[0] = family
-    target.data, target.size = first, sizeof(first)
-    c = core.open_cursor(view, sequence, cached=False)
-    try:
-        with nogil:
-            c.ops.seek(c, target)
-        while len(out) < limit and not failed:
-            with nogil:
-                while c.valid and c.key.data[0] == family:
-                    n = c.key.size - TRAILER_SIZE
-                    packed = read_trailer(c.key.data + n)
-                    if (packed >> 8) <= sequence and not (last.size == n and memcmp(last.data, c.key.data, n) == 0):
-                        if not _hold(&last, c.key.data, n, 0):
-                            failed = True
-                            break
-                        if (packed & 255) != KIND_DELETE:
-                            size = _value_size(view, c, packed & 255)
-                            if size > value_max or n - 1 > key_max:
-                                break
-                    c.ops.next(c)
-            if failed or not c.valid or c.key.data[0] != family:
-                break
-            out.append(((<const char*>c.key.data)[1:n], size))
-            c.ops.next(c)
-        if failed:
-            raise MemoryError()
-        if c.status != CURSOR_OK:
-            view.version.raise_status(c.status)
-    finally:
-        c.ops.destroy(c)
-        free(last.data)
-    return out

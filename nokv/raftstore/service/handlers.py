@@ -42,6 +42,7 @@ from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.membership.leader import CHANGE_TIMEOUT_S
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.service.activity import blockers, hot_keys, slow_requests
+from nokv.raftstore.service.checksum import range_checksum
 from nokv.raftstore.service.explain import explain_get
 from nokv.raftstore.service.replies import Outbox
 from nokv.raftstore.service.spanning import SpanningRead
@@ -468,6 +469,18 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.RegionDigestResponse(
             digest=digest.digest, keys=digest.keys, bytes=digest.bytes, applied_index=applied.index
         )
+
+    async def RangeChecksum(
+        self, request: admin_pb2.RangeChecksumRequest, context: Any
+    ) -> admin_pb2.RangeChecksumResponse:
+        return await range_checksum(self._store, request, self._node.in_thread)
+
+    async def ReachStore(self, request: admin_pb2.ReachStoreRequest, context: Any) -> admin_pb2.ReachStoreResponse:
+        async with PeerStores(tls=self._node.tls).at(request.address) as other:
+            found = (await other.execution_status(brief=True)).store_id
+        if found != request.store_id:
+            raise PreconditionFailed(f"store {found} answers at {request.address}")
+        return admin_pb2.ReachStoreResponse()
 
     async def Usage(self, request: admin_pb2.UsageRequest, context: Any) -> admin_pb2.UsageResponse:
         regions = [self._store.router.hosted(region_id).region for region_id in request.region_ids]

@@ -10,7 +10,7 @@ import nokv
 from nokv.errors import PreconditionFailed
 from nokv.migrate import oversize
 from nokv.migrate.init import init
-from nokv.migrate.oversize import large_values, long_keys, oversized
+from nokv.migrate.oversize import check_sizes
 from nokv.migrate.plan import plan
 
 LIMIT = 64 << 20
@@ -29,20 +29,20 @@ def test_values_and_keys_above_the_limits_are_named(
         db.put(b"k" * 58_232, b"")
         if flushed:
             db.flush()
-        assert oversized(db) == large_values(db) == long_keys(db) == ""
+        assert check_sizes(db) == ("", [])
         db.put(b"video", bytes(LIMIT + 1))
         db.put(b"expiring", bytes(LIMIT + 1), ttl=3_600_000)
         db.put(b"l" * 58_233, b"")
         if flushed:
             db.flush()
-        assert oversized(db) == ""
-        told = large_values(db)
+        found, (told, long_keys) = check_sizes(db)
+        assert found == ""
         monkeypatch.setattr(oversize, "READ_MAX", LIMIT)
-        found = oversized(db)
+        found, _ = check_sizes(db)
         assert told.partition(": ")[2] == found.partition(": ")[2]
         assert "b'video' (67,108,865 bytes)" in found
         assert "b'expiring' (67,108,865 bytes)" in found
-        assert "lll" not in found and "(58,233 bytes)" in long_keys(db)
+        assert "lll" not in found and "(58,233 bytes)" in long_keys
         assert "fits" not in found and "small" not in found
     (blocker,) = plan(path).blockers
     assert (blocker.name, blocker.detail) == ("oversized", found)

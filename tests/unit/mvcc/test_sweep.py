@@ -11,7 +11,8 @@ import pytest
 import nokv
 from nokv import WriteBatch
 from nokv._ext.cluster.mvcc import encode_key, encode_write, split_versioned_key, versioned_key, write_extras
-from nokv._ext.cluster.sweep import find_larger, sweep
+from nokv._ext.cluster.sweep import sweep
+from nokv._ext.cluster.walk import Walk
 from nokv.errors import Corruption
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES, MvccReader
 from tests.counts import count
@@ -229,6 +230,6 @@ def test_searches_without_the_gil_leave_the_block_cache_alone(versions: Versions
     versions.put(b"key", 2 * MS, b"new")
     db.flush()
     before = db.stats()["cache"]
-    assert find_larger(db, db.sequence, key_max=10, value_max=1, limit=5) == [(b"key", 5)]
+    assert Walk(db, db.sequence, 0, None, None, bytes_max=100).larger(10, 1) == [(b"key", 5)]
     assert versions.sweep(3 * MS) == 2 * MS
     assert db.stats()["cache"] == before

@@ -1,0 +1,25 @@
+"""Reads a whole family of a directory in compiled pages, for a command that is the directory's only reader."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from nokv._ext.cluster.walk import Walk, unmap_pages
+from nokv._ext.read.view import Store
+
+__all__ = ["walks"]
+
+PAGE_BYTES = 4 << 20
+RESIDENT_PAGES_MAX = 8
+
+
+def walks(db: Store, sequence: int, family: int, *, expired_ms: int = 0) -> Iterator[Walk]:
+    """Yield a walk for each page. The caller runs one before it takes the next. Resident memory stays bounded."""
+    start: bytes | None = b""
+    pages = 0
+    while start is not None:
+        walk = Walk(db, sequence, family, start, None, bytes_max=PAGE_BYTES, expired_ms=expired_ms)
+        yield walk
+        start, pages = walk.next_key, pages + 1
+        if start is None or pages % RESIDENT_PAGES_MAX == 0:
+            unmap_pages(db)
