@@ -14,7 +14,7 @@ from typing import Any, TypedDict, TypeVar
 
 from nokv.admin.coordinator import CoordinatorCalls
 from nokv.admin.store import StoreCalls
-from nokv.errors import NoKVError, NotSupported
+from nokv.errors import NoKVError, NotFound, NotSupported, Unavailable
 from nokv.keyspace import AREA_END, AREA_START, disjoint
 from nokv.metaroot.client import RootCalls
 from nokv.operator.connections import Connections, connected
@@ -22,7 +22,7 @@ from nokv.pb import diagnostics_pb2 as pb
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, ListStoresResponse
 from nokv.rpc.tls import Tls
 
-__all__ = ["Blockers", "Elections", "Hot", "Slow", "blockers", "elections", "hot", "slow", "stats", "survey"]
+__all__ = ["Blockers", "Elections", "Hot", "Slow", "blockers", "elections", "hot", "release", "slow", "stats", "survey"]
 
 TIMEOUT_S = 3.0
 
@@ -44,7 +44,7 @@ class Survey:
         self._errors: dict[str, NoKVError] = {}
 
     async def discover(self, addresses: Sequence[str]) -> None:
-        """Learn the processes from these coordinators. Raise the error of the first one if none answers."""
+        """Learn the processes from these coordinators. If none answers and no store is known, raise its error."""
 
         async def call(coordinator: CoordinatorCalls) -> tuple[CoordinatorStatusResponse, ListStoresResponse]:
             status = await coordinator.status_message()
@@ -54,13 +54,15 @@ class Survey:
 
         answers = await self.ask({address: address for address in addresses}, self.connections.coordinator, call)
         if not answers:
+            if self.stores:
+                return
             raise self._errors[addresses[0]]
         self.statuses = {address: status for address, (status, _) in answers.items()}
         self.coordinators = {_coordinator_name(one.coordinator_id): at for at, one in self.statuses.items()}
         status, listed = max(answers.values(), key=lambda answer: answer[0].view.served.revision)
         members = [view.store for view in listed.stores if view.liveness != "tombstone"]
-        self.stores = {f"store-{store.store_id}": store.address for store in members}
-        self.roots = {f"meta-root-{root.node_id}": root.address for root in status.meta_roots}
+        self.stores = {f"store-{store.store_id}": store.address for store in members} or self.stores
+        self.roots = {f"meta-root-{root.node_id}": root.address for root in status.meta_roots} or self.roots
         if status.lease.holder:
             name = _coordinator_name(status.lease.holder)
             self.lease_holder = {name: self.coordinators.setdefault(name, status.lease.address)}
@@ -99,11 +101,22 @@ class Survey:
         return [_describe(name, self._errors[name]) for name in sorted(self._errors)]
 
 
-def survey(coordinators: Sequence[str], tls: Tls | None, collect: Callable[[Survey], Awaitable[_T]]) -> _T:
-    """Find the processes of a cluster, and return the result of one of this module's functions. This blocks."""
+def survey(
+    coordinators: Sequence[str],
+    tls: Tls | None,
+    collect: Callable[[Survey], Awaitable[_T]],
+    stores: Mapping[int, str] | None = None,
+    meta_roots: Mapping[int, str] | None = None,
+) -> _T:
+    """Find the processes of a cluster, and return the result of one of this module's functions. This blocks.
+
+    `stores` and `meta_roots` map ids to the addresses that are asked if no coordinator names any.
+    """
 
     async def work(connections: Connections) -> _T:
         cluster = Survey(connections)
+        cluster.stores = {f"store-{number}": address for number, address in (stores or {}).items()}
+        cluster.roots = {f"meta-root-{number}": address for number, address in (meta_roots or {}).items()}
         await cluster.discover(coordinators)
         return await collect(cluster)
 
@@ -145,11 +158,20 @@ class HotRow(TypedDict):
     client: str
 
 
+class ClientRow(TypedDict):
+    client: str
+    reads_per_s: float
+    scanned_per_s: float  # rows
+    writes_per_s: float
+    key: bytes | None  # one that it has scanned
+
+
 class Hot(TypedDict):
     seconds: float
     reads: list[HotRow]
     writes: list[HotRow]
     conflicts: list[HotRow]
+    clients: list[ClientRow]
     missing: list[str]
 
 
@@ -162,8 +184,22 @@ async def hot(cluster: Survey, *, seconds: float, limit: int) -> Hot:
         "reads": _busiest([answer.reads for answer in answers.values()], seconds, limit),
         "writes": _busiest([answer.writes for answer in answers.values()], seconds, limit),
         "conflicts": _busiest([answer.conflicts for answer in answers.values()], seconds, limit),
+        "clients": _busiest_clients([one for answer in answers.values() for one in answer.clients], seconds)[:limit],
         "missing": cluster.missing(),
     }
+
+
+def _busiest_clients(entries: list[pb.HotClient], seconds: float) -> list[ClientRow]:
+    rows: dict[str, ClientRow] = {}
+    for one in sorted(entries, key=lambda one: one.scanned, reverse=True):
+        key = one.scan_key if one.scanned else None
+        row = rows.setdefault(
+            one.client, ClientRow(client=one.client, reads_per_s=0, scanned_per_s=0, writes_per_s=0, key=key)
+        )
+        row["reads_per_s"] += one.reads / seconds
+        row["scanned_per_s"] += one.scanned / seconds
+        row["writes_per_s"] += one.writes / seconds
+    return sorted(rows.values(), key=lambda row: -(row["reads_per_s"] + row["scanned_per_s"] + row["writes_per_s"]))
 
 
 def _busiest(lists: list[pb.HotKeyList], seconds: float, limit: int) -> list[HotRow]:
@@ -291,6 +327,26 @@ async def blockers(cluster: Survey) -> Blockers:
         "watchers": _watchers((one for answer in of_stores.values() for one in answer.watched), holds),
         "missing": cluster.missing(),
     }
+
+
+async def release(cluster: Survey, *, client: str, watchers: bool, dry_run: bool) -> HoldRow:
+    """End the snapshots and timestamps of a client, or the positions of its watchers, and return the oldest one."""
+    if not cluster.lease_holder:
+        raise Unavailable("no coordinator holds the lease")
+    (address,) = cluster.lease_holder.values()
+    kinds = ("watcher",) if watchers else ("snapshot", "timestamp")
+    with cluster.connections.coordinator(address) as coordinator:
+        holds = [held for held in (await coordinator.holds()).holds if held.client == client and held.kind in kinds]
+        if not holds:
+            hint = "`blockers` lists the clients; a watcher is released with --watchers, and a snapshot without it"
+            raise NotFound(f"the client {client} has no {' or '.join(kinds)}", hint=hint)
+        if not dry_run:
+            try:
+                await coordinator.release_holds(client, watchers=watchers)
+            except NotSupported:
+                hint = "end the client's process, or upgrade the cluster (docs/guide/upgrading.md)"
+                raise NotSupported("the coordinator is too old to release a hold", hint=hint) from None
+    return _hold_row(holds[0])
 
 
 def _hold_row(held: pb.HeldTimestamp) -> HoldRow:

@@ -207,7 +207,8 @@ async def collect(
     await connections.each(asked)
     errors = [one.error for found in (facts.coordinators, living, facts.meta_roots) for one in found]
     if stores is None and all(errors):
-        raise Unavailable(errors[0] if errors else "no address to ask", hint="no process of this cluster answers")
+        hint = "start a coordinator; `nokv execution HOST:PORT` asks a store without one"
+        raise Unavailable(errors[0] if errors else "no address to ask", hint=hint)
     if meta_roots is None and roots_out_of_reach(facts):
         facts.meta_roots = []
     has_view = any(not one.error for one in facts.coordinators)

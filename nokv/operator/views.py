@@ -10,8 +10,8 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, cast
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin
-from nokv.errors import NoKVError, NotFound
-from nokv.operator.facts import gather
+from nokv.errors import NoKVError, NotFound, Unavailable
+from nokv.operator.facts import Facts, gather
 from nokv.operator.health import judge, region_json
 from nokv.operator.messages import message_values
 from nokv.operator.reports import (
@@ -69,9 +69,21 @@ def _named(region: RegionRow) -> NamedRegionRow:
     return cast(NamedRegionRow, {**region, "leader": f"store-{leader['store_id']}" if leader else None})
 
 
-def regions(coordinators: list[str], tls: Tls | None) -> Regions:
+def _facts(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None) -> Facts:
+    """Ask the processes that the coordinators name. If no coordinator answers, ask `known_stores`."""
+    try:
+        return gather(coordinators, tls=tls, probe=True)
+    except Unavailable:
+        if known_stores:
+            facts = gather(coordinators, known_stores, tls=tls)
+            if any(not store.error for store in facts.stores.values()):
+                return facts
+        raise
+
+
+def regions(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None = None) -> Regions:
     """Return the range, epoch, peers and leader of every region."""
-    found = judge(gather(coordinators, tls=tls, probe=True))
+    found = judge(_facts(coordinators, tls, known_stores))
     return {
         "source": found["source"],
         "degraded": found["degraded"],
@@ -92,9 +104,9 @@ def hosted_regions(db: DB) -> list[RegionRow]:
     return [region_json(region) for region in LocalMeta(db).regions()]
 
 
-def stores(coordinators: list[str], tls: Tls | None) -> Stores:
+def stores(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None = None) -> Stores:
     """Return the address, state (up, silent or offline), region counts and size of every store."""
-    found = judge(gather(coordinators, tls=tls, probe=True))
+    found = judge(_facts(coordinators, tls, known_stores))
     return {"problems": found["problems"], "stores": found["stores"], "operations": found["operations"]}
 
 

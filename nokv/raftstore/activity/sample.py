@@ -15,7 +15,7 @@ from nokv.mvcc.requests import PutIfVersion, Step, StepGroup, WriteStep, decode_
 from nokv.mvcc.steps import Outcome
 from nokv.raftstore.kv.calls import KvRequest
 
-__all__ = ["KEY_BYTES_MAX", "BusyKey", "KeyCounts", "KeySample", "step_of"]
+__all__ = ["KEY_BYTES_MAX", "BusyKey", "ClientWork", "KeyCounts", "KeySample", "step_of"]
 
 KEY_BYTES_MAX = 1024
 """Longer keys are cut to this size."""
@@ -58,6 +58,20 @@ class KeyCounts:
         return [BusyKey(key, uses, clients.get(key, "")) for key, uses in self._by_key.most_common(limit)]
 
 
+@dataclass(slots=True)
+class ClientWork:
+    """The rows that one client has used. A client that uses each key once has no hot key, however busy it is."""
+
+    reads: int = 0
+    scanned: int = 0
+    writes: int = 0
+    largest_page: tuple[int, bytes] = (0, b"")  # of a scan: its number of rows and its first key
+
+    @property
+    def rows(self) -> int:
+        return self.reads + self.scanned + self.writes
+
+
 @dataclass(slots=True, eq=False)
 class KeySample:
     """The keys of the requests that a store answers while one `nokv hot` runs."""
@@ -65,12 +79,24 @@ class KeySample:
     reads: KeyCounts = field(default_factory=KeyCounts)
     writes: KeyCounts = field(default_factory=KeyCounts)
     conflicts: KeyCounts = field(default_factory=KeyCounts)
+    clients: dict[str, ClientWork] = field(default_factory=dict)
 
     def add(self, request: KvRequest, results: bytes, client: str) -> None:
         """Count a request that was answered with these packed results."""
+        if len(self.clients) >= COUNTED_MAX:
+            self.clients = self.busiest_clients(KEPT)
+        work, writes_before = self.clients.setdefault(client, ClientWork()), self.writes.total
         if (step := step_of(request)) is not None:
             self._add_step(step, results, client)
-            return
+        else:
+            self._add_commands(request, results, client, work)
+        work.writes += self.writes.total - writes_before
+
+    def busiest_clients(self, limit: int) -> dict[str, ClientWork]:
+        busy = [(client, work) for client, work in self.clients.items() if work.rows]
+        return dict(sorted(busy, key=lambda pair: pair[1].rows, reverse=True)[:limit])
+
+    def _add_commands(self, request: KvRequest, results: bytes, client: str, work: ClientWork) -> None:
         unpacked = unpack_results(results)
         locks: list[Any] = [result.lock for result in unpacked if isinstance(result, KeyLocked)]
         if locks:
@@ -80,6 +106,10 @@ class KeySample:
             answered = zip(request.reads, unpacked, strict=False)
             reads = [read for read, result in answered if not isinstance(result, (int, KeyLocked))]
             self.reads.add([read if isinstance(read, bytes) else read[0] for read in reads], client)
+            work.reads += sum(isinstance(read, bytes) for read in reads)
+            for pairs in (result[0] for result in unpacked if isinstance(result, tuple) and result[0]):
+                work.scanned += len(pairs)
+                work.largest_page = max(work.largest_page, (len(pairs), pairs[0][0][:KEY_BYTES_MAX]))
         elif not locks:
             self.writes.add(list(written_keys(request.commands)), client)
 

@@ -57,8 +57,14 @@ async def hot_keys(store: RegionStore, request: pb.HotKeysRequest) -> pb.HotKeys
             message.keys.add(key=key, count=uses, region_id=regions.id_of(key), client=client)
         return message
 
+    clients = [
+        pb.HotClient(
+            client=client, reads=work.reads, scanned=work.scanned, writes=work.writes, scan_key=work.largest_page[1]
+        )
+        for client, work in sample.busiest_clients(HOT_KEYS_MAX).items()
+    ]
     return pb.HotKeysResponse(
-        reads=listed(sample.reads), writes=listed(sample.writes), conflicts=listed(sample.conflicts)
+        reads=listed(sample.reads), writes=listed(sample.writes), conflicts=listed(sample.conflicts), clients=clients
     )
 
 
