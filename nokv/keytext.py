@@ -28,8 +28,10 @@ __all__ = [
     "begins_typed",
     "format_key",
     "format_raw_key",
+    "is_text",
     "is_uuid",
     "next_prefix",
+    "owner_of",
     "parse_typed",
     "typed_end",
     "typed_text",
@@ -77,9 +79,21 @@ def format_raw_key(raw: bytes, names: Mapping[int, str], *, limit: int = 0) -> s
     return f"{name}: {format_key(raw[PREFIX_BYTES:], limit=limit)}"
 
 
+def is_text(data: bytes) -> bool:
+    """Return True if `data` is printable UTF-8."""
+    return data.decode("utf-8", "surrogateescape").isprintable()
+
+
+def owner_of(key: bytes) -> tuple[str, str] | None:
+    """Return the part of NoKV that keeps this row in its own format and the tool that changes it, or None."""
+    if key.startswith(REDIS_MARK):
+        return "the Redis server", "redis-cli with `nokv redis`"
+    return ("a cache", "nokv.Cache in Python") if key.startswith(CACHE_MARK) else None
+
+
 def typed_text(key: bytes) -> str | None:
     """Return `key` in the notation of this module, or None if it is text or other bytes."""
-    if key.decode("utf-8", "surrogateescape").isprintable():
+    if is_text(key):
         return None
     if key.startswith(CACHE_MARK):
         rest = key[len(CACHE_MARK) :]

@@ -18,7 +18,7 @@ import pyte
 
 ROOT = Path(__file__).resolve().parents[1]
 PATIENCE_S = 90.0
-PROMPT = r"nokv(?::\w+)?\*?[>#]"
+PROMPT = r"nokv(?:@\w+)?(?::\w+)?\*?[>#]"
 # The child acquires the terminal itself, because running Python code after a fork is unsafe while gRPC has threads.
 _START = "import os, sys; os.login_tty(0); os.execv(sys.executable, [sys.executable, '-P', '-m', *sys.argv[1:]])"
 

@@ -12,7 +12,7 @@ from datetime import UTC, date, datetime, timedelta
 from operator import index
 from typing import Any
 
-__all__ = ["Parts", "exact_int", "is_part", "leading_parts"]
+__all__ = ["Parts", "begins_with_tag", "exact_int", "is_part", "leading_parts"]
 
 INT_BYTES_MAX = 127
 _DOUBLE = struct.Struct(">d")
@@ -184,6 +184,11 @@ def is_part(kind: object) -> bool:
 
 
 _DECODERS = {tag: decode for tags, _, decode in _PARTS.values() for tag in tags}
+
+
+def begins_with_tag(data: bytes) -> bool:
+    """Return True if the first byte of `data` is the tag of a part."""
+    return bool(data) and (data[0] in _DECODERS or data[0] == ord("u"))
 
 
 def leading_parts(data: bytes) -> list[tuple[Any, int]]:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import os
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+import nokv
 from nokv.client.address import directory_of, parse_address
 from nokv.engine.directory.checks import directory_name
 from nokv.env.whole import make_private_directory
@@ -49,6 +51,10 @@ class DirectoryEnd:
     def write(self) -> BulkRows:
         return self._open(write=True)
 
+    def open_store(self) -> nokv.DB | None:
+        """Open the directory once more, to read it through `nokv.api`. Return None if it does not exist yet."""
+        return open_directory(self._path, write=False) if os.path.isdir(self._path) and os.listdir(self._path) else None
+
     def prepare_for(self, source: End) -> None:
         """Create a missing directory, for its owner only if `source` is a server or a private directory."""
         if not os.path.lexists(self._path) and (isinstance(source, ServerEnd) or is_private(source.name)):
@@ -76,6 +82,11 @@ class ServerEnd:
         self.short_name = address.hosts[0]
         self._rows = ClusterRows.connect([url], timeout_s=timeout_s, tls_dir=tls_dir)
         self.check_rows = self._rows.inner.check_rows
+        self._connect = partial(nokv.connect, [url], timeout_s=timeout_s, tls_dir=tls_dir)
+
+    def open_store(self) -> Any:
+        """Connect once more, to read through `nokv.api`."""
+        return self._connect()
 
     def read(self) -> BulkRows:
         return self._rows

@@ -11,7 +11,7 @@ import click
 from nokv.cli.output import note
 from nokv.errors import PreconditionFailed
 
-__all__ = ["ask_name", "at_terminal", "confirm_option", "dry_run_option", "name_of", "wants_name"]
+__all__ = ["ask_name", "ask_yes", "at_terminal", "confirm_option", "dry_run_option", "name_of", "wants_name"]
 
 confirm_option = click.option(
     "--confirm", default="", metavar="NAME", help="Confirm in advance by giving the name that the prompt would ask for."
@@ -34,6 +34,17 @@ def wants_name(confirm: str) -> bool:
 
 def name_of(directory: str) -> str:
     return os.path.basename(os.path.abspath(directory))
+
+
+def ask_yes(question: str) -> None:
+    """Ask a question on the terminal. Raise PreconditionFailed unless the answer is yes."""
+    click.echo(f"{question} [y/N]: ", nl=False, err=True)
+    try:
+        answer = sys.stdin.readline()
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt("nothing was changed") from None
+    if answer.strip().lower() not in ("y", "yes"):
+        raise PreconditionFailed("not confirmed: nothing was changed")
 
 
 def ask_name(name: str, confirm: str, effect: str = "") -> None:

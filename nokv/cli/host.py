@@ -5,6 +5,7 @@ The host may supply an open database and may print results itself.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
@@ -13,7 +14,10 @@ import click
 if TYPE_CHECKING:
     from nokv.api import Keyspace, Store, Transaction
 
-__all__ = ["Data", "Host", "current_host"]
+__all__ = ["PROMPT_VARIABLE", "Data", "Host", "at_prompt", "current_host"]
+
+PROMPT_VARIABLE = "NOKV_AT_PROMPT"
+"""The shell sets this for a command that was typed at its prompt and runs in a child process."""
 
 
 Data: TypeAlias = "Keyspace | Transaction"
@@ -29,6 +33,12 @@ class Host(Protocol):
     transaction: Transaction | None
     """If set, the command reads and writes within this transaction of `store`."""
 
+    interactive: bool
+    """True if the user has typed the command at a prompt."""
+
+    checks_puts: bool
+    """False if a put need not be compared with its neighbours, because it is one of very many."""
+
     def show(self, kind: str, payload: Mapping[str, object], output: str) -> bool:
         """Print one result and return True, or return False to let the command print it."""
         ...
@@ -43,3 +53,9 @@ class Host(Protocol):
 def current_host() -> Host | None:
     context = click.get_current_context(silent=True)
     return context.obj.get("host") if context is not None and isinstance(context.obj, dict) else None
+
+
+def at_prompt() -> bool:
+    """Return True if the running command was typed at the shell's prompt, so that no script depends on it."""
+    host = current_host()
+    return bool(os.environ.get(PROMPT_VARIABLE)) if host is None else host.interactive

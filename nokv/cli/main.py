@@ -134,6 +134,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "get": (f"{_DATA}.keys:get", "Print the values of keys."),
         "exists": (f"{_DATA}.keys:exists", "Say whether keys exist."),
         "put": (f"{_DATA}.keys:put", "Store a value, optionally with a time to live."),
+        "edit": (f"{_DATA}.edit:edit", "Change a value in your editor."),
         "del": (f"{_DATA}.keys:delete", "Delete keys, by name or by prefix."),
         "ttl": (f"{_DATA}.keys:ttl", "Print the time until a key expires."),
         "expire": (f"{_DATA}.keys:expire", "Set or remove the time to live of a key."),
@@ -142,6 +143,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "count": (f"{_DATA}.keys:count", "Count the keys in a range."),
         "tail": (f"{_DATA}.tail:tail", "Print changes as they happen."),
         "families": (f"{_DATA}.space:families", "List the column families with their keys and bytes."),
+        "family": (f"{_DATA}.family:family", "Create or drop a column family."),
         "txn": (f"{_DATA}.txn:txn", "Run several reads and writes as one transaction."),
     },
     "Move data": {
@@ -160,6 +162,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "hot": (f"{_CLUSTER}.diagnostics:hot", "Find the busiest keys, and their clients."),
         "slow": (f"{_CLUSTER}.diagnostics:slow", "List recent slow requests."),
         "blockers": (f"{_CLUSTER}.diagnostics:blockers", "List locks, snapshots and watchers by client."),
+        "release": (f"{_CLUSTER}.diagnostics:release", "End a client's hold on old versions."),
         "elections": (f"{_CLUSTER}.diagnostics:elections", "List recent leader changes with their reasons."),
         "explain": (f"{_DATA}.explain:explain", "Time each stage of a read."),
         "watch": ("nokv.cli.watch:watch", "Run another command repeatedly."),

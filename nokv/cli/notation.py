@@ -1,26 +1,38 @@
-"""Decides when a command reads and prints keys as typed values (`nokv.keytext`), and when as text and bytes.
+"""Parses the arguments that are keys or values, and decides when they are printed as typed values (`nokv.keytext`).
 
 Scripts rely on literals in the output, and on an argument such as `(1, 2)` being text. Typed keys are therefore printed
-only on a terminal, and such an argument is typed only where the stored keys are.
-`--typed` and `--no-typed` override both rules.
+only on a terminal, and such an argument is a `Word` with two readings, between which the stored data decides
+(`selection.py`). `--typed` and `--no-typed` override both rules, and the prefixes `typed:` and `text:` do for one word.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import click
 
-from nokv.api.arguments import successor
-from nokv.cli.output import note
+from nokv.api.keys import begins_with_tag
+from nokv.cli.host import at_prompt
 from nokv.cli.target import parse_bytes
+from nokv.cli.words import on_screen
 from nokv.errors import UsageError
-from nokv.keytext import format_key, is_uuid, parse_typed, typed_end, typed_text
-from nokv.literal import format_literal
+from nokv.keyspace import PLAIN_NAME
+from nokv.keytext import format_key, is_text, is_uuid, parse_typed, typed_end, typed_text
+from nokv.literal import format_literal, parse_literal
 
-__all__ = ["key_fields", "key_formatter", "key_text", "may_be_typed", "parse_key", "typed_option"]
+__all__ = [
+    "Word",
+    "key_fields",
+    "key_formatter",
+    "key_text",
+    "key_word",
+    "typed_choice",
+    "typed_option",
+    "value_text",
+    "value_word",
+]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _TYPED = "nokv.cli.typed"
@@ -37,11 +49,13 @@ def typed_option(function: _F) -> _F:
         default=None,
         expose_value=False,
         callback=remember,
-        help='Always, or never, read and print keys as values such as ("ada", 450).',
+        help='Always, or never, read and print keys as values such as ("ada", 450). --no-typed also allows '
+        "words whose shape differs from the stored data.",
     )(function)
 
 
-def _choice() -> bool | None:
+def typed_choice() -> bool | None:
+    """Return True after --typed, False after --no-typed, and otherwise None."""
     ctx = click.get_current_context(silent=True)
     return None if ctx is None else ctx.meta.get(_TYPED)
 
@@ -50,7 +64,7 @@ def key_formatter(*, in_pipes: bool = False) -> Callable[..., str]:
     """Return `format_key` or `format_literal`, whichever the running command uses for keys.
 
     With `in_pipes`, typed keys are the default even if the output does not go to a terminal."""
-    choice = _choice()
+    choice = typed_choice()
     return format_key if choice or (choice is None and (in_pipes or sys.stdout.isatty())) else format_literal
 
 
@@ -59,42 +73,69 @@ def key_text(key: bytes, *, limit: int = 0) -> str:
     return key_formatter()(key, limit=limit)
 
 
+def value_text(value: bytes, limit: int = 0, *, in_pipes: Callable[..., str] = format_literal) -> str:
+    """Format a value. A terminal shows an int as `int(450)`, and quotes text that looks like one."""
+    if (len(value) == 8 or value.startswith(b"int(")) and sys.stdout.isatty() and typed_choice() is not False:
+        return on_screen(value, limit)
+    return in_pipes(value, limit=limit)
+
+
 def key_fields() -> Callable[[bytes], dict[str, Any]]:
     """Return a function that gives the fields of a key in JSON. `--typed` adds `typed_key`."""
-    if _choice():
+    if typed_choice():
         return lambda key: {"key": key, "typed_key": typed_text(key)}
     return lambda key: {"key": key}
 
 
-def may_be_typed(text: str, family: str | None) -> bool:
-    """Return True if `parse_key` needs the stored keys. A bare UUID in the plain family is text, as it usually is."""
-    if _choice() is False:
-        return False
-    return typed_end(text) == len(text) or (is_uuid(text) and bool(family or _choice()))
+class Word(NamedTuple):
+    """The readings of an argument. `typed` is None unless it is in the notation of typed keys."""
+
+    plain: bytes
+    typed: bytes | None = None
+    is_certain: bool = False  # `typed` holds whatever is stored
+    is_text: bool = False  # `plain` was written as text, not as bytes
+
+    @property
+    def may_match_a_tag(self) -> bool:
+        """True if this text, as a prefix, may begin typed keys by chance: ("amy",) is stored with the tag `s` first.
+
+        A prefix such as `user:` does not. It is more likely that binary keys under it look typed by chance."""
+        is_namespace = b":" in self.plain[2:] or b"/" in self.plain[2:]
+        return self.is_text and begins_with_tag(self.plain) and not is_namespace and typed_choice() is not False
 
 
-def parse_key(text: str, keyspace: Any, family: str | None, what: str = "key", *, warns: bool = False) -> bytes:
-    """Return the key that an argument names in `keyspace`. With `warns`, say if typed notation is taken as text."""
-    plain = parse_bytes(text, what)
-    if not may_be_typed(text, family):
-        return plain
-    try:
-        typed = parse_typed(f"({text},)" if is_uuid(text) else text)
-    except UsageError:
-        if _choice():
-            raise
-        typed = None
-    if typed is not None and (_choice() or _has_typed_neighbour(keyspace, typed)):
-        return typed if _choice() or not list(keyspace.scan(prefix=plain, limit=1, values=False)) else plain
-    if warns and not is_uuid(text):
-        note(f"warning  {text[:80]} is stored as text, because no key here has such a type: --typed changes that")
-    return plain
+def key_word(text: str, family: str | None, what: str = "key") -> Word:
+    """Parse a key, a prefix or a bound. A bare UUID in the plain family is text, as it usually is."""
+    choice = typed_choice()
+    if choice is False and not at_prompt():
+        return Word(_word(text, what, choice).plain)
+    # At the prompt, --no-typed is added to a refused put, whose key must still name the same row.
+    if is_uuid(text) and (family not in (None, PLAIN_NAME) or choice):
+        return Word(text.encode(), parse_typed(f"({text},)"), is_certain=bool(choice))
+    return _word(text, what, choice)
 
 
-def _has_typed_neighbour(keyspace: Any, key: bytes) -> bool:
-    """Return True if `key` itself, or the key before or after it, is typed and begins with a part of the same type."""
-    low, high = (b"\x7f", b"\x81") if key[0] in b"\x7f\x80" else (key[:1], successor(key[:1]))
-    after = keyspace.scan(key, high, limit=1, values=False)
-    if any(found.startswith(key) or typed_text(found) for found in list(after)):
-        return True
-    return any(map(typed_text, list(keyspace.scan(low, key, reverse=True, limit=1, values=False))))
+def value_word(text: str) -> Word:
+    """Parse a value, or read it from standard input for `-`. Of the typed forms, --typed applies only to int(...)."""
+    choice = typed_choice()
+    if choice is False:
+        return Word(_word(text, "value", choice).plain)
+    return _word(text, "value", choice if text.startswith("int(") else None)
+
+
+def _word(text: str, what: str, choice: bool | None) -> Word:
+    rest = text.removeprefix("typed:")
+    if typed_end(rest) == len(rest):
+        plain = rest.encode("utf-8", "surrogateescape")
+        is_certain = rest != text if choice is None else choice
+        try:
+            return Word(plain, parse_typed(rest), is_certain)
+        except UsageError:
+            if is_certain:
+                raise
+            return Word(plain)
+    if text.startswith('typed:"') and text.endswith('"'):
+        plain = parse_literal(rest)
+        return Word(plain, is_text=is_text(plain))
+    plain = parse_bytes(text, what, stdin=what == "value")
+    return Word(plain, is_text=plain == text.removeprefix("text:").encode("utf-8", "surrogateescape"))

@@ -1,24 +1,39 @@
-"""Opens the family on which a data command works, in its own target or in the database that the shell lends it."""
+"""Opens the family on which a data command works, in its own target or in the database that the shell lends it.
+
+Every command gets its keys, ranges and values from a `Selection`, so the same words always name the same rows.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
-from nokv.cli.host import current_host
-from nokv.cli.notation import may_be_typed, parse_key
-from nokv.cli.target import Target, open_data, parse_bytes
-from nokv.errors import NoKVError, NotFound, NotSupported
+from nokv.api.arguments import successor
+from nokv.cli.host import at_prompt, current_host
+from nokv.cli.neighbours import Neighbours, refuse_or_warn
+from nokv.cli.notation import Word, key_text, key_word, typed_choice
+from nokv.cli.output import counted, note
+from nokv.cli.shapes import INT, shared_shape, value_shape
+from nokv.cli.target import Target, open_data
+from nokv.errors import Corruption, NoKVError, NotFound, NotSupported, PreconditionFailed, UsageError
 from nokv.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
-from nokv.keytext import format_key, typed_text
+from nokv.keytext import format_key, is_text, is_uuid, owner_of, typed_text
+from nokv.literal import quote_text
 
-__all__ = ["Selection", "families_of", "is_pattern", "locate", "select"]
+__all__ = ["COUNTED_MAX", "Selection", "common_prefix", "every_family", "families_of", "is_pattern", "locate", "select"]
 
 NAMED_MAX = 8
 """Maximum number of families that a hint names."""
+COUNTED_MAX = 100_000
+"""Maximum number of keys that a deletion counts for the user, because the deletion itself reads none."""
+PREVIEWED = 5
+PREFIX_KEYS_MAX = 10_000
+"""Maximum number of keys under a text prefix among which typed keys are looked for."""
+CHECK_TIMEOUT_S = 2.0
+"""A put waits this long for its neighbours, which may be in a region that is unavailable."""
 _T = TypeVar("_T")
 
 
@@ -38,11 +53,32 @@ def families_of(store: Any) -> dict[str, int]:
 
 def is_pattern(key: bytes) -> bool:
     """Return True if `key` is text with a *, which the user may have meant as a wildcard."""
-    return b"*" in key and key.decode("utf-8", "surrogateescape").isprintable()
+    return b"*" in key and is_text(key)
 
 
-def _first_keys(keyspace: Any) -> list[bytes]:
-    return list(keyspace.scan(limit=1, values=False))
+def _first_keys(keyspace: Any, prefix: bytes | None = None) -> list[bytes]:
+    return list(keyspace.scan(prefix=prefix, limit=1, values=False))
+
+
+def _has_typed_neighbour(keyspace: Any, key: bytes) -> bool:
+    """Return True if `key` itself, or the key before or after it, is typed and begins with a part of the same type."""
+    low, high = (b"\x7f", b"\x81") if key[0] in b"\x7f\x80" else (key[:1], successor(key[:1]))
+    after = keyspace.scan(key, high, limit=1, values=False)
+    if any(found.startswith(key) or typed_text(found) for found in list(after)):
+        return True
+    return any(map(typed_text, list(keyspace.scan(low, key, reverse=True, limit=1, values=False))))
+
+
+def _writable(word: Word, key: bytes) -> bytes:
+    """Return `key`, the meaning of `word`, unless another tool must write it. A script may still name it by bytes."""
+    if (owner := owner_of(key)) is not None:
+        name, tool = owner
+        problem = f"{format_key(key, limit=80)} belongs to {name}, whose data a direct write damages"
+        if key == word.typed:
+            raise PreconditionFailed(problem, hint=f"use {tool}")
+        if typed_choice() is not False:
+            refuse_or_warn(problem, f"use {tool}")
+    return key
 
 
 def _listed(names: list[str]) -> str:
@@ -79,10 +115,89 @@ class Selection:
         """Return this family as a transaction or a batch sees it."""
         return writer if self.family is None else _InFamily(writer, self.family)
 
-    def key(self, text: str, what: str = "key", *, warns: bool = False) -> bytes:
-        """Parse an argument that names a key. What this reads cannot make the transaction conflict."""
-        return parse_key(text, self._committed, self.family, what, warns=warns)
+    # -- words. What these methods read cannot make the transaction conflict. -----------------------------------------
+    def key(self, text: str, what: str = "key") -> bytes:
+        """Return the key that an argument names."""
+        return self.meaning(key_word(text, self.family, what))
 
+    def meaning(self, word: Word) -> bytes:
+        """Return the typed reading of a key if such keys are stored and none begins with its text."""
+        if word.typed is None:
+            return word.plain
+        if word.is_certain:
+            return word.typed
+        is_typed = _has_typed_neighbour(self._committed, word.typed) and not _first_keys(self._committed, word.plain)
+        return word.typed if is_typed else word.plain
+
+    def prefix(self, text: str) -> bytes:
+        """Return the prefix that an argument names. Raise UsageError if it is text that begins typed keys by chance."""
+        return common_prefix([self], key_word(text, self.family, "prefix"))
+
+    def bounds(self, prefix: str | None = None, start: str | None = None, end: str | None = None) -> dict[str, bytes]:
+        """Return the range that these arguments name, as keywords of `scan`."""
+        given = {name: text for name, text in (("start", start), ("end", end)) if text is not None}
+        if prefix is None:
+            return {name: self.key(text, name) for name, text in given.items()}
+        if given:
+            raise UsageError("a prefix and --start/--end exclude each other")
+        return {"prefix": self.prefix(prefix)}
+
+    def written_key(self, text: str, *, is_prefix: bool = False) -> bytes:
+        """Like `key` or `prefix`, for a write. Raise PreconditionFailed for a row of the Redis server or a cache."""
+        word = key_word(text, self.family, "prefix" if is_prefix else "key")
+        return _writable(word, common_prefix([self], word) if is_prefix else self.meaning(word))
+
+    def value(self, key: bytes, word: Word) -> bytes:
+        """Return the typed reading of a value for `key` if the old value or its neighbours have that shape."""
+        if word.typed is None:
+            return word.plain
+        if word.is_certain:
+            return word.typed
+        shapes = list(map(value_shape, self._neighbours(key).models()))
+        if shared_shape(shapes) == value_shape(word.typed):
+            return word.typed
+        if value_shape(word.typed) == INT and (not shapes or INT in shapes):
+            note(f"warning  {word.plain.decode()} is taken as text: --typed makes it a number")
+        return word.plain
+
+    def row(self, text: str, value: Word, *, checked: bool) -> tuple[bytes, bytes]:
+        """Return the key and the value of a put. If it is `checked`, they are compared with the stored rows."""
+        word = key_word(text, self.family)
+        key = _writable(word, self.meaning(word))
+        content = self.value(key, value)
+        if typed_choice() is False:
+            return key, content
+        if word.typed not in (None, key) and not is_uuid(text):
+            note(f"warning  {text[:80]} is stored as text, because no key here has such a type: --typed changes that")
+        if checked:
+            options = {} if hasattr(self.store, "path") else {"timeout_s": CHECK_TIMEOUT_S}
+            try:
+                mismatches = self._neighbours(key, **options).mismatches(content)
+            except NoKVError as error:  # Damaged, forbidden or unavailable rows must not prevent the put.
+                mismatches = []
+                if at_prompt():
+                    note(f"warning  the shape was not checked: {error}")
+            for mismatch in mismatches:
+                refuse_or_warn(*mismatch)
+        return key, content
+
+    def check_text_prefix(self, prefix: bytes) -> None:
+        """Raise UsageError if the keys under this prefix that are not text are mostly typed."""
+        found = self._committed.scan(prefix=prefix, limit=PREFIX_KEYS_MAX, values=False)
+        binary = [key for key in found if not is_text(key)]
+        typed = list(filter(typed_text, binary))
+        if 2 * len(typed) > len(binary):
+            text = quote_text(prefix.decode("utf-8", "replace"))
+            raise UsageError(
+                f"the bytes of the prefix {text} also begin typed keys such as {format_key(typed[0], limit=60)}",
+                hint=f"({text},) means the keys with this first part; --no-typed means these bytes",
+            )
+
+    def _neighbours(self, key: bytes, **options: float) -> Neighbours:
+        backwards = self.store.mode != "etcd"  # etcd reads a whole range to return its last keys.
+        return Neighbours(self._committed, key, mixed=self.family is None, backwards=backwards, **options)
+
+    # -- changes and messages -----------------------------------------------------------------------------------------
     def run(self, change: Callable[[Any], _T]) -> _T:
         """Call `change` with this family in the open transaction, or else in one of its own."""
         if self._transaction is not None:
@@ -96,6 +211,19 @@ class Selection:
         with self.store.write_batch() if needs_batch else nullcontext() as batch:
             for key in keys:
                 (self.within(batch) if needs_batch else self.data).delete(key)
+
+    def preview(self, prefix: bytes) -> str:
+        """Return the number of keys with a prefix, and a line for each of the first few. Return "" if there is none."""
+        keys = iter(self.data.scan(prefix=prefix, limit=COUNTED_MAX + 1, values=False))
+        lines = [format_key(key, limit=80) for key in islice(keys, PREVIEWED)]
+        found = len(lines) + sum(1 for _ in keys)
+        if found > PREVIEWED:
+            lines.append("...")
+        title = f"more than {COUNTED_MAX:,} keys" if found > COUNTED_MAX else counted(found, "key")
+        return "\n  ".join([f"{title}:", *lines]) if found else ""
+
+    def missing(self, key: bytes) -> NotFound:
+        return NotFound(f"no key {key_text(key, limit=80)}", hint=self.hint(key))
 
     def hint(self, key: bytes, command: str = "keys") -> str:
         """Return the likely reason why `command` has found nothing for a key or a prefix, or an empty string."""
@@ -118,6 +246,22 @@ class Selection:
         return f"other families have data: {_listed(filled)}; select one with {choose}" if filled else ""
 
 
+def every_family(store: Any, only: str | None) -> list[Selection]:
+    """Return all families of a store, or `only` the one with this name, if that exists."""
+    return [Selection(store, name) for name in families_of(store) if only in (None, name)]
+
+
+def common_prefix(selections: Sequence[Selection], word: Word) -> bytes:
+    """Return the meaning of a prefix for several families. It is typed if it is typed in any of them."""
+    if word.typed is not None and any(one.meaning(word) == word.typed for one in selections):
+        return word.typed
+    if word.may_match_a_tag:
+        for selection in selections:
+            with suppress(Corruption):  # A read reports that itself, and damaged keys can still be deleted.
+                selection.check_text_prefix(word.plain)
+    return word.plain
+
+
 @contextmanager
 def select(target: Target, *, write: bool, timeout_s: float) -> Iterator[Selection]:
     """Yield the target's family. The store is closed afterwards, unless it belongs to the shell."""
@@ -131,8 +275,8 @@ def select(target: Target, *, write: bool, timeout_s: float) -> Iterator[Selecti
 
 def locate(target: Target, text: str, *, timeout_s: float = 10.0) -> tuple[Keyspace, bytes]:
     """Return the keyspace of the target's family, and the key that `text` names. Plain text needs no connection."""
-    if target.family in (None, PLAIN_NAME) and not may_be_typed(text, None):
-        return PLAIN, parse_bytes(text, "key")
+    if target.family in (None, PLAIN_NAME) and (word := key_word(text, None)).typed is None:
+        return PLAIN, word.plain
     with select(target, write=False, timeout_s=timeout_s) as selection:
         space = PLAIN if selection.family is None else Keyspace(selection.family, selection.data.id)
         return space, selection.key(text)

@@ -17,8 +17,8 @@ from nokv.cli.theme import THEMES
 
 __all__ = ["shell", "shell_command"]
 
-HELP = """Open an interactive prompt on TARGET: a database directory, the directory of a local cluster, or a
-coordinator's HOST:PORT. The default is NOKV_DB.
+HELP = """Open an interactive prompt on TARGET: a database directory, the directory of a local cluster, a
+coordinator's HOST:PORT, or @NAME of a connection in ~/.config/nokv/connections.toml. The default is NOKV_DB.
 
 Every `nokv` command works at the prompt, and the shell fills in the target. A session is read-only until you type
 \\writemode on or pass --write. `help` lists the commands, and `help COMMAND` shows options and examples.

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
+from nokv.cli.connections import connection_of
 from nokv.env.paths import expand_home
 from nokv.errors import UsageError
 from nokv.literal import parse_literal
@@ -38,9 +39,12 @@ __all__ = [
     "cluster_options",
     "coordinators_of",
     "current_coordinators",
+    "current_processes",
     "current_tls",
     "current_tls_dir",
+    "database_options",
     "db_option",
+    "given_tls_dir",
     "load_cluster",
     "open_data",
     "open_target",
@@ -56,6 +60,7 @@ __all__ = [
 _F = TypeVar("_F", bound=Callable[..., Any])
 _TLS_DIR = "nokv.cli.tls_dir"
 _COORDINATORS = "nokv.cli.coordinators"
+_LOCAL_CLUSTER = "nokv.cli.local_cluster"
 
 
 class _Positive(click.IntRange):
@@ -109,6 +114,12 @@ def current_tls_dir() -> str | None:
     return None if ctx is None else ctx.meta.get(_TLS_DIR)
 
 
+def given_tls_dir() -> str | None:
+    """Return `--tls-dir` if it is on the command line. Unlike NOKV_TLS_DIR, that overrides a named connection."""
+    source = click.get_current_context().get_parameter_source("tls_dir")
+    return current_tls_dir() if source is click.core.ParameterSource.COMMANDLINE else None
+
+
 def current_tls() -> Tls | None:
     from nokv.rpc.tls import load_tls
 
@@ -119,6 +130,12 @@ def current_coordinators() -> list[str]:
     """Return the coordinators of the running command's cluster, or an empty list if it has not named one."""
     ctx = click.get_current_context(silent=True)
     return [] if ctx is None else list(ctx.meta.get(_COORDINATORS, ()))
+
+
+def current_processes(role: str) -> dict[int, str] | None:
+    """Return the addresses of the stores or meta-roots by id, or None unless the target is a local cluster."""
+    cluster = click.get_current_context().meta.get(_LOCAL_CLUSTER)
+    return None if cluster is None else {record.id: record.address for record in cluster.role(role)}
 
 
 def _remember_coordinators(coordinators: list[str]) -> None:
@@ -132,8 +149,10 @@ def load_cluster(directory: str) -> LocalCluster:
 
     cluster = LocalCluster.load(directory)
     ctx = click.get_current_context(silent=True)
-    if ctx is not None and cluster.client_tls_dir is not None:
-        ctx.meta.setdefault(_TLS_DIR, cluster.client_tls_dir)
+    if ctx is not None:
+        ctx.meta[_LOCAL_CLUSTER] = cluster
+        if cluster.client_tls_dir is not None:
+            ctx.meta.setdefault(_TLS_DIR, cluster.client_tls_dir)
     _remember_coordinators(cluster.coordinator_addresses)
     return cluster
 
@@ -198,6 +217,10 @@ def _listed(words: list[str]) -> str:
 
 def _classify(text: str, accepted: tuple[str, ...]) -> tuple[str, str]:
     """Return the kind of target that `text` names, and the value for that kind's parameter."""
+    if (connection := connection_of(text)) is not None:
+        text = connection.address
+        if connection.tls_dir is not None:
+            click.get_current_context().meta[_TLS_DIR] = given_tls_dir() or connection.tls_dir
     if "://" in text:
         return "coordinator", text.removeprefix("nokv://").rstrip("/")
     if text.startswith("file:") and not os.path.lexists(text):
@@ -231,13 +254,27 @@ def target_options(function: _F) -> _F:
     def collect(
         workdir: str | None, directory: str | None, coordinator: tuple[str, ...], family: str | None, **given: Any
     ) -> Any:
-        coordinators = [] if workdir is not None else coordinators_of(coordinator, directory)
-        if workdir is None and not coordinators:
-            raise UsageError("nothing to work on", hint="--db DIRECTORY, or --db HOST:PORT of a coordinator")
-        return function(target=Target(workdir, coordinators, family, directory), **given)
+        return function(target=_target(workdir, directory, coordinator, family), **given)
 
     family = click.option("--family", metavar="NAME", help="Use this column family instead of the default one.")
     return cast(_F, db_option("workdir", "directory", "coordinator")(family(tls_option(collect))))
+
+
+def database_options(function: _F) -> _F:
+    """Add the options that name a directory or a cluster, with all its families. The command receives `target`."""
+
+    @functools.wraps(function)
+    def collect(workdir: str | None, directory: str | None, coordinator: tuple[str, ...], **given: Any) -> Any:
+        return function(target=_target(workdir, directory, coordinator, None), **given)
+
+    return cast(_F, db_option("workdir", "directory", "coordinator")(tls_option(collect)))
+
+
+def _target(workdir: str | None, directory: str | None, coordinator: tuple[str, ...], family: str | None) -> Target:
+    coordinators = [] if workdir is not None else coordinators_of(coordinator, directory)
+    if workdir is None and not coordinators:
+        raise UsageError("nothing to work on", hint="--db DIRECTORY, or --db HOST:PORT of a coordinator")
+    return Target(workdir, coordinators, family, directory)
 
 
 def cluster_options(function: _F) -> _F:
@@ -356,7 +393,7 @@ def parse_bytes(text: str, what: str, *, stdin: bool = False) -> bytes:
 
     Raise UsageError if it is malformed, and OSError if its @file cannot be read.
     """
-    kind, _, rest = text.partition(":")
+    kind, _, rest = text.partition(":") if ":" in text else ("", "", "")
     try:
         if kind == "hex":
             return bytes.fromhex(rest)

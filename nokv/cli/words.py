@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from nokv.cli.target import parse_bytes
 from nokv.errors import UsageError
-from nokv.keytext import is_uuid, parse_typed, typed_end
+from nokv.keytext import format_key, is_text, is_uuid, parse_typed, typed_end
 from nokv.literal import format_literal, has_form, parse_literal
 
-__all__ = ["Token", "commands_of", "is_complete", "readable", "require_closed", "tokenize"]
+__all__ = ["Token", "commands_of", "is_complete", "on_screen", "readable", "require_closed", "tokenize"]
 
 _TOKEN = re.compile(
     r"""(?P<blank>\s+)|(?P<option>--[a-z][a-z0-9-]*=?)|(?P<single>'[^']*'(?=\s|\Z))
@@ -29,6 +29,7 @@ _ONWARD = re.compile(r"(?:\||>>?)\s+[^\s-].*", re.DOTALL)
 _JSON_BEGINS = re.compile(r"""\{\s*(?:["}]|\Z)|\[\s*(?:[-"\[\]{\dtfn]|\Z)""")
 _JSON_GOES_ON = re.compile(r'\{\s*"|\[\s*[{"]|.\s*\n')
 _JSON_PART = re.compile(r""""(?:[^"\\]|\\.)*+"?|[][{}]""", re.DOTALL)
+_PLAIN = re.compile(rb"(?!hex:|b64:|text:|0[xX])[\w/][\w/:. -]*")
 _PUT = ("put", "set")
 JSON_TRIES_MAX = 16
 """Maximum number of attempts to parse JSON in one line. Each attempt may read to the end of the line."""
@@ -53,13 +54,22 @@ class Token(NamedTuple):
                 return parse_bytes("@" + path, "value")
         return parse_literal(text)
 
-    def is_ambiguous(self, *, prompt: bool = False) -> bool:
-        """Return True if only the stored keys can tell whether this word is a typed key or text.
+    def argument(self, *, is_value: bool = False, forms: bool = True, prompt: bool = False) -> str:
+        """Return the argument of `nokv` that means the same as this key or value.
 
-        Except at a `prompt`, that includes typed keys without spaces and double quotes, which scripts use as text."""
+        Scripts use words such as `(1,2)` as text. Except at a `prompt`, the stored data therefore decides about values,
+        and about keys without spaces and double quotes."""
+        text = self.text
         if self.kind == "typed":
-            return not prompt and re.search(r'[\s"]', self.text) is None
-        return self.kind == "bare" and is_uuid(self.text)
+            is_certain = prompt and text.startswith("int(") if is_value else prompt or re.search(r'[\s"]', text)
+            return f"typed:{text}" if is_certain else text
+        if self.kind == "bare" and is_uuid(text):
+            return text
+        data = self.value(forms=forms)
+        is_bytes = text.startswith(('b"', "0x", "0X")) or (forms and text.startswith(("hex:", "b64:", "@")))
+        if is_bytes or not is_text(data):
+            return f"hex:{data.hex()}"
+        return data.decode() if _PLAIN.fullmatch(data) and not is_uuid(data.decode()) else f"text:{data.decode()}"
 
     def key(self, *, forms: bool = True) -> bytes:
         """Return the word as a key. Unlike a value, a key may be typed."""
@@ -167,3 +177,10 @@ def readable(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
         ):
             return text
     return format_literal(value, limit=limit)
+
+
+def on_screen(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
+    """Format a value for a terminal. One that looks like that of `typed(value=int)` is shown as that number."""
+    if value.startswith(b"int(") or (len(value) == 8 and format_key(value).startswith("int(")):
+        return format_key(value, limit=limit)
+    return readable(value, limit, lines=lines)

@@ -6,14 +6,20 @@ import asyncio
 import contextlib
 import weakref
 from collections.abc import Callable
-from typing import Self
+from typing import Any, Self
 
 from nokv.api.changes import Change
 from nokv.client.forks import notice_fork
 from nokv.client.loop_thread import LoopThread
 from nokv.client.txn.feed import ChangeFeed
 
-__all__ = ["AsyncClusterWatcher", "ClusterWatcher"]
+__all__ = ["AsyncClusterWatcher", "ClusterWatcher", "never_resume"]
+
+
+def never_resume(client: Any) -> None:
+    """Declare that no watcher of this blocking client will be resumed, so that its hold ends as a snapshot's does."""
+    if client.mode == "cluster":
+        client._inner.backend.sender.control.watchers_resume = False
 
 
 class AsyncClusterWatcher:

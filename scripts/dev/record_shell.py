@@ -63,7 +63,7 @@ def record(terminal: Terminal) -> list[str]:
     loss = [
         run(f"cluster kill store-{leader}"),
         run("get user:0000"),
-        run("put user:0001 'written while a store was dead'"),
+        run('put user:0001 {"name": "Grace", "credit": 90}'),
         run("status"),
     ]
     recovery = [

@@ -15,19 +15,21 @@ import sys
 import tempfile
 
 from nokv import errors
+from nokv.cli.host import PROMPT_VARIABLE
 from nokv.cli.main import Interrupted, cli, run_command
 from nokv_shell.sinks import ReaderGone, Sink
 
 __all__ = ["run_child"]
 
 
-def run_child(words: list[str], sink: Sink, *, reads_input: bool) -> int:
+def run_child(words: list[str], sink: Sink, *, reads_input: bool, interactive: bool) -> int:
     """Run the command and return its exit code, or raise its error. Raise KeyboardInterrupt if Ctrl-C ended it."""
     with tempfile.TemporaryFile() as report:
         with subprocess.Popen(
             [sys.executable, "-P", "-m", __name__, str(report.fileno()), *words],
             stdin=None if reads_input else subprocess.DEVNULL,
             stdout=None if sink.terminal else subprocess.PIPE,
+            env={**os.environ, PROMPT_VARIABLE: "1" if interactive else ""},
             pass_fds=[report.fileno()],
         ) as child:
             code = _follow(child, sink)

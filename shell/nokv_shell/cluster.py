@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any
 
 import nokv
@@ -62,12 +63,19 @@ class ClusterTarget:
             return cluster_status(LocalCluster.load(self._directory))
         return as_status(views.cluster(self._coordinators, load_tls(self._tls_dir))) if self.mode == "cluster" else None
 
+    def has_name(self, name: str) -> bool:
+        from nokv.local.cluster import LocalCluster
+
+        if os.path.isfile(os.path.join(name, "cluster.json")):
+            name = ",".join(LocalCluster.load(name).coordinator_addresses)
+        return any(address in self._coordinators for address in name.removeprefix("nokv://").rstrip("/").split(","))
+
     def naming(self, command: Command) -> list[str]:
         options = target_options(command)
-        if self._directory and "--dir" in options:
-            return ["--dir", self._directory]
         words = _each("--coordinator", self._coordinators) if "--coordinator" in options else []
-        if command.name in ("migrate status", "migrate report") and self._seeds:
+        if self._directory and "--dir" in options:
+            words = ["--dir", self._directory]
+        elif command.name in ("migrate status", "migrate report") and self._seeds:
             words = ["--workdir", self._seeds[0]]
         elif options == {"--workdir"} and not command.arguments:
             hint = "region check compares replicas" if command.name == "check" else "name one with --db"

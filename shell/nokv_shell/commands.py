@@ -13,10 +13,10 @@ from nokv.cli.tree import summaries
 
 __all__ = ["ALIASES", "DATA", "IN_FAMILY", "OWN", "QUICK", "WRITES", "all_commands", "is_read_only"]
 
-DATA = frozenset({"get", "exists", "put", "del", "ttl", "expire", "scan", "keys", "count"})
+DATA = frozenset({"get", "exists", "put", "edit", "del", "ttl", "expire", "scan", "keys", "count"})
 """Commands that use the session's open database, or its transaction."""
 
-WRITES = frozenset({"put", "del", "expire"})
+WRITES = frozenset({"put", "edit", "del", "expire"})
 """The commands of `DATA` that change keys."""
 
 IN_FAMILY = DATA | {
@@ -31,7 +31,7 @@ QUICK = DATA | {
     *("region list", "region show", "store list", "root log", "root status", "root snapshot", "root transitions"),
     *("hot", "slow", "blockers", "elections"),
 }
-"""Commands that run inside the shell's process, because they never prompt and need no cleanup after an interrupt."""
+"""Commands that run inside the shell's process, because they leave nothing behind after an interrupt."""
 
 _READ_ONLY = frozenset(
     {

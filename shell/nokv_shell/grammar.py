@@ -9,7 +9,6 @@ case-insensitive.
 from __future__ import annotations
 
 import difflib
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -20,12 +19,9 @@ from nokv.cli.main import cli
 from nokv.cli.tree import subcommand, summaries
 from nokv.cli.words import Token, require_closed, tokenize
 from nokv.errors import UsageError
-from nokv.keytext import is_uuid
 from nokv_shell.commands import ALIASES, DATA, OWN, all_commands
 
 __all__ = ["Command", "intended_command", "parse", "read", "takes_bytes"]
-
-_PLAIN = re.compile(rb"(?!hex:|b64:|text:|0[xX])[\w/][\w/:. -]*")
 
 
 def takes_bytes(parameter: click.Parameter | None) -> bool:
@@ -77,21 +73,10 @@ class Command:
         words = []
         for token, parameter in self.parts:
             if parameter is not None and takes_bytes(parameter):
-                words.append(self._bytes_word(token, parameter, forms=forms, prompt=prompt))
+                words.append(token.argument(is_value=parameter.name == "value", forms=forms, prompt=prompt))
             else:
                 words.append(token.text.rstrip("=") if token.kind == "option" else token.word())
         return words
-
-    def _bytes_word(self, token: Token, parameter: click.Parameter, *, forms: bool, prompt: bool) -> str:
-        if parameter.name == "value":
-            is_typed = prompt and token.text.startswith("int(")
-        elif token.is_ambiguous(prompt=prompt) or (token.kind == "typed" and parameter.name == "pattern"):
-            return token.text  # The command decides.
-        else:
-            is_typed = True
-        refused = any(part.text == "--no-typed" for part, _ in self.parts)
-        value = token.key(forms=forms) if is_typed and not refused else token.value(forms=forms)
-        return value.decode() if _PLAIN.fullmatch(value) and not is_uuid(value.decode()) else f"hex:{value.hex()}"
 
 
 def read(tokens: list[Token]) -> Command:

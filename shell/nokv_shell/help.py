@@ -16,13 +16,13 @@ from nokv_shell.target import target_options
 __all__ = ["help_text"]
 
 TOPICS = {
-    "data": "get exists put del ttl expire scan keys count tail",
-    "families": "families use",
+    "data": "get exists put edit del ttl expire scan keys count tail",
+    "families": "families use family",
     "transaction": "begin commit rollback txn",
     "move data": "import export copy backup digest migrate",
     "diagnose": "status \\top watch hot slow blockers elections explain stats doctor",
     "storage": "du compact check repair",
-    "cluster": "regions region stores store lease execution root cluster",
+    "cluster": "regions region stores store lease execution root cluster release",
     "session": "\\writemode \\why \\set \\connect help exit",
 }
 SCAN_LIMIT = "Maximum number of keys; 0 means all.  [default: all for a pager, a pipe or a file, otherwise 20]"

@@ -29,6 +29,8 @@ def _main(
     for name, value in (("NOKV_TLS_DIR", tls_dir), ("NOKV_THEME", theme)):
         if value is not None:
             os.environ[name] = value  # the commands of `nokv` read these variables
+    if click.get_current_context().get_parameter_source("tls_dir") is not click.core.ParameterSource.COMMANDLINE:
+        tls_dir = None  # The variable does not override a named connection.
     session = None
     try:
         session = Session(open_target(target, tls_dir), _printer(), output=output)

@@ -10,8 +10,7 @@ from nokv.cli.layout import columns, cut, padded, width_of
 from nokv.cli.notation import key_formatter
 from nokv.cli.output import json_text, to_json
 from nokv.cli.theme import paint
-from nokv.cli.words import readable
-from nokv.keytext import format_key
+from nokv.cli.words import on_screen, readable
 from nokv.literal import format_literal
 from nokv.transfer.bulk import is_full
 from nokv_shell.released import ROW_KINDS, released_document, released_row
@@ -27,10 +26,20 @@ class Results:
     """Prints the results of one command. With `released`, it prints the shell's `--output json` format."""
 
     def __init__(
-        self, sink: Sink, target: Target | None, store: Store | None, transaction: Transaction | None, *, released: bool
+        self,
+        sink: Sink,
+        target: Target | None,
+        store: Store | None,
+        transaction: Transaction | None,
+        *,
+        released: bool,
+        interactive: bool,
+        checks_puts: bool,
     ) -> None:
         self.store = store
         self.transaction = transaction
+        self.interactive = interactive
+        self.checks_puts = checks_puts
         self._sink = sink
         self._target = target
         self._released = released
@@ -48,7 +57,7 @@ class Results:
         elif self._piped:
             text = payload["value"].decode("utf-8", "surrogateescape")
         else:
-            text = _on_screen(payload["value"], lines=True) if self._sink.terminal else format_literal(payload["value"])
+            text = on_screen(payload["value"], lines=True) if self._sink.terminal else format_literal(payload["value"])
         self._sink.write(text + "\n")
         return True
 
@@ -91,17 +100,10 @@ class Results:
         return (_fitted(padded(key, width), value, screen) for key, value in pairs)
 
 
-def _on_screen(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
-    """Format a value for a terminal. One that looks like that of `typed(value=int)` is shown as that number."""
-    if value.startswith(b"int(") or (len(value) == 8 and format_key(value).startswith("int(")):
-        return format_key(value, limit=limit)
-    return readable(value, limit, lines=lines)
-
-
 def _fitted(key: str, value: bytes, screen: int) -> str:
     """Format a row for the screen. Only the value is truncated, so that the key can be copied."""
     room = max(screen - width_of(key) - 2, 8)
-    return f"{paint(key, 'accent')}  {cut(_on_screen(value, 4 * room), room)}"
+    return f"{paint(key, 'accent')}  {cut(on_screen(value, 4 * room), room)}"
 
 
 def _pages(rows: Iterable[Row]) -> Iterator[list[Row]]:

@@ -13,6 +13,7 @@ import click
 from nokv.api import Transaction
 from nokv.cli.host import Data
 from nokv.cli.main import explained
+from nokv.cli.neighbours import is_checked
 from nokv.cli.output import counted, fitted, note
 from nokv.cli.selection import Selection
 from nokv.cli.theme import THEMES, current_theme
@@ -27,7 +28,7 @@ from nokv_shell.results import Results
 from nokv_shell.runner import run_interruptibly
 from nokv_shell.sinks import Pager, ReaderGone, Sink, onward_sink, pager_command
 from nokv_shell.stdout import routed
-from nokv_shell.target import Target, names_target
+from nokv_shell.target import Target, named_target, names_target
 from nokv_shell.why import Failure, why_text
 
 __all__ = ["SETTINGS", "Session"]
@@ -60,6 +61,7 @@ class Session:
         self.failure: Failure | None = None
         self.just_failed = False
         self._spoiled = False  # a line of a script's transaction has failed
+        self._puts = 0
         self._write = write
         self._own: dict[str, Callable[..., str]] = {
             "use": self._use,
@@ -123,10 +125,13 @@ class Session:
         helps = "--help" in command.given or only_groups
         here = helps or command.name in QUICK or command.name in OWN
         changes = not helps and self._admit(command.inner or command)
-        sink, succeeded = self._sink(command, paged=here), False
+        asks = command.name == "edit" or (self.interactive and command.name == "del" and "--prefix" in command.given)
+        sink, succeeded = self._sink(command, paged=here and not asks), False
         try:
             if helps:
                 self._here(sink, lambda: _print(help_text(command.path)))
+            elif asks:
+                routed(sink, lambda: self._quick(command, sink))  # An abandoned thread would keep the terminal.
             elif _is_point(command) and "://" not in self.target.name:
                 routed(sink, lambda: self._quick(command, sink))  # it cannot block, so it needs no thread
             elif here:
@@ -199,12 +204,24 @@ class Session:
             return [*words, *command.inner.path, *self._words(command.inner)]
         if command.path and not names_target(command):
             words += self.target.naming(command)
-            if self.family is not None and command.name in IN_FAMILY and "--family" not in command.given:
-                words += ["--family", self.family]
+        if self.family is not None and self._uses_selected_family(command):
+            words += ["--family", self.family]
         chosen = command.given.keys() & {"--json", "--output"} or command.name == "del"  # scripts expect its "ok"
         if self.settings["output"] != "table" and "--json" in command.options and not chosen:
             words += ["--output", "jsonl"]
         return words
+
+    def _uses_selected_family(self, command: Command) -> bool:
+        """Return True if `use` applies to a line. At the prompt, raise UsageError if its target leaves that unclear."""
+        if command.name not in IN_FAMILY or "--family" in command.given:
+            return False
+        if not names_target(command) or self.target.has_name(named_target(command)):
+            return True
+        problem = f"this line names another target, to which `use {self.family}` does not apply"
+        if self.interactive:
+            raise UsageError(problem, hint=f"add --family {self.family}, or --family {PLAIN_NAME}")
+        note(f"warning  {problem}")
+        return False
 
     def _lends(self, command: Command) -> bool:
         return not names_target(command) and "--timeout" not in command.given
@@ -218,8 +235,18 @@ class Session:
         elif writes:
             self.target.release()
         released = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
-        host = Results(sink, None if names_target(command) else self.target, store, self.transaction, released=released)
-        plain_script = self.family is None and not (self.interactive or sink.terminal)
+        checks_puts = command.name == "put" and (self.interactive or is_checked(self._puts))
+        self._puts += command.name == "put"
+        host = Results(
+            sink,
+            None if names_target(command) else self.target,
+            store,
+            self.transaction,
+            released=released,
+            interactive=self.interactive,
+            checks_puts=checks_puts,
+        )
+        plain_script = self.family is None and not (self.interactive or sink.terminal or checks_puts)
         if store is not None and plain_script and _is_point(command) and self.settings["output"] != "jsonl":
             data = store if self.transaction is None else self.transaction
             _point(command.name, data, host, *(token.value(forms=self.forms) for token, _ in command.parts))
@@ -261,7 +288,7 @@ class Session:
         if "-" in words and command.name == "import" and not self.reads_input:
             raise UsageError("standard input holds the script", hint="name a file, or give the command with -c")
         self.target.release()
-        _check_code(command, run_child(words, sink, reads_input=self.reads_input))
+        _check_code(command, run_child(words, sink, reads_input=self.reads_input, interactive=self.interactive))
         if command.name == "migrate guide" and "--dry-run" not in command.given and not names_target(command):
             from nokv.cli.commands.directory.migrate_guide import cluster_beside
 
@@ -323,7 +350,7 @@ class Session:
 
     def connect(self, name: str) -> str:
         """Switch to another target. The session becomes read-only again, and returns to the plain family."""
-        target = open_target(name, os.environ.get("NOKV_TLS_DIR") or None)
+        target = open_target(name)
         before, self.target, self.writable = self.target, target, False
         self.family = None
         before.close()
@@ -331,11 +358,10 @@ class Session:
 
 
 def _is_point(command: Command) -> bool:
-    """Return True for a get, put or del of exactly one key, without options. The key is neither typed nor a pattern."""
+    """Return True for a get, put or del of exactly one key, without options. No word is typed or a pattern."""
     if POINTS.get(command.name) != command.arguments or command.given:
         return False
-    key = command.parts[0][0]
-    return key.kind != "typed" and "*" not in key.text
+    return "*" not in command.parts[0][0].text and all(token.kind != "typed" for token, _ in command.parts)
 
 
 def _point(name: str, data: Data, host: Results, key: bytes, value: bytes = b"") -> None:

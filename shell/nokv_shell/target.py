@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
+from nokv.cli.connections import connection_of
+from nokv.client.address import directory_of
+
 if TYPE_CHECKING:
     from nokv.api import Store, Transaction
     from nokv.local.reports import ClusterStatus
     from nokv_shell.grammar import Command
 
-__all__ = ["Target", "names_target", "target_options"]
+__all__ = ["Target", "named_target", "names_target", "target_options"]
 
 _NAMING = frozenset({"--workdir", "--dir", "--coordinator", "--addr", "--expvar"})
 _MAKES = {
@@ -53,6 +56,10 @@ class Target(Protocol):
         """Return the data that `cluster status` prints, or None if the target is not a NoKV cluster."""
         ...
 
+    def has_name(self, name: str) -> bool:
+        """Return True if this path or address is known to lead to this target."""
+        ...
+
     def naming(self, command: Command) -> list[str]:
         """Return the options that point `command` at this target. Raise NotSupported if it needs another kind."""
         ...
@@ -67,6 +74,14 @@ class Target(Protocol):
 def target_options(command: Command) -> set[str]:
     """Return the options, other than --db, with which this command's target can be named."""
     return (command.options.keys() & _NAMING) - _MAKES.get(command.name, set())
+
+
+def named_target(command: Command) -> str:
+    """Return the path or the address that a command names as its target."""
+    name = next(filter(None, map(command.option, ["--db", *target_options(command)])), "")
+    if (connection := connection_of(name)) is not None:
+        return connection.address
+    return directory_of(name) or name
 
 
 def names_target(command: Command) -> bool:

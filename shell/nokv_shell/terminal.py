@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 from contextlib import suppress
 from functools import cache
@@ -121,7 +122,9 @@ def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
     def message() -> StyleAndTextTuples:
         family = "" if session.family is None else f":{cut(printable(session.family), 30)}"
         sign = "*#" if session.transaction is not None else "#" if session.writable else ">"
-        text = f"nokv{family}{sign} "
+        label = session.target.label
+        connection = cut(printable(label), 30) if label.startswith("@") and not os.path.isdir(label) else ""
+        text = f"nokv{connection}{family}{sign} "
         return [("class:writes" if session.writable else "class:reads", text)]
 
     bindings = KeyBindings()

@@ -76,7 +76,7 @@ def _findings(
         word = next(token for token, parameter in command.parts if parameter and parameter.name == "key")
         selection = Selection(target.data(), command.option("--family") or family)
         data = selection.data
-        key = selection.key(word.text) if word.is_ambiguous() else word.key()
+        key = selection.key(word.argument())
         near = [*(data.scan(None, key, reverse=True, limit=2) if key else ()), *data.scan(key, limit=2)]
         names = ", ".join(format_key(found, limit=60) for found, _ in sorted(near))
         yield "now", f"the nearest keys are {names}" if near else "this family has no keys at all"

@@ -29,7 +29,7 @@ from nokv.pb import txn_pb2
 from nokv.raftstore.control.stalls import reporter_command
 from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.tls import load_tls
-from tests.e2e.commands import ok
+from tests.e2e.commands import call, ok
 from tests.support.addresses import free_addresses
 from tests.support.waiting import until
 
@@ -202,6 +202,75 @@ def test_snapshots_and_watchers_are_named_with_their_client(operator: Operator, 
         point = found["safe_point"]
         assert point["timestamp"] <= point["held_by"]["timestamp"] <= held["timestamp"] <= snapshot.timestamp
         until(lambda: "changes under job:" in operator.text("blockers"))
+
+
+def test_hot_names_a_client_that_scans(operator: Operator, db: Any) -> None:
+    db.put_many({b"row:%03d" % number: b"" for number in range(500)})
+    with repeating(lambda: list(db.scan(prefix=b"row:"))):
+        (row,) = until(lambda: [row for row in operator.json("hot", "--seconds", 0.5)["clients"] if row["key"]])
+    assert is_mine(row) and row["scanned_per_s"] > 0 and row["key"]["text"].startswith("row:")
+
+
+def test_the_stores_are_diagnosed_without_a_coordinator(operator: Operator) -> None:
+    at = ("--db", operator.root / "c")
+    operator.change("cluster", "kill", "coordinator-1")
+    try:
+        for words in (["hot", "--seconds", 0.1], ["slow"], ["blockers"], ["elections"]):
+            assert f"warning  {operator.address}" in ok(*words, *at)
+        for name in ("stores", "execution"):
+            assert len(json.loads(ok(name, "--json", *at))["stores"]) == 3
+    finally:
+        operator.change("cluster", "start", "coordinator-1")
+    operator.wait_until_healthy()
+
+
+def test_a_released_snapshot_reads_correctly_until_it_is_too_old(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_after_a_write() -> bool:
+        db.put(b"k", b"new")
+        try:
+            assert snapshot.get(b"k") == b"old"
+        except PreconditionFailed:
+            return True
+        return False
+
+    ok(
+        "cluster",
+        "up",
+        "--db",
+        tmp_path / "c",
+        "--meta-roots",
+        1,
+        "--stores",
+        1,
+        "--tls-dir",
+        tmp_path / "ca",
+        "--detach",
+    )
+    cluster, at = LocalCluster.load(tmp_path / "c"), ("--db", "@prod")
+    try:
+        (address,) = cluster.coordinator_addresses
+        ok("cert", "issue", tmp_path / "ca", "app", "--role", "writer")
+        monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+        (tmp_path / "nokv").mkdir()
+        (tmp_path / "nokv/connections.toml").write_text(
+            f'[prod]\naddress = "{address}"\ntls_dir = "{cluster.client_tls_dir}"'
+        )
+        with nokv.connect(address, tls_dir=tmp_path / "ca" / "app", timeout_s=60) as db:
+            db.put(b"k", b"old")
+            with db.snapshot() as snapshot:
+                assert not read_after_a_write()
+                (held,) = json.loads(ok("blockers", "--json", *at))["snapshots"]
+                assert call("release", held["client"], *at, "--tls-dir", tmp_path / "ca" / "app").returncode == 7
+                assert call("release", held["client"], "--watchers", *at).returncode == 3
+                ok("release", held["client"], *at)
+                until(read_after_a_write)
+                assert not json.loads(ok("blockers", "--json", *at))["snapshots"]
+            with db.snapshot() as snapshot:
+                assert snapshot.get(b"k") == b"new"
+    finally:
+        cluster.stop_all()
 
 
 def test_stats_by_address_has_every_process(operator: Operator) -> None:

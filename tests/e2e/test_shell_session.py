@@ -40,7 +40,7 @@ def test_the_recorded_session(tmp_path: Path) -> None:
 
 
 def _a_conflict(terminal: Terminal, cluster: LocalCluster) -> None:
-    for line in ("begin", "get user:0002", "put user:0002 mine"):
+    for line in ("begin", "get user:0002", "put user:0002 {}"):
         terminal.run(line)
     ok("txn", "absent new", f"put user:0002 {'theirs' * 2000}", "--dir", cluster.directory)
     assert "error:" in terminal.run("commit") and "Another client" in terminal.run("\\why")

@@ -42,6 +42,8 @@ def test_the_recorded_session(tmp_path, address):
     assert re.search(r"(?m)^read .* report.py.* takings: tea", trouble), trouble
     assert re.search(r"(?m)^media .*\n  photo: +~100 +~20.0 MB", trouble), trouble
     assert re.search(r"(?m)^snapshot .* report.py", trouble), trouble
+    watchers = json.loads(ok("blockers", "--json", "--db", address))["watchers"]
+    assert all((row["ends_in_ms"] or 0) <= 75_000 for row in watchers), "the tail has ended, and cannot be resumed"
 
 
 async def _dashboard_shows(address, bound):

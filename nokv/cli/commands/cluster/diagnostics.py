@@ -1,4 +1,7 @@
-"""`nokv hot`, `slow`, `blockers` and `elections`: which keys, requests and clients cause a cluster's trouble."""
+"""`nokv hot`, `slow`, `blockers` and `elections`: which keys, requests and clients cause a cluster's trouble.
+
+`nokv release` ends a hold that `blockers` has found.
+"""
 
 from __future__ import annotations
 
@@ -6,45 +9,42 @@ import functools
 import math
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import click
 
-from nokv.cli.output import counted, duration_text, emit, note, output_option, raw_key_text, table, time_text
-from nokv.cli.target import POSITIVE, Target, coordinators_of, current_tls, db_option, tls_option
-from nokv.errors import NotSupported, UsageError
+from nokv.cli.confirm import dry_run_option
+from nokv.cli.output import counted, duration_text, emit, note, output_option, quoted, raw_key_text, table, time_text
+from nokv.cli.target import POSITIVE, Target, cluster_options, current_processes, current_tls, database_options
+from nokv.errors import NotSupported
 
 if TYPE_CHECKING:
-    from nokv.operator.diagnostics import Blockers, ElectionRow, Elections, Hot, SafePointRow, Slow
+    from nokv.operator.diagnostics import Blockers, ElectionRow, Elections, Hot, SafePointRow, Slow, Survey
 
-__all__ = ["blockers", "elections", "hot", "slow"]
+__all__ = ["blockers", "elections", "hot", "release", "slow"]
 
 KEY_CHARS_MAX = 60
 TOGETHER_MS = 5000
 """Equal leader changes of several regions within this time share one line."""
+OLD_HOLD_MS = 120_000
+"""`blockers` says how to release the hold at the safe point if it is older than this."""
 _HOLDERS = {"read": "a recent read", "snapshot": "a snapshot", "timestamp": "a timestamp", "watcher": "a watcher"}
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 _Report = TypeVar("_Report", bound=Mapping[str, object])
 
 
-def _database_options(function: _F) -> _F:
-    """Add the options that name a directory or a cluster, with all its families. The command receives `target`."""
+def _survey(target: Target, collect: Callable[[Survey], Awaitable[_Report]]) -> _Report:
+    from nokv.operator.diagnostics import survey
 
-    @functools.wraps(function)
-    def collect(workdir: str | None, directory: str | None, coordinator: tuple[str, ...], **given: Any) -> Any:
-        coordinators = [] if workdir is not None else coordinators_of(coordinator, directory)
-        if workdir is None and not coordinators:
-            raise UsageError("no coordinator to ask", hint="--db HOST:PORT, or --db DIRECTORY of a local cluster")
-        return function(target=Target(workdir, coordinators), **given)
-
-    return cast(_F, db_option("workdir", "directory", "coordinator")(tls_option(collect)))
+    return survey(
+        target.coordinators, current_tls(), collect, current_processes("store"), current_processes("meta-root")
+    )
 
 
 # -- hot keys ---------------------------------------------------------------------------------------------------------
 @click.command()
-@_database_options
+@database_options
 @click.option(
     "--seconds",
     metavar="N",
@@ -63,22 +63,25 @@ def _database_options(function: _F) -> _F:
 )
 @output_option
 def hot(target: Target, seconds: float, limit: int, output: str) -> None:
-    """List the keys with the most reads, writes and conflicts, and the client that uses each the most.
+    """List the keys with the most reads, writes and conflicts, and the clients that use the most rows.
 
-    The stores count keys only while this command runs. A scan counts as one read of its start key.
+    The stores count keys only while this command runs. A scan counts as one read of its start key, and with all its
+    rows for its client.
     """
     if math.isnan(seconds):
         raise click.BadParameter("it must be a number", param_hint="--seconds")
     if target.workdir is not None:
         why = "programs use it without a server that could count their keys"
-        _emit_for_directory("hot", target.workdir, why, output, seconds=0, reads=[], writes=[], conflicts=[])
+        _emit_for_directory(
+            "hot", target.workdir, why, output, seconds=0, reads=[], writes=[], conflicts=[], clients=[]
+        )
         return
     from nokv.operator import diagnostics
 
     if output == "table" and sys.stderr.isatty():
         note(f"counting keys for {seconds:g} s")
     collect = functools.partial(diagnostics.hot, seconds=seconds, limit=limit)
-    _emit("hot", diagnostics.survey(target.coordinators, current_tls(), collect), output, _hot_text)
+    _emit("hot", _survey(target, collect), output, _hot_text)
 
 
 def _hot_text(report: Hot) -> str:
@@ -97,7 +100,18 @@ def _hot_text(report: Hot) -> str:
     ]
     if not rows:
         return f"no key was read or written in {report['seconds']:g} s"
-    return table(["kind", "per s", "share", "region", "mostly from", "key"], rows)
+    text = table(["kind", "per s", "share", "region", "mostly from", "key"], rows)
+    clients = [
+        (
+            one["client"],
+            *map(_rate, (one["reads_per_s"], one["writes_per_s"], one["scanned_per_s"])),
+            "-" if one["key"] is None else _keys(one["key"]),
+        )
+        for one in report["clients"]
+    ]
+    if clients:
+        text += "\n\n" + table(["client", "reads/s", "writes/s", "scanned/s", "scans near"], clients)
+    return text
 
 
 def _rate(per_s: float) -> str:
@@ -106,7 +120,7 @@ def _rate(per_s: float) -> str:
 
 # -- slow requests ----------------------------------------------------------------------------------------------------
 @click.command()
-@_database_options
+@database_options
 @click.option("--limit", metavar="N", type=POSITIVE, default=20, show_default=True, help="Maximum number of requests.")
 @output_option
 def slow(target: Target, limit: int, output: str) -> None:
@@ -121,7 +135,7 @@ def slow(target: Target, limit: int, output: str) -> None:
     from nokv.operator import diagnostics
 
     collect = functools.partial(diagnostics.slow, limit=limit)
-    _emit("slow", diagnostics.survey(target.coordinators, current_tls(), collect), output, _slow_text)
+    _emit("slow", _survey(target, collect), output, _slow_text)
 
 
 def _slow_text(report: Slow) -> str:
@@ -140,7 +154,7 @@ def _slow_text(report: Slow) -> str:
 
 # -- locks, snapshots and watchers ------------------------------------------------------------------------------------
 @click.command()
-@_database_options
+@database_options
 @click.option(
     "--limit",
     metavar="N",
@@ -163,7 +177,7 @@ def blockers(target: Target, limit: int, output: str) -> None:
         return
     from nokv.operator import diagnostics
 
-    report = diagnostics.survey(target.coordinators, current_tls(), diagnostics.blockers)
+    report = _survey(target, diagnostics.blockers)
     _emit("blockers", report, output, functools.partial(_blockers_text, limit=limit))
 
 
@@ -201,6 +215,10 @@ def _blockers_text(report: Blockers, limit: int) -> str:
     lines.append(table(["kind", "age", "client", "holds"], rows) if rows else "no locks, snapshots or watchers")
     if hidden := len(locks) + len(snapshots) + len(watchers) - len(shown):
         lines.append(f"and {counted(hidden, 'younger one')}; --limit shows more")
+    holder = None if report["safe_point"] is None else report["safe_point"]["held_by"]
+    if holder is not None and holder["age_ms"] > OLD_HOLD_MS:
+        option = " --watchers" if holder["kind"] == "watcher" else ""
+        lines.append(f"if the oldest hold is not needed: release {quoted(holder['client'])}{option}")
     return "\n".join(lines)
 
 
@@ -218,9 +236,31 @@ def _safe_point_text(point: SafePointRow | None) -> str:
     return f"{text}, held back by {_HOLDERS.get(holder['kind'], 'a hold')} of {holder['client']}"
 
 
+@click.command()
+@click.argument("client")
+@cluster_options
+@click.option("--watchers", is_flag=True, help="Release the positions of the client's watchers instead.")
+@dry_run_option
+@output_option
+def release(client: str, coordinators: list[str], watchers: bool, dry_run: bool, output: str) -> None:
+    """End the snapshots and timestamps that CLIENT holds now, so that the stores can remove old versions.
+
+    CLIENT is a name that `nokv blockers` shows. Its reads at those snapshots stay correct until the versions are
+    removed, and then fail as too old. It can take new snapshots. This needs the role admin.
+    """
+    from nokv.operator import diagnostics
+    from nokv.operator.health import duration
+
+    work = functools.partial(diagnostics.release, client=client, watchers=watchers, dry_run=dry_run)
+    oldest = diagnostics.survey(coordinators, current_tls(), work)
+    action = "would release" if dry_run else "released"
+    text = f"{action} the {oldest['kind']}s of {client}; the oldest is {duration(oldest['age_ms'])} old"
+    emit("release", {"oldest": oldest, "dry_run": dry_run}, output, lambda _: text)
+
+
 # -- leader changes ---------------------------------------------------------------------------------------------------
 @click.command()
-@_database_options
+@database_options
 @click.option("--region", "region_id", metavar="ID", type=POSITIVE, help="Show only this region.")
 @click.option(
     "--limit", metavar="N", type=POSITIVE, default=20, show_default=True, help="Maximum number of lines. JSON has all."
@@ -237,7 +277,7 @@ def elections(target: Target, region_id: int | None, limit: int, output: str) ->
     from nokv.operator import diagnostics
 
     collect = functools.partial(diagnostics.elections, region_id=region_id)
-    report = diagnostics.survey(target.coordinators, current_tls(), collect)
+    report = _survey(target, collect)
     _emit("elections", report, output, functools.partial(_elections_text, limit=limit))
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from nokv.cli.output import bound, counted, emit, output_option, table, time_text
-from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
+from nokv.cli.target import coordinators_of, current_processes, current_tls, db_option, tls_option
 from nokv.errors import NotFound, Unavailable, UsageError
 
 if TYPE_CHECKING:
@@ -63,7 +63,10 @@ def execution(
         raise UsageError("no store to ask", hint="--addr HOST:PORT for one store, or --db for all stores of a cluster")
     found: list[Mapping[str, object]] = []
     texts = []
-    for address in filter(None, (one["address"] for one in views.stores(coordinators, current_tls())["stores"])):
+    for address in filter(
+        None,
+        (one["address"] for one in views.stores(coordinators, current_tls(), current_processes("store"))["stores"]),
+    ):
         try:
             answer = views.execution(address, current_tls(), **filters)
         except Unavailable as error:
@@ -80,7 +83,7 @@ def _address_of(store_id: int, coordinators: list[str]) -> str:
 
     if not coordinators:
         raise UsageError(f"store-{store_id} needs a cluster", hint="name it with --db, or give the store's HOST:PORT")
-    stores = views.stores(coordinators, current_tls())["stores"]
+    stores = views.stores(coordinators, current_tls(), current_processes("store"))["stores"]
     addresses = {one["id"]: one["address"] for one in stores if one["address"]}
     if store_id not in addresses:
         known = ", ".join(f"store-{number}" for number in addresses) or "none"

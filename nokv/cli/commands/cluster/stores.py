@@ -9,7 +9,7 @@ import click
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, note, output_option, table
-from nokv.cli.target import POSITIVE, cluster_options, current_tls
+from nokv.cli.target import POSITIVE, cluster_options, current_processes, current_tls
 
 if TYPE_CHECKING:
     from nokv.operator.reports import Drain, OperationRow, Stores
@@ -40,7 +40,7 @@ def stores(coordinators: list[str], output: str) -> None:
     """List the stores with their address, state (up, silent, unreachable, offline), regions, leaders and size."""
     from nokv.operator import views
 
-    emit("stores", views.stores(coordinators, current_tls()), output, _text)
+    emit("stores", views.stores(coordinators, current_tls(), current_processes("store")), output, _text)
 
 
 def _text(payload: Stores) -> str:

@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from nokv.cli.confirm import ask_name, confirm_option
+from nokv.cli.connections import connection_of
+from nokv.cli.notation import key_text, key_word, typed_option
 from nokv.cli.output import counted, emit, note, output_option, table
-from nokv.cli.target import POSITIVE, current_tls_dir, parse_bytes, tls_option
+from nokv.cli.selection import Selection, common_prefix, every_family
+from nokv.cli.target import POSITIVE, current_tls_dir, given_tls_dir, tls_option
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
-from nokv.literal import format_literal
+from nokv.keyspace import PLAIN_NAME
 
 if TYPE_CHECKING:
     from nokv.backup.copy import Changes
@@ -51,6 +54,7 @@ class _Options:
     "--from-tls-dir", type=click.Path(), help="Certificate directory for FROM.  [default for nokv://: --tls-dir]"
 )
 @click.option("--to-tls-dir", type=click.Path(), help="Certificate directory for TO.  [default for nokv://: --tls-dir]")
+@typed_option
 @tls_option
 @click.option(
     "--timeout", "timeout_s", type=float, default=30.0, show_default=True, help="Seconds to wait for each request."
@@ -83,14 +87,34 @@ def copy(
         raise UsageError(f"FROM and TO are both {ends[0].name}")
     if options["at"] and isinstance(ends[0], DirectoryEnd):
         raise UsageError("--at is for a server: a directory keeps no old versions")
-    done = _copy(*ends, _Options(parse_bytes(prefix, "prefix") if prefix else None, family, **options))
+    wanted = _prefix(prefix, ends, family, replace=options["replace"]) if prefix else None
+    done = _copy(*ends, _Options(wanted, family, **options))
     del done["first_loss"]
     emit("copy", {"from": ends[0].name, "to": ends[1].name, **done}, output, _text)
+
+
+def _prefix(text: str, ends: tuple[End, End], family: str | None, *, replace: bool) -> bytes:
+    """Return the meaning of --prefix for the keys that are copied, and for those that `replace` may delete."""
+    from nokv.backup.ends import ServerEnd
+
+    word = key_word(text, family, "prefix")
+    if word.typed is None and not word.may_match_a_tag:
+        return word.plain
+    between_servers = all(isinstance(end, ServerEnd) for end in ends)
+    selections: list[Selection] = []
+    with ExitStack() as opened:
+        for end in ends if replace else ends[:1]:
+            if (store := end.open_store()) is not None:
+                uses_plain = family is not None and isinstance(end, ServerEnd) and not between_servers
+                selections += every_family(opened.enter_context(store), PLAIN_NAME if uses_plain else family)
+        return common_prefix(selections, word)
 
 
 def _end(text: str, family: str | None, tls_dir: str | None, timeout_s: float) -> End:
     from nokv.backup.ends import end_of
 
+    if (connection := connection_of(text)) is not None:
+        text, tls_dir = connection.address, tls_dir or given_tls_dir() or connection.tls_dir
     if os.path.isfile(os.path.join(text, "cluster.json")):
         from nokv.local.cluster import LocalCluster
 
@@ -165,7 +189,7 @@ def _permit(changes: Changes, target: End, options: _Options) -> bool:
         return False
     effect = (
         f"the copy would overwrite {counted(changes.overwritten, 'key')} of {target.name} and delete "
-        f"{changes.deleted:,}; the first is {format_literal(changes.first_loss, limit=80)}"
+        f"{changes.deleted:,}; the first is {key_text(changes.first_loss, limit=80)}"
     )
     if not options.replace:
         raise PreconditionFailed(effect, hint="--replace allows that; --prefix leaves other keys alone")

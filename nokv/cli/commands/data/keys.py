@@ -12,21 +12,18 @@ from typing import Any, TypeVar
 
 import click
 
-from nokv.cli.confirm import dry_run_option
-from nokv.cli.host import Data, current_host
-from nokv.cli.notation import key_fields, key_formatter, key_text, may_be_typed, typed_option
+from nokv.cli.confirm import ask_yes, at_terminal, dry_run_option
+from nokv.cli.host import Data, at_prompt, current_host
+from nokv.cli.notation import key_fields, key_formatter, key_text, key_word, typed_option, value_text, value_word
 from nokv.cli.output import counted, emit, emit_rows, note, output_option, size_text
-from nokv.cli.selection import Selection, is_pattern, select
-from nokv.cli.target import Target, parse_bytes, parse_duration_ms, target_options, timeout_option
+from nokv.cli.selection import COUNTED_MAX, Selection, common_prefix, is_pattern, select
+from nokv.cli.target import Target, parse_duration_ms, target_options, timeout_option
 from nokv.cli.words import readable
 from nokv.errors import Corruption, NotFound, UsageError
-from nokv.keytext import typed_text
-from nokv.literal import format_literal
+from nokv.keytext import is_text, owner_of
 
 __all__ = ["compact", "count", "delete", "exists", "expire", "get", "keys", "put", "scan", "ttl"]
 
-COUNTED_MAX = 100_000
-"""Maximum number of keys that `del --prefix` counts for its answer, because the deletion itself reads none."""
 _F = TypeVar("_F", bound=Callable[..., Any])
 limit_option = click.option(
     "--limit", type=click.IntRange(0), default=100, show_default=True, help="Maximum number of keys; 0 means all."
@@ -42,10 +39,6 @@ def _no_pasted_option(ctx: click.Context, _param: click.Parameter, words: tuple[
     return words
 
 
-def _missing(selection: Selection, key: bytes) -> NotFound:
-    return NotFound(f"no key {key_text(key, limit=80)}", hint=selection.hint(key))
-
-
 def _note_hint(selection: Selection, key: bytes, command: str = "keys") -> None:
     if hint := selection.hint(key, command):
         note(f"hint: {hint}")
@@ -53,9 +46,9 @@ def _note_hint(selection: Selection, key: bytes, command: str = "keys") -> None:
 
 def _read(target: Target, text: str, timeout_s: float) -> tuple[bytes, bytes]:
     """Return the key that `text` names, and its value. Raise NotFound."""
-    key = None if may_be_typed(text, target.family) else parse_bytes(text, "key")
+    word = key_word(text, target.family)
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        key = selection.key(text) if key is None else key
+        key = selection.meaning(word)
         value = selection.data.get(key)
         if value is not None:
             return key, value
@@ -63,7 +56,7 @@ def _read(target: Target, text: str, timeout_s: float) -> tuple[bytes, bytes]:
         if is_script and target.coordinators and target.family is None:
             # A hint reads other regions, which may be unavailable. A script should not wait for them.
             raise NotFound(f"no key {key_text(key, limit=80)}")
-        raise _missing(selection, key)
+        raise selection.missing(key)
 
 
 @click.command()
@@ -90,8 +83,7 @@ def get(key: tuple[str, ...], target: Target, raw: bool, timeout_s: float, outpu
         return
     out = sys.stdout.buffer
     if sys.stdout.isatty() and not raw:
-        text = value.decode("utf-8", "replace")
-        click.echo(text if text.isprintable() and text.encode() == value else format_literal(value))
+        click.echo(value.decode() if is_text(value) else value_text(value))
         return
     out.write(value if raw else value + b"\n")
     out.flush()
@@ -99,7 +91,8 @@ def get(key: tuple[str, ...], target: Target, raw: bool, timeout_s: float, outpu
 
 def _get_several(texts: tuple[str, ...], target: Target, timeout_s: float, output: str) -> None:
     def human(row: dict[str, Any]) -> str:
-        return f"{key_text(row['key'])}  {'(not there)' if row['value'] is None else readable(row['value'])}"
+        value = "(not there)" if row["value"] is None else value_text(row["value"], in_pipes=readable)
+        return f"{key_text(row['key'])}  {value}"
 
     with select(target, write=False, timeout_s=timeout_s) as selection:
         wanted = list(map(selection.key, texts))
@@ -107,7 +100,7 @@ def _get_several(texts: tuple[str, ...], target: Target, timeout_s: float, outpu
         rows = [{**key_fields()(key), "value": value} for key, value in zip(wanted, values, strict=True)]
         emit_rows("values", rows, output, human)
         if None in values:
-            raise _missing(selection, wanted[values.index(None)])
+            raise selection.missing(wanted[values.index(None)])
 
 
 @click.command()
@@ -138,25 +131,36 @@ def exists(key: tuple[str, ...], target: Target, timeout_s: float, output: str) 
     metavar="DURATION",
     help="Expire the key after this time: 500ms, 90s, 1h30m, 7d. A number without a unit means seconds.",
 )
+@click.option("--keep-ttl", is_flag=True, help="Keep the expiry of the previous value.")
 @dry_run_option
 @typed_option
 @timeout_option
-def put(key: str, value: str, target: Target, lifetime: str | None, dry_run: bool, timeout_s: float) -> None:
+def put(
+    key: str, value: str, target: Target, lifetime: str | None, keep_ttl: bool, dry_run: bool, timeout_s: float
+) -> None:
     """Store VALUE under KEY. The write is durable when the command returns.
 
-    Both may be text, hex:..., 0x..., b64:... or @file. A VALUE of - is read from standard input. Without --ttl the key
-    never expires, even if its previous value had a time to live.
+    Both may be text, hex:..., 0x..., b64:... or @file. A VALUE of - is read from standard input. Without --ttl or
+    --keep-ttl the key never expires. If the stored rows have a shape that this one lacks, such as int(450) or JSON, the
+    shell's prompt refuses it, and a script gets a warning.
     """
+    if keep_ttl and lifetime is not None:
+        raise UsageError("--ttl and --keep-ttl exclude each other")
     ttl_ms = None if lifetime is None else parse_duration_ms(lifetime, "--ttl")
-    content = parse_bytes(value, "value", stdin=True)
+    word, host = value_word(value), current_host()
     with select(target, write=not dry_run, timeout_s=timeout_s) as selection:
-        db, wanted = selection.data, selection.key(key, warns=True)
-        if not dry_run:
-            db.put(wanted, content, ttl=ttl_ms)
-        elif (old := db.get(wanted)) is None:
-            click.echo("would add a new key")
+        wanted, content = selection.row(key, word, checked=host is None or host.checks_puts)
+        if dry_run:
+            old = selection.data.get(wanted)
+            click.echo("would add a new key" if old is None else f"would replace {value_text(old, 80)}")
+        elif keep_ttl:
+            selection.run(lambda data: data.put(wanted, content, ttl=_remaining_ms(data, wanted)))
         else:
-            click.echo(f"would replace {format_literal(old, limit=80)}")
+            selection.data.put(wanted, content, ttl=ttl_ms)
+
+
+def _remaining_ms(data: Data, key: bytes) -> int | None:
+    return None if data.get(key) is None else data.ttl(key)
 
 
 @click.command("del")
@@ -173,15 +177,15 @@ def delete(
     """Delete one or more keys, or all keys with a prefix. The deletion is durable when the command returns.
 
     Several keys are deleted in one transaction. Deleting a key that does not exist is not an error. On a terminal and
-    in JSON, the answer says how many keys were there. * is not a wildcard.
+    in JSON, the answer says how many keys were there. * is not a wildcard. At the shell's prompt, --prefix asks first.
     """
     if bool(key) == (prefix is not None):
         raise UsageError("del takes either keys or --prefix", hint="del KEY..., or del --prefix PREFIX")
     reports = output != "table" or sys.stdout.isatty()
     with select(target, write=not dry_run, timeout_s=timeout_s) as selection:
         db = selection.data
-        wanted = list(map(selection.key, key))
-        start = b"" if prefix is None else selection.key(prefix, "prefix")
+        wanted = list(map(selection.written_key, key))
+        start = b"" if prefix is None else selection.written_key(prefix, is_prefix=True)
         if not wanted and not start:  # usually an unset shell variable
             raise UsageError(
                 "--prefix is empty, so it would delete every key", hint="give a prefix of at least one byte"
@@ -189,6 +193,8 @@ def delete(
         if dry_run and output == "table":
             click.echo(f"would delete {counted(db.count(prefix=start), 'key')}" if start else _deletions(db, wanted))
             return
+        if start and not dry_run and current_host() is not None and at_prompt() and at_terminal():
+            _confirm_deletion(selection, start)
         starred = [one for one in wanted or [start] if is_pattern(one)]
         found, missing = _present(db, wanted, start) if reports or starred else (None, [])
         if start and not dry_run:
@@ -202,6 +208,16 @@ def delete(
         unmatched = [one for one in starred if one in missing] or (missing if found == 0 else [])
         if unmatched and output == "table":
             _note_hint(selection, unmatched[0], "del --prefix")
+
+
+def _confirm_deletion(selection: Selection, prefix: bytes) -> None:
+    try:
+        preview = selection.preview(prefix)
+    except Corruption:
+        preview = "keys that cannot be read"
+    if preview:
+        note(f"This prefix has {preview}")
+        ask_yes("Delete them?")
 
 
 def _present(db: Any, wanted: list[bytes], prefix: bytes) -> tuple[int | None, list[bytes]]:
@@ -229,7 +245,7 @@ def _deletions(db: Data, wanted: list[bytes]) -> str:
     lines = []
     for key in wanted:
         label, old = f"{key_text(key, limit=80)}: " * (len(wanted) > 1), db.get(key)
-        effect = "do nothing: the key is not there" if old is None else f"delete {format_literal(old, limit=80)}"
+        effect = "do nothing: the key is not there" if old is None else f"delete {value_text(old, 80)}"
         lines.append(f"{label}would {effect}")
     return "\n".join(lines)
 
@@ -267,7 +283,7 @@ def expire(key: str, duration: str, target: Target, timeout_s: float, output: st
     """
     ttl_ms = None if duration.lower() == "never" else parse_duration_ms(duration, "DURATION")
     with select(target, write=True, timeout_s=timeout_s) as selection:
-        wanted = selection.key(key)
+        wanted = selection.written_key(key)
 
         def change(data: Data) -> bool:
             value = data.get(wanted)
@@ -276,7 +292,7 @@ def expire(key: str, duration: str, target: Target, timeout_s: float, output: st
             return value is not None
 
         if not selection.run(change):
-            raise _missing(selection, wanted)
+            raise selection.missing(wanted)
     _print_ttl(wanted, ttl_ms, output)
 
 
@@ -287,6 +303,8 @@ def _print_ttl(key: bytes, left_ms: int | None, output: str) -> None:
 
 def _ttl_text(payload: dict[str, Any]) -> str:
     if payload["ttl_ms"] is None:
+        if (owner := owner_of(payload["key"])) is not None:
+            return "unknown, because {} keeps the expiry in its own format: use {}".format(*owner)
         return "no expiry"
     left = f"{payload['ttl_ms'] / 1000:.1f}s"
     try:
@@ -308,11 +326,8 @@ def range_options(function: _F) -> _F:
 
 def _bounds(
     selection: Selection, key: str | None, prefix: str | None, start: str | None, end: str | None
-) -> dict[str, Any]:
-    given = {"prefix": prefix if key is None else key, "start": start, "end": end}
-    if given["prefix"] is not None and (start is not None or end is not None):
-        raise UsageError("a prefix and --start/--end exclude each other")
-    return {name: selection.key(text, name) for name, text in given.items() if text is not None}
+) -> dict[str, bytes]:
+    return selection.bounds(prefix if key is None else key, start, end)
 
 
 @click.command()
@@ -349,12 +364,13 @@ def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str
     starts with the text before the first wildcard. A typed key matches the keys that begin with it.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        wanted = selection.key(pattern, "pattern")
-        if may_be_typed(pattern, target.family) and typed_text(wanted):
+        word = key_word(pattern, selection.family, "pattern")
+        wanted = selection.meaning(word)
+        if wanted == word.typed:
             pairs = selection.data.scan(prefix=wanted)
         else:
             glob = wanted.replace(b"[^", b"[!")  # Redis negates a set with ^
-            prefix = re.split(rb"[*?\[]", glob)[0]
+            prefix = common_prefix([selection], word._replace(plain=re.split(rb"[*?\[]", glob)[0], typed=None))
             pairs = (pair for pair in selection.data.scan(prefix=prefix or None) if fnmatch.fnmatchcase(pair[0], glob))
         if not _print_entries(pairs, limit, output, keys_only=True) and output == "table":
             _note_hint(selection, wanted.partition(b"*")[0])
@@ -377,7 +393,7 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
 
     def human(row: dict[str, Any]) -> str:
         shown = formatted(row["key"])
-        return shown if keys_only else f"{shown}  {format_literal(row['value'], limit=100)}"
+        return shown if keys_only else f"{shown}  {value_text(row['value'], 100)}"
 
     if emit_rows("entries", rows(), output, human, tail) and tail["more"] and sys.stdout.isatty():
         note(f"({limit:,} shown, more follow: --limit 0 shows all)")
@@ -407,6 +423,7 @@ def count(target: Target, timeout_s: float, output: str, **where: str | None) ->
 @click.option(
     "--timeout", "timeout_s", type=float, default=3600.0, show_default=True, help="Seconds to wait for a cluster."
 )
+@typed_option
 @output_option
 def compact(target: Target, start: str | None, end: str | None, timeout_s: float, output: str) -> None:
     """Rewrite the tables without deleted, overwritten and expired values, to free disk space.
@@ -414,7 +431,7 @@ def compact(target: Target, start: str | None, end: str | None, timeout_s: float
     Compaction also runs in the background, so this is only needed to get the space back now, after a large deletion.
     """
     with select(target, write=True, timeout_s=timeout_s) as selection:
-        db, bounds = selection.data, _bounds(selection, None, None, start, end)
+        db, bounds = selection.data, selection.bounds(start=start, end=end)
         measured = target.workdir is not None and target.family is None
         if measured:
             db.flush()

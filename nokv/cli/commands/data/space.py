@@ -10,9 +10,9 @@ from typing import Any
 import click
 
 from nokv.cli.layout import columns, width_of
-from nokv.cli.notation import key_formatter, may_be_typed, typed_option
+from nokv.cli.notation import key_formatter, key_word, typed_option
 from nokv.cli.output import emit, note, output_option, size_text, table
-from nokv.cli.selection import Selection, families_of, select
+from nokv.cli.selection import Selection, common_prefix, every_family, families_of, select
 from nokv.cli.target import Target, target_options, timeout_option
 from nokv.cli.usage import FamilyUsage, estimate, refine, scan_usage
 from nokv.errors import NotSupported
@@ -65,10 +65,7 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
     also lists the largest keys.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        wanted = selection.key(prefix, "prefix")
-        if target.family is None and may_be_typed(prefix, None):  # It is typed if it is typed in any family.
-            meanings = (Selection(selection.store, name).key(prefix) for name in families_of(selection.store))
-            wanted = next((key for key in meanings if key != prefix.encode()), wanted)
+        wanted = common_prefix(every_family(selection.store, target.family), key_word(prefix, target.family, "prefix"))
         found = _measure(target, selection, wanted, limit, timeout_s, exact=exact)
         filled = sorted((usage for usage in found if usage.keys), key=lambda usage: -usage.size)
         if not filled and output == "table" and (hint := selection.hint(wanted, "du")):

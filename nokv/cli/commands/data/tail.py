@@ -12,7 +12,7 @@ from functools import partial
 import click
 
 from nokv.api import Change, Watcher
-from nokv.cli.notation import key_fields, key_formatter, typed_option
+from nokv.cli.notation import key_fields, key_formatter, typed_option, value_text
 from nokv.cli.output import json_text, note, output_option
 from nokv.cli.selection import select
 from nokv.cli.target import Target, target_options, timeout_option
@@ -40,12 +40,16 @@ def tail(prefix: str, target: Target, limit: int, timeout_s: float, output: str)
     works beside the program that writes.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        wanted = selection.key(prefix, "prefix")
+        wanted = selection.prefix(prefix)
         watch = partial(selection.data.watch, prefix=wanted)
         if target.workdir is not None:
             from nokv.engine.watch import watch_read_only
 
             watch = partial(watch_read_only, selection.store, selection.family, wanted)
+        else:
+            from nokv.client.watch import never_resume
+
+            never_resume(selection.store)
         is_empty = not list(selection.data.scan(prefix=wanted, limit=1, values=False))
         if is_empty and (hint := selection.hint(wanted, "tail")):
             note(f"hint: {hint}")
@@ -76,7 +80,7 @@ def _shown(key: bytes) -> str:
 def _line(change: Change) -> str:
     if change.value is not None:
         limit = VALUE_BYTES_MAX if sys.stdout.isatty() else 0
-        text = f"{paint('put', 'good')} {_shown(change.key)} {readable(change.value, limit)}"
+        text = f"{paint('put', 'good')} {_shown(change.key)} {value_text(change.value, limit, in_pipes=readable)}"
     elif change.kind == "delete":
         text = f"{paint('del', 'bad')} {_shown(change.key)}"
     else:

@@ -20,8 +20,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 import click
 
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
+from nokv.cli.notation import typed_option
 from nokv.cli.output import counted, emit, note, output_option, quoted
-from nokv.cli.target import Target, open_data, open_target, parse_bytes, target_options, timeout_option
+from nokv.cli.selection import select
+from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
 from nokv.literal import format_literal
@@ -546,6 +548,7 @@ def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]], 
     is_flag=True,
     help="Write the text of every CSV cell as it is stored. A spreadsheet may then evaluate it as a formula.",
 )
+@typed_option
 @timeout_option
 def export(
     file: str,
@@ -569,13 +572,10 @@ def export(
     A non-empty FILE is refused without --force, and is replaced only once all rows are on disk. A named pipe or a
     device is written to directly. One export covers one column family (see --family).
     """
-    if prefix is not None and (start is not None or end is not None):
-        raise UsageError("--prefix and --start/--end exclude each other")
-    bounds = {
-        name: parse_bytes(text, name)
-        for name, text in (("prefix", prefix), ("start", start), ("end", end))
-        if text is not None
-    }
+    bounds: dict[str, bytes] = {}
+    if (prefix, start, end) != (None, None, None):
+        with select(target, write=False, timeout_s=timeout_s) as selection:
+            bounds = selection.bounds(prefix, start, end)
     hint = "name it .parquet, or .jsonl, .json, .csv or .tsv, each also with .gz; - writes to standard output"
     name = file.lower().removesuffix(".gz")
     kind = kind or ("parquet" if promised_format(name) == "Parquet" else kind_of(file))

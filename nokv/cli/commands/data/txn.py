@@ -10,15 +10,15 @@ import click
 
 import nokv
 from nokv.cli.confirm import dry_run_option
-from nokv.cli.host import Data
-from nokv.cli.notation import key_text
+from nokv.cli.host import Data, at_prompt
+from nokv.cli.neighbours import is_checked
+from nokv.cli.notation import key_text, typed_option, value_text, value_word
 from nokv.cli.output import counted, emit, output_option
 from nokv.cli.selection import Selection
 from nokv.cli.target import Target, current_tls_dir, target_options, timeout_option
-from nokv.cli.words import Token, require_closed, tokenize
+from nokv.cli.words import require_closed, tokenize
 from nokv.env.text import decode_text
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.literal import format_literal
 
 __all__ = ["txn"]
 
@@ -27,7 +27,7 @@ STEPS = {"get": "KEY", "put": "KEY VALUE", "del": "KEY", "expect": "KEY VALUE", 
 
 class TxnOperation(NamedTuple):
     action: str
-    key: Token
+    key: bytes
     value: bytes | None = None
 
 
@@ -35,6 +35,7 @@ class TxnOperation(NamedTuple):
 @click.argument("lines", metavar="[STEP]...", nargs=-1)
 @target_options
 @dry_run_option
+@typed_option
 @timeout_option
 @output_option
 def txn(lines: tuple[str, ...], target: Target, dry_run: bool, timeout_s: float, output: str) -> None:
@@ -46,22 +47,19 @@ def txn(lines: tuple[str, ...], target: Target, dry_run: bool, timeout_s: float,
     """
     if not lines and not sys.stdin.isatty():
         lines = tuple(decode_text(sys.stdin.buffer.read(), "standard input").split("\n"))
-    steps = [_step(line) for line in lines if line.strip() and not line.lstrip().startswith("#")]
-    if not steps:
+    parsed = [_step(line) for line in lines if line.strip() and not line.lstrip().startswith("#")]
+    if not parsed:
         raise UsageError("the transaction has no steps", hint="nokv txn 'expect a 1' 'put a 2'")
 
     def attempt(transaction: Any) -> list[dict[str, Any]]:
-        reads = _run(steps, keys, selection.within(transaction))
+        reads = _run(steps, selection.within(transaction))
         if dry_run:
             transaction.rollback()
         return reads
 
     with _database(target, timeout_s) as db:
         selection = Selection(db, target.family)
-        keys = [
-            selection.key(key.text, warns=action == "put") if key.is_ambiguous() else key.key()
-            for action, key, _ in steps
-        ]
+        steps = [_operation(selection, *words, checked=is_checked(number)) for number, words in enumerate(parsed)]
         reads = db.run(attempt, sync=True)
     writes = sum(step.action in ("put", "del") for step in steps)
     emit("txn", {"committed": not dry_run, "writes": writes, "reads": reads}, output, _text)
@@ -75,19 +73,27 @@ def _database(target: Target, timeout_s: float) -> AbstractContextManager[Any]:
     return open_directory(target.workdir, write=True, join=True)
 
 
-def _step(line: str) -> TxnOperation:
+def _step(line: str) -> list[str]:
+    """Return the action of a step, and its key and value as arguments of `nokv`."""
     action, *rest = tokens = tokenize(line)
     require_closed(tokens)
     operation = action.text.lower()
     if operation not in STEPS or len(rest) != len(STEPS[operation].split()):
         known = ", ".join(f"'{name} {words}'" for name, words in STEPS.items())
         raise UsageError(f"{line.strip()[:80]!r} is not a step", hint=f"steps are {known}")
-    return TxnOperation(operation, rest[0], *(token.value() for token in rest[1:]))
+    return [operation, *(token.argument(is_value=at > 0, prompt=at_prompt()) for at, token in enumerate(rest))]
 
 
-def _run(steps: list[TxnOperation], keys: list[bytes], data: Data) -> list[dict[str, Any]]:
+def _operation(selection: Selection, action: str, key: str, value: str = "", *, checked: bool) -> TxnOperation:
+    if action == "put":
+        return TxnOperation(action, *selection.row(key, value_word(value), checked=checked))
+    wanted = selection.written_key(key) if action == "del" else selection.key(key)
+    return TxnOperation(action, wanted, selection.value(wanted, value_word(value)) if action == "expect" else None)
+
+
+def _run(steps: list[TxnOperation], data: Data) -> list[dict[str, Any]]:
     reads = []
-    for (action, _, value), key in zip(steps, keys, strict=True):
+    for action, key, value in steps:
         if action == "put":
             data.put(key, value or b"")
         elif action == "del":
@@ -102,7 +108,7 @@ def _run(steps: list[TxnOperation], keys: list[bytes], data: Data) -> list[dict[
 
 
 def _shown(value: bytes | None, limit: int = 0) -> str:
-    return "(not there)" if value is None else format_literal(value, limit=limit)
+    return "(not there)" if value is None else value_text(value, limit)
 
 
 def _text(payload: dict[str, Any]) -> str:

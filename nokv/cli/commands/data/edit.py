@@ -1,0 +1,90 @@
+"""`nokv edit`: change one value in the user's editor."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import click
+
+from nokv.cli.editable import from_editable, to_editable
+from nokv.cli.host import Data
+from nokv.cli.notation import key_text, typed_choice, typed_option
+from nokv.cli.selection import select
+from nokv.cli.shapes import JSON_SHAPES, value_shape
+from nokv.cli.target import Target, target_options, timeout_option
+from nokv.errors import NoKVError, PreconditionFailed
+
+__all__ = ["edit"]
+
+
+@click.command()
+@click.argument("key")
+@target_options
+@typed_option
+@timeout_option
+def edit(key: str, target: Target, timeout_s: float) -> None:
+    """Open the value of KEY in $EDITOR, and store the result with the same shape and expiry.
+
+    JSON is indented for the editor. If the value has changed in the meantime, or if the result has another shape,
+    nothing is written and the edited file is kept. With --no-typed, the file holds the exact bytes.
+    """
+    # A directory is opened for writing, so that a lock is reported now, but it is not held during the editing.
+    with select(target, write=True, timeout_s=timeout_s) as selection:
+        wanted = selection.written_key(key)
+        old = selection.data.get(wanted)
+        if old is None:
+            raise selection.missing(wanted)
+    is_raw = typed_choice() is False
+    shown = old if is_raw else to_editable(old)
+    with _draft(shown, ".json" if value_shape(old) in JSON_SHAPES.values() else ".txt") as path:
+        _run_editor(path)
+        edited = path.read_bytes()
+        if edited == shown:
+            click.echo("unchanged")
+            return
+        new = edited if is_raw else from_editable(edited, old)
+
+        def replace(data: Data) -> None:
+            if data.get(wanted) != old:
+                problem = f"{key_text(wanted, limit=80)} has changed in the meantime: nothing was written"
+                raise PreconditionFailed(problem, hint="edit it again")
+            data.put(wanted, new, ttl=data.ttl(wanted))
+
+        with select(target, write=True, timeout_s=timeout_s) as selection:
+            selection.run(replace)
+    click.echo("ok")
+
+
+@contextmanager
+def _draft(content: bytes, suffix: str) -> Iterator[Path]:
+    """Yield a file that only the user can read. It is removed, unless the block fails after the file was changed."""
+    with tempfile.NamedTemporaryFile(prefix="nokv-edit-", suffix=suffix, delete=False) as file:
+        file.write(content)
+    path = Path(file.name)
+    try:
+        yield path
+    except BaseException as error:
+        if path.exists() and path.read_bytes() != content:
+            error.add_note(f"the edited value is kept in {path}")
+        else:
+            path.unlink(missing_ok=True)
+        raise
+    path.unlink()
+
+
+def _run_editor(path: Path) -> None:
+    command = os.environ.get("EDITOR") or os.environ.get("VISUAL") or "vi"
+    with subprocess.Popen(["/bin/sh", "-c", f"{command} {shlex.quote(str(path))}"]) as editor:
+        try:
+            editor.wait()
+        except KeyboardInterrupt:
+            with suppress(KeyboardInterrupt):  # The editor has got the signal too, and may still use the terminal.
+                editor.wait()
+    if editor.returncode != 0:
+        raise NoKVError(f"`{command}` has failed: nothing was written", hint="EDITOR names the editor")

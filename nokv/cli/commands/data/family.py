@@ -1,0 +1,62 @@
+"""`nokv family create | drop`: add a column family to a directory or a cluster, or delete one."""
+
+from __future__ import annotations
+
+import click
+
+from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
+from nokv.cli.main import LazyGroup
+from nokv.cli.output import emit, output_option
+from nokv.cli.selection import Selection
+from nokv.cli.target import Target, database_options, open_data, timeout_option
+from nokv.errors import UsageError
+
+__all__ = ["create", "drop", "family"]
+
+COMMANDS = {
+    "create": ("nokv.cli.commands.data.family:create", "Create an empty column family."),
+    "drop": ("nokv.cli.commands.data.family:drop", "Delete a column family with all its keys."),
+}
+
+
+@click.group(cls=LazyGroup, lazy=COMMANDS)
+def family() -> None:
+    """Create or drop a column family. `nokv families` lists them. etcd and TiKV have none."""
+
+
+@click.command()
+@click.argument("name")
+@database_options
+@timeout_option
+@output_option
+def create(name: str, target: Target, timeout_s: float, output: str) -> None:
+    """Create the column family NAME, unless it exists."""
+    with open_data(target, write=True, timeout_s=timeout_s) as store:
+        is_new = name not in store.families()
+        store.family(name, create=True)
+    text = f"created the family {name}" if is_new else f"the family {name} exists already"
+    emit("family-create", {"family": name, "created": is_new}, output, lambda _: text)
+
+
+@click.command()
+@click.argument("family", metavar="NAME")
+@database_options
+@confirm_option
+@dry_run_option
+@timeout_option
+@output_option
+def drop(family: str, target: Target, confirm: str, dry_run: bool, timeout_s: float, output: str) -> None:
+    """Delete the column family NAME and all its keys. On a terminal, this asks for the name again."""
+    with open_data(target, write=not dry_run, timeout_s=timeout_s) as store:
+        selection = Selection(store, family)
+        if selection.family is None:
+            raise UsageError("the plain family cannot be dropped", hint="del --prefix deletes keys")
+        if dry_run:
+            text = f"would drop the family {family} with {selection.preview(b'') or 'no keys'}"
+        else:
+            if wants_name(confirm):
+                effect = "" if confirm else f"This drops {family} with {selection.preview(b'') or 'no keys'}"
+                ask_name(family, confirm, effect)
+            store.drop_family(family)
+            text = f"dropped the family {family}"
+    emit("family-drop", {"family": family, "dry_run": dry_run}, output, lambda _: text)
