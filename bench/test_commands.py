@@ -12,6 +12,7 @@ LEFT_OUT = {
     "compare": "its exit status depends on its figures",
     "load": "its exit status depends on its figures",
     "manual": "it rewrites the manual, and tests/test_docs.py covers it",
+    "overload": "it needs root",
     "pauses": "it needs root",
     "pysyncobj_peer": "it is a process that test_pysyncobj.py starts",
     "report": "it needs a saved run of test_embedded.py",
