@@ -11,7 +11,7 @@ from nokv.api.arguments import is_empty
 from nokv.api.types import FamilyLike, Range
 from nokv.client.backend import Backend
 from nokv.env.locks import interrupt_safe
-from nokv.errors import Conflict, NotFound, UsageError
+from nokv.errors import Conflict, NotFound, PreconditionFailed, UsageError
 from nokv.keyspace import (
     FIRST_PROMOTED_ID,
     PLAIN,
@@ -65,13 +65,16 @@ def family_of(backend: Backend, family: FamilyLike) -> Family:
 
 
 async def resolve(backend: Backend, family: Family, deadline: float, read_ts: int = 0) -> Keyspace:
-    """Return the keyspace of `family`, or raise NotFound. One that was created after `read_ts` is empty there."""
+    """Return the keyspace of `family`, or raise NotFound. One that was created after `read_ts` is empty there.
+
+    The newest catalog also serves if that of `read_ts` is gone, because watched keys keep their versions for longer.
+    """
     if isinstance(family, Keyspace):
         return family
     try:
         space = (await backend.catalog(read_ts, deadline)).find(family)
-    except NotFound:
-        if not read_ts:
+    except (NotFound, PreconditionFailed) as error:
+        if not read_ts or isinstance(error, Conflict):
             raise
         return await resolve(backend, family, deadline)
     backend.family_names[space.id] = space.name

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nokv.coordinator import safepoint
-from nokv.errors import FellBehind
+from nokv.errors import FellBehind, PreconditionFailed
 from tests.sim.cluster.stage import play
 from tests.sim.test_outages import restart
 
@@ -44,7 +44,14 @@ def test_only_the_watched_keys_keep_their_changes(event, monkeypatch):
         await asyncio.sleep(4)
         for family, key in watched:
             async with db.watch(prefix=key, family=family, after=position) as watcher:
-                assert [(await anext(watcher)).value for _ in values] == values
+                changes = [await anext(watcher) for _ in values]
+            assert [change.value for change in changes] == values
+            for change in changes:
+                then = db.at(change.sequence).family(family) if family else db.at(change.sequence)
+                assert await then.get(key) == change.value
+                assert [pair async for pair in then.scan(prefix=key)] == [(key, change.value)]
+            with pytest.raises(PreconditionFailed, match="too old"):
+                await db.at(position).get(watched[0][1].upper())
             with pytest.raises(FellBehind):
                 await anext(db.watch(prefix=key.upper(), family=family, after=position))
         swept = [peer for store in sim.stores for peer in store.hosted() if peer.region.contains(watched[0][1])]

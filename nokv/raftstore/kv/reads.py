@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, cast
 from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
 from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.control import Horizon
 from nokv.errors import (
     AmbiguousTimestamp,
     Busy,
@@ -29,6 +30,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
+from nokv.keyspace import intersection
 from nokv.mvcc import TS_MAX, MvccReader
 from nokv.mvcc.counting import present_stamp
 from nokv.mvcc.locks import LockedKeys
@@ -37,8 +39,10 @@ from nokv.raft import ReadState
 from nokv.raftstore.applier import Applier
 from nokv.raftstore.kv import undated
 from nokv.raftstore.kv.calls import KvRequest, Replies
+from nokv.raftstore.kv.horizons import divide
 from nokv.raftstore.kv.ports import QueueStore
 from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX, run_scan, wants_versions
+from nokv.region import Region
 from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
@@ -356,7 +360,7 @@ class ReadQueue:
             return
         if ts > state.max_ts and state.undated is None:
             raise self._not_leader()  # only a leader can guarantee that nothing else commits below it
-        if ts < applier.collected_ts:
+        if ts < applier.collected_ts and not _is_kept(request, region, Horizon(applier.collected_ts, applier.kept)):
             raise PreconditionFailed(
                 f"timestamp {ts} is too old: versions before {applier.collected_ts} may be gone",
                 hint="take a new snapshot",
@@ -390,6 +394,13 @@ class ReadQueue:
         except StopIteration as end:
             return cast("bytes", end.value)
         return None
+
+
+def _is_kept(request: KvRequest, region: Region, collected: Horizon) -> bool:
+    """Return True if the sweeps have spared, for a watcher, every version that this read at a timestamp needs."""
+    swept = [one for one in divide(region.start_key, region.end_key, collected) if one.after_ts > request.read_ts]
+    ranges = ((read, read + b"\0") if isinstance(read, bytes) else read[:2] for read in request.reads)
+    return not any(intersection(low, high, one.low, one.high) for low, high in ranges for one in swept)
 
 
 def _answer_bytes_max(request: KvRequest) -> int:

@@ -25,7 +25,17 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.command import pack_gets
 from nokv._ext.cluster.protowire import RegionCommands, decode_request, encode_response
 from nokv._ext.rpc.metering import TimedReply
-from nokv.errors import DeadlineExceeded, NoKVError, NotLeader, NotSupported, PreconditionFailed, ReadOnly, UsageError
+from nokv.control import Horizon
+from nokv.errors import (
+    Busy,
+    DeadlineExceeded,
+    NoKVError,
+    NotLeader,
+    NotSupported,
+    PreconditionFailed,
+    ReadOnly,
+    UsageError,
+)
 from nokv.mvcc import TS_MAX
 from nokv.mvcc.locks import decode_lock, lock_key
 from nokv.mvcc.reader import FAMILY_LOCK
@@ -37,6 +47,7 @@ from nokv.raftstore.kv.changes import changes
 from nokv.raftstore.kv.compaction import compact
 from nokv.raftstore.kv.digest import region_digest
 from nokv.raftstore.kv.expiries import expiries
+from nokv.raftstore.kv.horizons import highest_in
 from nokv.raftstore.kv.reaper import FinishLock
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.membership.leader import CHANGE_TIMEOUT_S
@@ -511,6 +522,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         found, next_key = await self._node.in_thread(
             lambda: expiries(self._store.db, low, high, request.read_ts or TS_MAX), Lane.CLIENTS
         )
+        self._check_kept(request.region_id, low, next_key, request.read_ts)
         return admin_pb2.ExpiriesResponse(
             found=[admin_pb2.Expiry(key=key, expires_at_ms=at_ms) for key, at_ms in found], next_key=next_key
         )
@@ -521,11 +533,18 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         found = await self._node.in_thread(
             lambda: changes(self._store.db, bounds, low, high, request.after_ts, request.read_ts), Lane.CLIENTS
         )
+        self._check_kept(request.region_id, low, high, request.after_ts)
         listed = [
             admin_pb2.KeyChange(commit_ts=ts, key=key, value=value, range_end=end)
             for ts, key, value, end in found.found
         ]
         return admin_pb2.ChangesResponse(found=listed, next_key=found.next_key, locked=found.locked)
+
+    def _check_kept(self, region_id: int, low: bytes, high: bytes, timestamp: int) -> None:
+        """Refuse a listing that may lack versions. A client checks only the first key, which may be a watched one."""
+        applier = self._store.router.hosted(region_id).applier
+        if 0 < timestamp < (collected_ts := highest_in(low, high, Horizon(applier.collected_ts, applier.kept))):
+            raise PreconditionFailed(f"timestamp {timestamp} is too old: versions before {collected_ts} may be gone")
 
     async def ExplainGet(self, request: admin_pb2.ExplainGetRequest, context: Any) -> admin_pb2.ExplainGetResponse:
         return await explain_get(self._store, request.region_id, request.key)
