@@ -41,6 +41,7 @@ __all__ = [
     "NotLeader",
     "NotSupported",
     "NotTrusted",
+    "Overloaded",
     "PreconditionFailed",
     "ReadOnly",
     "RegionNotFound",
@@ -270,6 +271,10 @@ class NotTrusted(Unavailable):
 
 class DeadlineExceeded(Unavailable):
     """The deadline passed before an answer arrived. The call was a read, or a write that was never sent."""
+
+
+class Overloaded(Busy, DeadlineExceeded):
+    """A store is offered more than it can do, and could not take the write in time. Nothing was written."""
 
 
 class Indeterminate(Unavailable):

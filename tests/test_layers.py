@@ -91,6 +91,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/routing/locator.py",
         "nokv/client/routing/sender.py",
         "nokv/client/routing/succession.py",
+        "nokv/client/routing/throttle.py",
         "nokv/client/routing/timestamp_stream.py",
         "nokv/client/routing/waves.py",
         "nokv/client/transport.py",

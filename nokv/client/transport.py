@@ -106,16 +106,23 @@ class StreamTracer(Protocol):
 
 
 class _Pending:
-    __slots__ = ("deadline", "doubt_s", "future", "parts", "sent", "silence_s", "since", "timer")
+    __slots__ = ("deadline", "doubt_s", "future", "parts", "sent", "silence_s", "since", "timer", "write")
 
     def __init__(
-        self, future: asyncio.Future[Reply], since: float, deadline: float, silence_s: float, doubt_s: float
+        self,
+        future: asyncio.Future[Reply],
+        since: float,
+        deadline: float,
+        silence_s: float,
+        doubt_s: float,
+        write: bool,
     ) -> None:
         self.future = future
         self.since = since
         self.deadline = deadline
         self.silence_s = silence_s
         self.doubt_s = doubt_s
+        self.write = write
         self.sent = False
         self.parts: list[bytes] | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -184,7 +191,7 @@ class StoreStream:
         if self._tracer is not None:
             self._tracer.submitted(self.address, group)
         now = self._loop.time()
-        pending = self._waiting[group.request_id] = _Pending(future, now, deadline, silence_s, doubt_s)
+        pending = self._waiting[group.request_id] = _Pending(future, now, deadline, silence_s, doubt_s, group.write)
         due = now + (silence_s if silence_s < doubt_s else doubt_s)
         if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
@@ -195,6 +202,13 @@ class StoreStream:
             self._queue.append(group)
             self._wake.set()
         return future
+
+    def is_stalled(self, silence_s: float) -> bool:
+        """Return True if requests pile up behind a write, and the store has answered nothing for this long."""
+        if len(self._waiting) < 2 or self._heard > (since := self._loop.time() - silence_s):
+            return False
+        older = itertools.takewhile(lambda pending: pending.since <= since, self._waiting.values())
+        return any(pending.write for pending in older)
 
     def _send_now(self, pending: _Pending, group: RegionCommands) -> bool:
         """Try to send the only pending request at once, as it cannot share a message. Return True if it was sent."""

@@ -104,20 +104,22 @@ class RegionError(_message.Message):
     def __init__(self, kind: _Optional[_Union[RegionErrorKind, str]] = ..., message: _Optional[str] = ..., not_leader: _Optional[_Union[NotLeaderInfo, _Mapping]] = ..., current_regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., ambiguous: bool = ...) -> None: ...
 
 class RegionReply(_message.Message):
-    __slots__ = ("request_id", "error", "results", "commit_ts", "more", "read_ts")
+    __slots__ = ("request_id", "error", "results", "commit_ts", "more", "read_ts", "waited_ms")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     READ_TS_FIELD_NUMBER: _ClassVar[int]
+    WAITED_MS_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     error: RegionError
     results: bytes
     commit_ts: int
     more: bool
     read_ts: int
-    def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[RegionError, _Mapping]] = ..., results: _Optional[bytes] = ..., commit_ts: _Optional[int] = ..., more: bool = ..., read_ts: _Optional[int] = ...) -> None: ...
+    waited_ms: int
+    def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[RegionError, _Mapping]] = ..., results: _Optional[bytes] = ..., commit_ts: _Optional[int] = ..., more: bool = ..., read_ts: _Optional[int] = ..., waited_ms: _Optional[int] = ...) -> None: ...
 
 class KvBatchRequest(_message.Message):
     __slots__ = ("groups", "dropped")

@@ -1,7 +1,7 @@
 """Checks each client request and queues it at the replica of its region.
 
-The checks run in this order: store id, region, epoch, leader, encoding and keys, and finally the timestamp. Everything
-runs on the store's thread.
+The checks run in this order: store id, region, epoch, leader, encoding and keys, and finally the timestamp. A write may
+then have to wait for its turn (backlog.py). Everything runs on the store's thread.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from nokv.mvcc.changes import SCAN_CHANGES
 from nokv.mvcc.guards import Guard
 from nokv.mvcc.requests import Step, StepGroup, check_step, decode_step
 from nokv.raftstore.activity.clients import lock_clients
+from nokv.raftstore.backlog import WriteBacklog
 from nokv.raftstore.checked_reads import CheckedReads, RegionRead
 from nokv.raftstore.context import StoreContext
 from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, admission_outcome
@@ -39,6 +40,7 @@ class Admission:
     def __init__(self, store: StoreContext, cleanup: CommitCleanup, checked: CheckedReads, watchers: Watchers) -> None:
         self.closed = False
         self.lock_clients = lock_clients()
+        self.backlog = WriteBacklog(store.schedule, store.now_ns, store.busy_clock)
         self._store = store
         self._cleanup = cleanup
         self._checked = checked
@@ -68,6 +70,9 @@ class Admission:
                 self._decode_read(request, peer, group)
             if request.read_ts and self._waits_for_timestamp(request, peer, group):
                 return
+            if request.write and not self.backlog.admit(request):
+                self.backlog.hold(request, partial(self._resume_write, request, group))
+                return
             if self._cleanup.commits and self._waits_for_cleanup(request, group):
                 return
             if not (request.write or request.read_ts) and request.all_gets and self._checked.takes(peer):
@@ -75,7 +80,7 @@ class Admission:
                 return
             self._queue(request, peer)
         except NoKVError as error:
-            self._refuse(request, group, error)
+            self.refuse(request, group.region_id, error)
 
     def _route(self, group: RegionCommands) -> StorePeer:
         if self.closed:
@@ -130,6 +135,11 @@ class Admission:
         """Defer a request whose keys are still locked by a committed transaction. Return True if it was deferred."""
         return self._cleanup.defer(self._cleanup.keys_of(request), partial(self._resume, request, group))
 
+    def _resume_write(self, request: KvRequest, group: RegionCommands, refusal: NoKVError | None) -> None:
+        """Resume a write that has waited in the backlog."""
+        if refusal is not None or not (self._cleanup.commits and self._waits_for_cleanup(request, group)):
+            self._resume(request, group, refusal=refusal)
+
     def _resume_dated(self, request: KvRequest, group: RegionCommands) -> None:
         """Resume a read that has waited for a timestamp."""
         assert self._store.gate is not None
@@ -146,13 +156,13 @@ class Admission:
         """Admit a request that has waited, unless there is a `refusal`. Its region may have changed meanwhile."""
         try:
             peer = self._route(group)
-            if request.deadline_ns <= self._store.now_ns():
-                raise DeadlineExceeded("the deadline passed while the store waited for a coordinator or a lock")
             if refusal is not None:
                 raise refusal
+            if request.deadline_ns <= self._store.now_ns():
+                raise DeadlineExceeded("the deadline passed while the store waited for a coordinator or a lock")
             self._queue(request, peer)
         except NoKVError as error:
-            self._refuse(request, group, error)
+            self.refuse(request, group.region_id, error)
 
     def _queue(self, request: KvRequest, peer: StorePeer) -> None:
         if request.watches:
@@ -162,9 +172,10 @@ class Admission:
             self._store.flush_soon(peer)
         self._store.diagnostics.admit(_WRITE if request.write else _READ, _ACCEPTED, peer.region_id)
 
-    def _refuse(self, request: KvRequest, group: RegionCommands, error: NoKVError) -> None:
+    def refuse(self, request: KvRequest, region_id: int, error: NoKVError) -> None:
+        """Answer a request with `error`, and count the refusal."""
         kind = _WRITE if request.write else _READ
-        self._store.diagnostics.admit(kind, admission_outcome(error), group.region_id, str(error))
+        self._store.diagnostics.admit(kind, admission_outcome(error), region_id, str(error))
         request.reply(request, error, b"", 0)
 
     # -- steps for several regions ------------------------------------------------------------------------------------

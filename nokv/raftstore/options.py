@@ -13,8 +13,6 @@ class StoreOptions:
     heartbeat_ticks: int = 2
     quiet_after_ticks: int = 10
     """A region without writes for this long is not ticked until the next one. 0 turns that off."""
-    outstanding_requests_max: int = 65_536
-    """Maximum number of waiting requests of one region. The next one is refused with Busy."""
     deadline_ms_default: int = 5_000
     log_entries_max: int = 20_000
     """A Raft log with more entries than this is truncated."""

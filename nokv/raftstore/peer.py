@@ -150,8 +150,6 @@ class StorePeer(GroupCallbacks):
         log: GroupLog,
         region: Region | None,
         applied: ApplyState,
-        *,
-        requests_max: int,
     ) -> None:
         self.region_id = region_id
         self.peer_id = peer_id
@@ -171,7 +169,7 @@ class StorePeer(GroupCallbacks):
             store.locked_keys,
             store.source_of,
         )
-        self.requests = RequestQueue(region_id, store, self.applier, self.not_leader, self._wake, requests_max)
+        self.requests = RequestQueue(region_id, store, self.applier, self.not_leader, self._wake)
         self.requests.freeze(self.applier.frozen is not None)
         self._store = store
         self._soft = SoftState(0, NodeRole.FOLLOWER)

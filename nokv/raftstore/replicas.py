@@ -101,8 +101,8 @@ class Replicas:
             quiet_after_ticks=options.quiet_after_ticks,
         )
         self._promises.configure(config)
-        raw, waiting_max = RawNode(config, log, self._store.randrange), options.outstanding_requests_max
-        peer = StorePeer(self._owner, region_id, peer_id, raw, log, region, applied, requests_max=waiting_max)
+        raw = RawNode(config, log, self._store.randrange)
+        peer = StorePeer(self._owner, region_id, peer_id, raw, log, region, applied)
         self._store.router.add(peer)
         self._store.leaders.follow(peer)
         self._owner.peer_started(peer)

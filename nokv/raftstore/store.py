@@ -160,6 +160,7 @@ class RegionStore(StoreContext):
     def close(self) -> None:
         """Answer all pending requests and refuse new ones. The host must have stopped already."""
         self.admission.closed = True
+        self.admission.backlog.close()
         if self.gate is not None:
             self.gate.release_all()
         for peer in self.router:
@@ -251,6 +252,7 @@ class RegionStore(StoreContext):
         """Do the periodic work. Call this about once per Raft tick. It costs nothing for an idle region."""
         self.rounds.tick()
         self.expire_requests()
+        self.admission.backlog.tick()
         self.cleanup.tick()
         self.watchers.tick()
         self._promises.tick()

@@ -13,6 +13,6 @@ cdef class RegionCommands:
 
 @cython.final
 cdef class RegionReply:
-    cdef public uint64_t request_id, commit_ts, read_ts
+    cdef public uint64_t request_id, commit_ts, read_ts, waited_ms
     cdef public bint more
     cdef public bytes results, error

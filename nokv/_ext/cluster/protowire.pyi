@@ -26,10 +26,13 @@ class RegionReply:
     request_id: int
     commit_ts: int
     read_ts: int
+    waited_ms: int
     more: bool
     results: bytes
     error: bytes
-    def __init__(self, request_id: int = 0, results: bytes = b"", commit_ts: int = 0, read_ts: int = 0) -> None: ...
+    def __init__(
+        self, request_id: int = 0, results: bytes = b"", commit_ts: int = 0, read_ts: int = 0, waited_ms: int = 0
+    ) -> None: ...
 
 def encode_request(groups: list[RegionCommands], dropped: tuple[int, ...] = ()) -> bytes: ...
 def encode_response(replies: list[RegionReply], cluster_v3: bool) -> bytes: ...

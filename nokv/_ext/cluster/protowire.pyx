@@ -44,8 +44,9 @@ cdef class RegionReply:
     def __cinit__(self):
         self.results = self.error = b""
 
-    def __init__(self, uint64_t request_id=0, bytes results not None=b"", uint64_t commit_ts=0, uint64_t read_ts=0):
+    def __init__(self, uint64_t request_id=0, bytes results not None=b"", uint64_t commit_ts=0, uint64_t read_ts=0, uint64_t waited_ms=0):
         self.request_id, self.results, self.commit_ts, self.read_ts = request_id, results, commit_ts, read_ts
+        self.waited_ms = waited_ms
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------
@@ -128,6 +129,7 @@ cdef int put_reply(Writer* w, RegionReply reply) except -1:
     put_number(w, 4, reply.commit_ts)
     put_number(w, 5, reply.more)
     put_number(w, 6, reply.read_ts)
+    put_number(w, 7, reply.waited_ms)
     return 0
 
 
@@ -319,6 +321,8 @@ cdef RegionReply read_reply(Reader r):
                 reply.more = field.value != 0
             elif field.number == 6:
                 reply.read_ts = field.value
+            elif field.number == 7:
+                reply.waited_ms = field.value
     return reply
 
 

@@ -10,7 +10,7 @@ from threading import get_ident
 from typing import TypeVar
 
 from nokv.client.routing.retry import Backoff
-from nokv.errors import Closed, DeadlineExceeded, Forked, KeyLocked, NoKVError, Unavailable, UsageError
+from nokv.errors import Closed, DeadlineExceeded, Forked, KeyLocked, NoKVError, Overloaded, Unavailable, UsageError
 
 __all__ = ["Deadlines"]
 
@@ -120,7 +120,8 @@ class Deadlines:
         message = f"the deadline passed; the last attempt said: {cause}"
         if earlier is not None and str(earlier) != str(cause):
             message += f"; the one before it said: {earlier}"
-        return DeadlineExceeded(message, hint=(earlier and earlier.hint) or cause.hint or self._hint)
+        kind = Overloaded if isinstance(cause, Overloaded) else DeadlineExceeded
+        return kind(message, hint=(earlier and earlier.hint) or cause.hint or self._hint)
 
     def check_open(self) -> None:
         if self.closed:

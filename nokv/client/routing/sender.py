@@ -11,7 +11,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol, TypeVar
 
-from nokv._ext.cluster.calls import commands_to
+from nokv._ext.cluster.calls import commands_to, timeout_ms
 from nokv._ext.cluster.command import pack_writes
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv.client.arguments import Write
@@ -22,6 +22,7 @@ from nokv.client.routing.locator import Locator
 from nokv.client.routing.retry import Action, judge
 from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.routing.succession import READ_DOUBT_S, WRITE_DOUBT_S, Succession
+from nokv.client.routing.throttle import BEHIND_MS, STALLED_S, Throttle, is_exempt, overloaded
 from nokv.client.transport import Coordinators, Overdue, Reply, Silent, StorePool, StreamBroken
 from nokv.errors import AmbiguousTimestamp, Busy, Corruption, DeadlineExceeded, Indeterminate, KeyLocked, Unavailable
 from nokv.pb import kv_pb2
@@ -63,6 +64,8 @@ class Sender:
         self.cache = RouteCache()
         self.followers = FollowerReads(pool, deadlines.randrange)
         self.succession = Succession(pool, self.cache, self.group)
+        self.throttles: dict[str, Throttle] = {}
+        """The throttles of the stores that are behind, by their addresses."""
         self._seen_ts = 0
         self._locator = Locator(self.cache, control, deadlines, stats)
         self._next_voter: dict[int, int] = {}  # region id -> the candidate to try next while no leader is known
@@ -216,6 +219,46 @@ class Sender:
             group.answer_bytes_max = answer_bytes_max
         if read_ts and not write:
             group.passing = tuple(self.resolver.passing(read_ts))
+        throttle = self.throttles.get(address) if write else None
+        if write and throttle is None and self.pool.stream(address).is_stalled(STALLED_S):
+            throttle = self.throttles[address] = Throttle(address)
+        if throttle is None or is_exempt(commands):
+            return await self._exchange(route, address, group, deadline, more=more, waits_s=waits_s)
+        return await self._exchange_in_turn(throttle, route, address, group, deadline)
+
+    async def _exchange_in_turn(
+        self, throttle: Throttle, route: Route, address: str, group: RegionCommands, deadline: float
+    ) -> Reply:
+        """Like `_exchange`, for a write to a store that is behind."""
+        region, size = route.region, len(group.commands)
+        was_held = await throttle.enter(size, deadline)
+        try:
+            self.deadlines.check_open()
+            known = self.cache.find(region.start_key) if was_held else route
+            if known is None or known.leader != route.leader:
+                for other in route.addresses.values():  # the next leader must not get all held writes at once
+                    self.throttles.setdefault(other, Throttle(other))
+                raise Again(Unavailable(f"the route of region {region.region_id} has changed"), at_once=True)
+            group.deadline_ms = timeout_ms(self.deadlines.left(deadline))
+            return await self._exchange(route, address, group, deadline, more=True, throttle=throttle)
+        finally:
+            if not throttle.is_needed and self.throttles.get(address) is throttle:
+                del self.throttles[address]
+            throttle.leave(size)
+
+    async def _exchange(
+        self,
+        route: Route,
+        address: str,
+        group: RegionCommands,
+        deadline: float,
+        *,
+        more: bool,
+        waits_s: float = 0.0,
+        throttle: Throttle | None = None,
+    ) -> Reply:
+        """Send the request of `attempt` to the store at `address`, and learn from the outcome."""
+        region, store_id, write, size = route.region, group.store_id, group.write, len(group.commands)
         self.stats["attempts"] += 1
         stream = self.pool.stream(address)
         try:
@@ -261,7 +304,13 @@ class Sender:
             raise DeadlineExceeded(f"{address}: a write could not be sent within the deadline") from None
         if not stream.cluster_v3 and not write:
             raise _without_v3(address)
+        if throttle is not None and (reply.waited_ms or not reply.error):
+            throttle.answered(size, reply.waited_ms)
+        elif reply.waited_ms >= BEHIND_MS and address not in self.throttles:
+            self.throttles[address] = Throttle(address, reply.waited_ms)
         if reply.error and (refusal := error_of(reply)):
+            if reply.waited_ms and refusal.kind == kv_pb2.REGION_ERROR_BUSY:
+                raise Again(overloaded(address))
             outcome = self._judge(route, refusal, write)
             raise outcome if stream.cluster_v3 or isinstance(outcome, Indeterminate) else _without_v3(address)
         if route.leader is None or route.leader.store_id != store_id:

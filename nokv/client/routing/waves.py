@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 from nokv._ext.cluster.calls import ALONE, CALLS_MAX, Call, CallKind, Request, requests_of
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.sender import Sender
-from nokv.errors import NoKVError
+from nokv.client.routing.throttle import is_exempt
+from nokv.errors import NoKVError, Overloaded
 
 __all__ = ["NOT_SENT", "Waves"]
 
 WAIT_S = 0.01
 """A wave holds back the next one for at most this long, because one of its calls may be waiting for a lock."""
+THROTTLED_WAIT_S = 0.05
+"""The same time for a store that is behind, which gains more from fewer and larger requests."""
 LINGER_S = 0.005
 """Maximum time for which an unlocking step waits to join the next wave. It waits only if calls come this often."""
 RIDE_S = 0.1
@@ -91,7 +95,8 @@ class Waves:
                 waits, until_s = lane.busy and not lane.running, now + LINGER_S
             else:
                 lane.busy = now - lane.answered_s < LINGER_S
-                waits, until_s = bool(lane.under_way), lane.sent_s + WAIT_S
+                wait_s = THROTTLED_WAIT_S if call.lane[0] in self._sender.throttles else WAIT_S
+                waits, until_s = bool(lane.under_way), lane.sent_s + wait_s
             if not waits or len(lane.queue) >= CALLS_MAX:
                 self._flush_soon(lane)
             elif lane.timer is None:
@@ -146,7 +151,10 @@ class Waves:
             return
         loop = asyncio.get_running_loop()
         lane.sent_s, lane.under_way = loop.time(), set()
-        requests = requests_of(calls, lane.sent_s)
+        if calls[0].lane[0] in self._sender.throttles:
+            requests = [request for part in _exempt_and_others(calls) for request in requests_of(part, lane.sent_s)]
+        else:
+            requests = requests_of(calls, lane.sent_s)
         for request in requests:
             task = loop.create_task(self._run(lane, request, more=len(requests) > 1))
             self._running[task] = request
@@ -160,7 +168,8 @@ class Waves:
         except Again as again:
             results = self._after(request, again)
         except NoKVError as error:
-            results = request.failed(error)
+            is_final = isinstance(error, Overloaded) and request.kind is CallKind.WRITE
+            results = [copy(error) for _ in request.calls] if is_final else request.failed(error)
         except Exception as error:  # a bug must not leave the callers waiting forever
             results = [error] * len(request.calls)
         finally:
@@ -207,3 +216,13 @@ class Waves:
         return [
             self._deadlines.too_late(again.cause) if plain and call.deadline <= now else ALONE for call in request.calls
         ]
+
+
+def _exempt_and_others(calls: list[Call]) -> tuple[list[Call], list[Call]]:
+    """Separate the steps that finish transactions, because they must not share a request that is held back."""
+    exempt: list[Call] = []
+    others: list[Call] = []
+    for call in calls:
+        is_one_step = call.kind is CallKind.STEP and not call.key_regions
+        (exempt if is_one_step and is_exempt(call.command[1]) else others).append(call)
+    return exempt, others

@@ -30,7 +30,7 @@ from nokv.client.txn.reads import Reader
 from nokv.client.txn.readset import RangeRead, ReadSet
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.client.txn.timestamps import UNREAD_MS
-from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError
+from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
 from nokv.mvcc.requests import (
     CommitAtOnce,
     CommitLocks,
@@ -257,6 +257,7 @@ class Committer:
         """Lock all keys. The last lock commits the transaction, at the largest timestamp that a region has named."""
         one_store = self._steps.on_one_store(parts)
         on_loop = self._sender.deadlines.on_loop
+        locked: set[int] = set()
         try:
             # 1. Try to take all locks in one wave.
             earliest, locked = await self._lock_together(parts, deadline, one_store=one_store)
@@ -274,6 +275,8 @@ class Committer:
                     heartbeats.cancel()
             self._committed_ts = earliest
         except NoKVError as error:
+            if isinstance(error, Overloaded) and not locked and not self._doubt.unsure:
+                raise  # There is no lock, and a rollback would only add to the load.
             await on_loop()
             may_have_all_locks = self._doubt.unsure or isinstance(error, Corruption)
             if may_have_all_locks:

@@ -44,6 +44,10 @@ class Outlet(Protocol):
         """Call `resume` when there is room again."""
         ...
 
+    def has_given_up(self, request: KvRequest) -> bool:
+        """Return True if the client has cancelled the request, or its connection has ended."""
+        ...
+
 
 @dataclass(slots=True, eq=False)
 class KvRequest:
@@ -95,6 +99,8 @@ class KvRequest:
     """True while another thread reads the keys of this step from the disk."""
     watches: bool = False
     """True if the one command in `reads` asks for the changes of its range."""
+    waited_ms: int = 0
+    """The time that a write has spent in the store's backlog."""
 
     @property
     def is_dated(self) -> bool:

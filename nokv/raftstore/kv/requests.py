@@ -45,7 +45,6 @@ class RequestQueue:
         applier: Applier,
         not_leader: Callable[[], NoKVError],
         wake: Callable[[], None],
-        waiting_max: int,
     ) -> None:
         self.reads_taken = 0
         self.writes_taken = 0
@@ -58,7 +57,7 @@ class RequestQueue:
         self._store = store
         self._applier = applier
         self._not_leader = not_leader
-        self._waiting_max = self._room = waiting_max
+        self._is_frozen = False
         self._time_passes = False
         self._uncounted: list[KvRequest] = []  # reads of versions that wait until the region counts versions
         self._deferred: list[tuple[list[KvRequest], Callable[[], None]]] = []
@@ -70,9 +69,9 @@ class RequestQueue:
 
     # -- from the queue into Raft -------------------------------------------------------------------------------------
     def submit(self, request: KvRequest) -> None:
-        """Queue a validated request for the next flush. Raise Busy if too many requests wait."""
-        if self._replies.outstanding >= self._room:
-            raise self._no_room()
+        """Queue a validated request for the next flush. Raise Busy if the region waits to be merged."""
+        if self._is_frozen:
+            raise self._frozen_error()
         self._replies.outstanding += 1
         if request.write:
             self.writes_taken += request.count or 1  # a step of a transaction counts as one
@@ -86,9 +85,7 @@ class RequestQueue:
         if self.note is not None:
             self.note(request)
 
-    def _no_room(self) -> Busy:
-        if self._room:
-            return Busy(f"region {self._region_id}: {self.outstanding} requests are waiting")
+    def _frozen_error(self) -> Busy:
         return Busy(f"region {self._region_id} is about to become a part of its neighbour")
 
     @property
@@ -188,15 +185,15 @@ class RequestQueue:
     def pass_time(self, at_least_ts: int = 0) -> None:
         """Make the next flush advance the time of the region, for values that have expired or for a watcher."""
         self.reads.newest_read_ts = max(self.reads.newest_read_ts, at_least_ts)
-        self._time_passes = self._room > 0
+        self._time_passes = not self._is_frozen
 
     def freeze(self, frozen: bool) -> None:
         """Refuse every request while the region waits to be merged."""
-        if frozen == (self._room == 0):
+        if frozen == self._is_frozen:
             return
-        self._room = 0 if frozen else self._waiting_max
+        self._is_frozen = frozen
         if frozen:
-            self.refuse_queued(self._no_room())
+            self.refuse_queued(self._frozen_error())
 
     # -- results from Raft --------------------------------------------------------------------------------------------
     def applied(self, done: Applied) -> None:

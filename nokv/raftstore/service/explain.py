@@ -86,6 +86,9 @@ class _Get(Tracer):
                 self._behind = max(state.index - self._peer.applied.index, 0)
                 self._step("read index", f"it still leads, at entry {state.index:,}")
 
+    def has_given_up(self, request: KvRequest) -> bool:
+        return False
+
     def hold(self, request: KvRequest, resume: Callable[[], None]) -> None:
         self.full = False
         self._step("apply", f"waited for {self._behind:,} more of the log" if self._behind else "nothing to wait for")

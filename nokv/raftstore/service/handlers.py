@@ -181,6 +181,8 @@ class KvService(kv_pb2_grpc.KvServicer):
     async def HandOver(self, request: kv_pb2.HandOverRequest, context: Any) -> kv_pb2.HandOverResponse:
         store = self._store
         if request.from_store_id == store.store_id:
+            if store.admission.backlog.is_overloaded:
+                raise Busy(f"store {store.store_id} is slow to answer because it is overloaded")
             hand_over_all(store, {request.to_store_id}, "a client cannot reach this store")
         elif request.to_store_id == store.store_id and (address := store.address_of(request.from_store_id)):
             if self._stores is not None:
@@ -203,6 +205,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             context.set_trailing_metadata(((LAST_READ, str(outbox.last_read)),))
         finally:
             del self._streams[outbox]
+            outbox.is_gone = True
             reading.cancel()
 
     async def _read(self, requests: AsyncIterator[_Batch], outbox: Outbox, context: Any) -> None:
@@ -611,6 +614,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         response.problems.extend(filter(None, [*self._node.link.problems(), self._node.link.heartbeats.problem]))
         if (tls := self._node.tls) is not None:
             response.problems.extend(tls.problems(time.time()))
+        response.overloaded = store.admission.backlog.is_overloaded
         if request.brief:
             response.figures.CopyFrom(store_metrics(store))
             return response

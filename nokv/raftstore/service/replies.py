@@ -46,6 +46,7 @@ class Outbox:
         self.watching = 0
         self.unsent_bytes = 0
         self.finished = False
+        self.is_gone = False  # the stream has ended, so no answer reaches the client
         self.last_read = 0  # the largest request id read from the stream; ids increase
         self._small: list[RegionReply] = []
         self._large: deque[tuple[RegionReply, bytes, int]] = deque()  # (reply header, results, bytes sent)
@@ -64,6 +65,9 @@ class Outbox:
         """Call `resume`, which answers the request, when there is room for the answer."""
         self._held.append((request, resume))
 
+    def has_given_up(self, request: KvRequest) -> bool:
+        return self.is_gone or request.request_id in self._dropped
+
     def reply(self, request: KvRequest, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
         self.unanswered -= 1
         number = request.request_id
@@ -77,14 +81,14 @@ class Outbox:
                     hint="ask for fewer keys at once, or update the client",
                 )
             if error is not None:
-                refusal = RegionReply(number)
+                refusal = RegionReply(number, waited_ms=request.waited_ms)
                 refusal.error = error_to_pb(error).SerializeToString()
                 self._small.append(refusal)
             elif len(results) > PIECE_BYTES and request.answer_bytes_max:
                 self._large.append((RegionReply(number, b"", commit_ts, request.go_on_ts), results, 0))
                 self.unsent_bytes += len(results)
             else:
-                self._small.append(RegionReply(number, results, commit_ts, request.go_on_ts))
+                self._small.append(RegionReply(number, results, commit_ts, request.go_on_ts, request.waited_ms))
                 self.unsent_bytes += len(results)
             if self.unanswered or not self._answer_now():
                 self.wake()

@@ -50,7 +50,18 @@ class SpanningSteps:
             request.reply(request, error, b"", 0)
             return
         self._steps, request.count = list(group.members), len(self._regions)
-        if not store.cleanup.commits or not store.cleanup.defer(group.keys, self._resume):
+        request.step = group
+        if store.admission.backlog.admit(request):
+            self._begin(None)
+        else:
+            store.admission.backlog.hold(request, self._begin)
+
+    def _begin(self, refusal: NoKVError | None) -> None:
+        request, cleanup = self._request, self._store.cleanup
+        assert request.step is not None
+        if refusal is not None:
+            self._store.admission.refuse(request, self._regions[0], refusal)
+        elif not cleanup.commits or not cleanup.defer(request.step.keys, self._resume):
             self._submit()
 
     def _resume(self) -> None:

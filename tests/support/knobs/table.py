@@ -147,6 +147,9 @@ CLIENT: Table = {
 
 # These need virtual time. In real time they would make a test slow, or dependent on the load of the machine.
 CLIENT_TIMES: Table = {
+    "client.routing.throttle.BEHIND_MS": (1,),
+    "client.routing.throttle.STALLED_S": (0.0,),
+    "client.routing.throttle.WINDOW_BYTES_MIN": (200,),
     "client.routing.timestamp_stream.IDLE_S": (0.0, 0.05, 30.0),
     "client.routing.waves.LINGER_S": (0.0, 0.05),
     "client.routing.waves.RIDE_S": (0.0, 1.0),
@@ -173,6 +176,9 @@ STORE: Table = {
     "multiraft.renewals.ITEMS_MAX": (1,),
     "raftstore.rounds.SATURATED_SHARE": (0.0,),
     "raftstore.rounds.WAIT_TICKS_MAX": (1,),
+    "raftstore.backlog.REQUEST_BYTES": (400_000,),
+    "raftstore.backlog.TURN_BYTES": (1, 1 << 30),
+    "raftstore.backlog.WAITING_BYTES_MAX": (1,),
     "raftstore.kv.changes.BYTES_MAX": (1, 100),
     "raftstore.kv.changes.ROWS_MAX": (1, 5),
     "raftstore.kv.cleanup.RIDE_TICKS": (0, 20),

@@ -68,7 +68,7 @@ class OneStore:
         storage.set_hard_state(HardState(TERM, 101, FIRST))
         raw = RawNode(RaftConfig(id=101, applied=FIRST), storage, lambda bound: 0)
         state = ApplyState(FIRST, TERM, 1, False, conf)
-        self.peer = StorePeer(self, 1, 101, raw, storage, REGION, state, requests_max=3)
+        self.peer = StorePeer(self, 1, 101, raw, storage, REGION, state)
 
     # -- PeerStore ----------------------------------------------------------------------------------------------------
     def now_ns(self) -> int:
@@ -210,8 +210,6 @@ def test_each_request_is_answered_once(store: OneStore) -> None:
     late, timely = store.put(b"a", b"1", deadline_ns=5), store.put(b"b", b"2")
     store.peer.flush()
     waiting = store.get(b"a", deadline_ns=5)
-    with pytest.raises(Busy, match="3 requests are waiting"):
-        store.put(b"c", b"3")
     store.peer.expire(5)
     assert isinstance(late[0][0], Indeterminate) and isinstance(waiting[0][0], DeadlineExceeded)
     store.commit()

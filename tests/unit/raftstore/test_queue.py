@@ -83,7 +83,7 @@ class Leader:
             db.family(name, create=True)
         meta, state = LocalMeta(db, create=True), ApplyState(undated=())
         self.applier = Applier(db, meta, 1, 11, Region(1), state, None, self.locked_keys, None)
-        self.queue = RequestQueue(1, self, self.applier, lambda: NotLeader("another leads"), self.wake, 12)
+        self.queue = RequestQueue(1, self, self.applier, lambda: NotLeader("another leads"), self.wake)
         self.queue.flush()
 
     def wake(self):
@@ -206,10 +206,8 @@ def test_writes_of_one_flush_share_an_entry_and_commit_above_all_that_is_known(l
     assert outcomes(*puts) == [DONE, DONE, None, None, None]
 
 
-def test_a_full_or_frozen_queue_refuses(leader):
+def test_a_frozen_queue_refuses(leader):
     queued = [leader.put(b"a") for _ in range(12)]
-    with pytest.raises(Busy, match="12 requests"):
-        leader.get(b"a")
     leader.queue.freeze(False)
     assert outcomes(*queued) == [None] * 12
     leader.queue.freeze(True)

@@ -1,0 +1,68 @@
+"""Clients that offer a simulated cluster more than it can take."""
+
+import asyncio
+
+import pytest
+
+from nokv.errors import Overloaded
+from nokv.raftstore import backlog
+from tests.sim.cluster.stage import A, Z, play
+
+WRITE_S = 0.1
+VALUE = bytes(2000)
+
+
+@pytest.fixture(autouse=True)
+def slow_store(monkeypatch):
+    """Give the stores room for one request at a time, which takes WRITE_S."""
+    for name in ("ROOM_BYTES_MIN", "ROOM_BYTES_FIRST", "ROOM_BYTES_MAX"):
+        monkeypatch.setattr(backlog, name, 1)
+    monkeypatch.setattr(backlog, "BLOCKED_TICKS", backlog.STUCK_TICKS)
+    answer = backlog.WriteBacklog._answer
+    monkeypatch.setattr(
+        backlog.WriteBacklog, "_answer", lambda *args: asyncio.get_running_loop().call_later(WRITE_S, answer, *args)
+    )
+
+
+async def offer(db, prefixes, count, per_s):
+    """Write at this rate. Check that exactly the acknowledged writes have happened, and return their number."""
+
+    async def write(number):
+        await asyncio.sleep(number / per_s)
+        pairs = {b"%s %d" % (prefix, number): VALUE for prefix in prefixes}
+        try:
+            # Calls with different deadlines do not share a request.
+            await db.put_many(pairs, timeout_s=5 + number % 4 / 8)
+        except Overloaded:
+            return {}
+        return pairs
+
+    written = await asyncio.gather(*map(write, range(count)))
+    stored = {key: value for prefix in prefixes async for key, value in db.scan(prefix=prefix)}
+    assert stored == {key: value for pairs in written for key, value in pairs.items()}
+    return sum(map(bool, written))
+
+
+def test_a_burst_that_fits_into_its_timeout_succeeds():
+    async def script(stage):
+        db = await stage.client()
+        assert await offer(db, [A], 38, 1000) == 38
+        await db.put(A, b"later")
+        assert not db.backend.sender.throttles
+
+    play(script)
+
+
+@pytest.mark.parametrize("prefixes", [[A], pytest.param([A, Z], marks=pytest.mark.long(ci=True))])
+def test_lasting_overload_is_refused_in_the_client_while_the_store_keeps_working(prefixes):
+    async def script(stage):
+        db, other = await stage.client(), await stage.client()
+        load = asyncio.create_task(offer(db, prefixes, 400, 50))
+        await asyncio.sleep(7)
+        assert stage.leader().node.store.admission.backlog.is_overloaded
+        assert await other.get(Z, timeout_s=0.2) is None
+        acknowledged = await load
+        assert 8 / WRITE_S < acknowledged < 200
+        assert db.backend.stats["attempts"] < 1.5 * acknowledged
+
+    play(script)
