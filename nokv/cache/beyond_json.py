@@ -1,23 +1,36 @@
 """The state of a pydantic model or a msgspec struct that its JSON leaves out, and that `==` ignores.
 
 Programs still depend on it: `model_dump(exclude_unset=True)` asks which fields were set, and the sum of a time and a
-duration depends on the time's zone. A stored record therefore has a supplement, and a memoized argument an outline.
+duration depends on the time's zone. A stored record therefore has a supplement, and a memoized argument a digest.
+
+A record may hold thousands of objects, and a Python call for each would cost far more than their JSON. So all objects
+of one class are taken apart together. Annotations are not consulted, because a `str` field may hold an enum.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from datetime import datetime, time
+import dataclasses
+import enum
+import functools
+import marshal
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from datetime import datetime, time, tzinfo
+from itertools import chain
+from operator import attrgetter
 from typing import Any
 from zoneinfo import ZoneInfo
 
 from nokv.api.equality import COLLECTIONS, attributes, is_record
-from nokv.cache.classes import class_name
+from nokv.cache.classes import argument_name, class_name
 
-__all__ = ["outline", "supplement", "with_supplement"]
+__all__ = ["argument_parts", "supplement", "with_supplement"]
 
 _PLAIN = frozenset({str, int, float, bool, type(None)})
+_CONTAINERS = (dict, *COLLECTIONS)
 _UNSET = "-"  # No field has this name.
+_fields_set = attrgetter("__pydantic_fields_set__")
+_zone = attrgetter("tzinfo")
 
 
 def supplement(value: Any) -> Any:
@@ -25,12 +38,25 @@ def supplement(value: Any) -> Any:
 
     See docs/internals/formats/cache.md.
     """
-    if type(value) in _PLAIN:
-        return None
+    return _supplement(value) if _need_supplement([value]) else None
+
+
+def _need_supplement(values: list[Any]) -> bool:
+    for kind, group in _by_class(values).items():
+        if issubclass(kind, datetime):
+            if any(issubclass(zone, ZoneInfo) for zone in set(map(type, map(_zone, group)))):
+                return True
+        elif _have_unset_fields(kind, group) or any(map(_need_supplement, _columns(kind, group))):
+            return True
+    return False
+
+
+def _supplement(value: Any) -> Any:
     if isinstance(value, datetime):
         zone = value.tzinfo
         return [zone.key, value.fold] if isinstance(zone, ZoneInfo) and zone.key else None
-    found = {name: inner for name, part in _parts(value).items() if (inner := supplement(part))}
+    parts = _parts(value).items()
+    found = {name: inner for name, part in parts if type(part) not in _PLAIN and (inner := _supplement(part))}
     if unset := _unset_fields(value):
         found[_UNSET] = unset
     return found or None
@@ -58,40 +84,171 @@ def with_supplement(value: Any, stored: Any) -> Any:
     return _with_items(value, list((parts | replaced).values()))
 
 
-def outline(value: Any) -> Any:
-    """Return plain values that differ for two arguments that have the same JSON but that a function can tell apart."""
-    if type(value) in _PLAIN:
-        return value  # The JSON may lack it, if the class excludes the field and has its own `==`.
-    if isinstance(value, (datetime, time)):
-        return repr(value)
-    parts = _parts(value)
-    found: list[Any] = [class_name(type(value)), [outline(part) for part in parts.values()]]
-    if isinstance(value, dict):
-        found.append([outline(key) for key in value])
-    elif is_record(value):
-        others = {name: item for name, item in getattr(value, "__dict__", {}).items() if name not in parts}
-        found += [_unset_fields(value), others, getattr(value, "__pydantic_private__", None)]
-    return found
+def argument_parts(value: Any, json: bytes) -> list[Any]:
+    """Return values that differ for two records that a function can tell apart.
+
+    The caller has checked that `json` is decoded to an equal record."""
+    import hashlib
+
+    outline = _Outline()
+    outline.add([value], _Known.IN_JSON)
+    # Later versions of this format depend on which objects are shared or interned.
+    return [hashlib.sha256(marshal.dumps([json, outline.plain], 2)).hexdigest(), *outline.others]
+
+
+class _Known(enum.Enum):
+    """How much the JSON of an argument says about one of its parts."""
+
+    IN_JSON = enum.auto()
+    DERIVED = enum.auto()
+    """The part is private, and equal to the one that its model derives from the JSON."""
+    NOTHING = enum.auto()
+    """An enclosing model has its own `==`, so an excluded field or a private attribute may have any value."""
+
+
+class _Outline:
+    """The classes, the shape and the plain values of an argument."""
+
+    def __init__(self) -> None:
+        self.plain: list[Any] = []
+        self.others: list[Any] = []  # the objects that neither the JSON nor `==` covers
+
+    def add(self, values: list[Any], known: _Known) -> None:
+        groups = _by_class(values)
+        if not groups:
+            self.plain.append(values)
+        elif any(len(group) < len(values) for group in groups.values()):
+            marks = {kind: (number,) for number, kind in enumerate(groups)}
+            self.plain.append(list(map(marks.get, map(type, values), values)))
+        for kind, group in groups.items():
+            self.plain.append(class_name(kind))
+            self._add_group(kind, group, known)
+
+    def _add_group(self, kind: type, group: list[Any], known: _Known) -> None:
+        if issubclass(kind, (datetime, time)):
+            self._add_zones(list(map(_zone, group)))
+            self.plain.append([each.fold for each in group])
+            if known is not _Known.IN_JSON:
+                self.plain.append([each.isoformat() for each in group])
+        elif issubclass(kind, _CONTAINERS):
+            self.plain.append(list(map(len, group)))
+            if issubclass(kind, dict):
+                self.add(list(chain.from_iterable(group)), known)
+        elif is_record(group[0]):
+            self._add_attributes(kind, group)
+            if _is_model(kind):
+                known = known if _compares_all(kind) else _Known.NOTHING
+                self._add_model_state(kind, group, known)
+        elif known is not _Known.IN_JSON and _has_repr(kind):
+            self.plain.append(list(map(repr, group)))
+        for column in _columns(kind, group):
+            self.add(column, known)
+
+    def _add_zones(self, zones: list[tzinfo | None]) -> None:
+        distinct = dict(zip(map(id, zones), zones, strict=True))
+        if all(_has_repr(type(zone)) for zone in distinct.values()):
+            texts = {identity: repr(zone) for identity, zone in distinct.items()}
+            self.plain.append(list(map(texts.get, map(id, zones))))
+        else:
+            self._add_others(
+                repr(zone) if _has_repr(type(zone)) else (argument_name(type(zone)), attributes(zone)) for zone in zones
+            )
+
+    def _add_attributes(self, kind: type, records: list[Any]) -> None:
+        """Add the attributes that are no fields."""
+        fields = set(_field_names(kind))
+        if hasattr(records[0], "__dict__") and not all(map(fields.issuperset, map(vars, records))):
+            self._add_others({name: item for name, item in vars(one).items() if name not in fields} for one in records)
+
+    def _add_model_state(self, kind: type, models: list[Any], known: _Known) -> None:
+        self.plain.append(_have_unset_fields(kind, models) and list(map(sorted, map(_fields_set, models))))
+        private = [getattr(model, "__pydantic_private__", None) for model in models]
+        if known is _Known.NOTHING:
+            self._add_others(private)
+        else:
+            self.add(private, _Known.DERIVED)
+
+    def _add_others(self, objects: Iterable[Any]) -> None:
+        self.plain.append(len(self.others))
+        self.others.append(list(objects))
+
+
+def _by_class(values: list[Any]) -> dict[type, list[Any]]:
+    """Return the values that are not plain, by their class."""
+    kinds = set(map(type, values))
+    if kinds <= _PLAIN:
+        return {}
+    if len(kinds) == 1:
+        return {kinds.pop(): values}
+    groups = defaultdict[type, list[Any]](list)
+    for value in values:
+        if type(value) not in _PLAIN:
+            groups[type(value)].append(value)
+    return groups
+
+
+def _columns(kind: type, group: list[Any]) -> list[list[Any]]:
+    """Return the parts of objects of one class. Several records have a list for each field."""
+    if issubclass(kind, (list, tuple)):
+        return [list(chain.from_iterable(group))]
+    if issubclass(kind, _CONTAINERS):
+        return [list(chain.from_iterable(map(_items, group)))]
+    names = _field_names(kind)
+    if _is_model(kind):  # Reading a deprecated field as an attribute would warn.
+        states = list(map(vars, group))
+        columns = [[state.get(name, ...) for state in states] for name in names]
+    else:
+        columns = [[getattr(record, name, ...) for record in group] for name in names]
+    return [list(chain.from_iterable(columns))] if names and len(group) == 1 else columns
+
+
+def _items(collection: Any) -> Any:
+    if isinstance(collection, dict):
+        return collection.values()
+    if isinstance(collection, (set, frozenset)):
+        return sorted(collection, key=repr)  # The order of a set differs between processes.
+    return collection
 
 
 def _parts(value: Any) -> dict[str, Any]:
     """Return the fields of a record by name, or the items of a collection by position."""
-    if isinstance(value, dict):
-        value = list(value.values())
-    elif isinstance(value, (set, frozenset)):
-        value = sorted(value, key=repr)  # The order of a set differs between processes.
-    if isinstance(value, COLLECTIONS):
-        return {str(position): item for position, item in enumerate(value)}
-    for listing in ("model_fields", "__struct_fields__", "__dataclass_fields__"):
-        if (names := getattr(type(value), listing, None)) is not None:
-            state = vars(value) if listing == "model_fields" else attributes(value)
-            return {name: state[name] for name in names if name in state}
-    return {}
+    kind: type = type(value)
+    if isinstance(value, _CONTAINERS):
+        return {str(position): item for position, item in enumerate(_items(value))}
+    if _is_model(kind):
+        state = vars(value)
+        return {name: state.get(name) for name in _field_names(kind)}
+    return {name: getattr(value, name, None) for name in _field_names(kind)}
+
+
+@functools.lru_cache(maxsize=256)
+def _field_names(kind: Any) -> tuple[str, ...]:
+    if hasattr(kind, "__dataclass_fields__"):
+        return tuple(field.name for field in dataclasses.fields(kind))
+    return tuple(kind.model_fields if _is_model(kind) else getattr(kind, "__struct_fields__", ()))
+
+
+@functools.lru_cache(maxsize=256)
+def _is_model(kind: type) -> bool:
+    return hasattr(kind, "model_fields_set")
+
+
+def _compares_all(model: Any) -> bool:
+    """Return True if a model has pydantic's own `==`, which compares all fields and private attributes."""
+    return getattr(model.__eq__, "__module__", "").startswith("pydantic.")
+
+
+def _has_repr(kind: Any) -> bool:
+    return kind.__repr__ is not object.__repr__
+
+
+def _have_unset_fields(kind: type, group: list[Any]) -> bool:
+    return _is_model(kind) and not all(map(set(_field_names(kind)).issubset, map(_fields_set, group)))
 
 
 def _unset_fields(value: Any) -> list[str]:
-    given = getattr(value, "model_fields_set", None)
-    return [] if given is None else [name for name in type(value).model_fields if name not in given]
+    kind: type = type(value)
+    return [name for name in _field_names(kind) if name not in _fields_set(value)] if _is_model(kind) else []
 
 
 def _in_zone(time_read: datetime, zone: ZoneInfo, fold: int) -> datetime:

@@ -128,18 +128,18 @@ def _parts(value: Any, family: str, use: Use) -> Parts:
 
 def _record_parts(value: Any, use: Use) -> Parts:
     """Return the JSON of a struct or a model, and the state beyond it that matters for `use`."""
-    from nokv.cache.beyond_json import outline, supplement
+    from nokv.cache.beyond_json import argument_parts, supplement
 
     kind = type(value)
     try:
-        text = _record_codec(kind)[0](value).decode()
+        json = _record_codec(kind)[0](value)
     except (TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint='use serializer="pickle"') from error
     if use is Use.ARGUMENT:
-        return [text, outline(value)]
+        return argument_parts(value, json)
     if use is Use.VALUE and (state := supplement(value)):
-        return [text, state]
-    return [text]
+        return [json.decode(), state]
+    return [json.decode()]
 
 
 def _other_attributes(value: Any, family: str) -> dict[str, Any]:

@@ -3,10 +3,13 @@
 import dataclasses
 import enum
 import functools
+import ipaddress
 import logging
 import re
+import sys
 import threading
-from datetime import datetime
+from collections import defaultdict
+from datetime import date, datetime, timedelta, tzinfo
 from typing import Any, Generic, TypeVar
 from zoneinfo import ZoneInfo
 
@@ -37,6 +40,7 @@ class Search(pydantic.BaseModel):
 class Account(pydantic.BaseModel):
     name: str = "ada"
     role: str = pydantic.Field(default="", exclude=True)
+    since: date | None = pydantic.Field(default=None, exclude=True)
     _tenant: int = 0
 
     def __eq__(self, other):
@@ -46,6 +50,31 @@ class Account(pydantic.BaseModel):
 class Meeting(msgspec.Struct, frozen=True):
     times: dict[str, tuple[datetime, ...]]
     end: datetime
+
+
+class Line(msgspec.Struct):
+    text: str
+    at: datetime | None = None
+
+
+class Order(msgspec.Struct):
+    lines: list[Line]
+
+
+class Rule(pydantic.BaseModel):
+    network: str
+    _parsed: Any
+
+    def model_post_init(self, _context):
+        self._parsed = defaultdict(list, networks=[ipaddress.ip_network(self.network)])
+
+
+class Office(tzinfo):
+    def __init__(self, city):
+        self.city = city
+
+    def utcoffset(self, _time):
+        return timedelta(hours=1)
 
 
 @dataclasses.dataclass
@@ -84,12 +113,39 @@ def test_each_argument_has_its_own_cached_result(tmp_path, serializer):
     elsewhere = Account()
     elsewhere._tenant = 1
     arguments += [Account(), elsewhere, Account(role="reader"), Account(role="writer")]
+    arguments += [Account(since=date(2026, 1, day)) for day in (1, 2)]
+    texts = [("read", "read"), ("read", Mode.read), (Mode.read, "read"), (Mode.read, Mode.read)]
+    arguments += [Order([Line(text) for text in pair]) for pair in texts]
     if serializer == "pickle":
         arguments += [Client("a"), Client("b")]
     numbers = iter(range(len(arguments)))
     with nokv.Cache(tmp_path, serializer=serializer) as cache:
         number_of = cache.memoize()(lambda _: next(numbers))
         assert [number_of(each) for each in 2 * arguments] == 2 * [*range(len(arguments))]
+
+
+def test_equal_models_with_derived_state_share_a_result(cache):
+    def arguments():
+        rules = [Rule(network=f"127.0.{number}.0/24") for number in range(2)]
+        return rules + [Filter(at=DENVER.replace(tzinfo=Office(city))) for city in ("Oslo", "Lagos")]
+
+    numbers = iter(range(8))
+    number_of = cache.memoize()(lambda _: next(numbers))
+    assert [number_of(each) for each in arguments() + arguments()] == 2 * [0, 1, 2, 3]
+
+
+def test_a_longer_record_takes_no_more_python_calls():
+    def calls(count):
+        order, files = Order([Line("pen", datetime(2026, 1, 5)) for _ in range(count)]), []
+        sys.setprofile(lambda frame, event, _: event == "call" and files.append(frame.f_code.co_filename))
+        try:
+            codec.encode_entry(order, 0, 0, b"", None)
+            codec.stable_repr(order, use=codec.Use.ARGUMENT)
+        finally:
+            sys.setprofile(None)
+        return sum(file.endswith("beyond_json.py") for file in files)
+
+    assert calls(10) >= calls(100) > 0
 
 
 async def test_an_argument_without_a_key_warns_once_and_is_not_cached(cache, tmp_path, caplog):
