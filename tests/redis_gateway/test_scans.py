@@ -63,9 +63,16 @@ async def test_a_scan_ends_beside_a_faster_writer_of_rising_names(scanned, scan,
     assert cursor == b"0" and b"z" in found and len(found) == len(set(found))
 
 
-@pytest.mark.parametrize("appendfsync", ["everysec", "always"])
-async def test_a_scan_goes_on_after_a_restart_although_its_next_name_is_gone(tmp_path, appendfsync):
-    async with serving(tmp_path, Settings(appendfsync=appendfsync)) as server:
+async def test_only_the_last_two_positions_of_a_running_scan_are_stored(scanned):
+    await walk(scanned, "SSCAN set")
+    cursors = [0]
+    for _ in range(9):
+        cursors.append(int((await command(scanned, f"SCAN {cursors[-1]}"))[0]))
+    assert [advance.reached.cursor for advance in scanned.state.positions.take_unsaved()] == cursors[-2:]
+
+
+async def test_a_scan_goes_on_after_a_restart_although_its_next_name_is_gone(tmp_path):
+    async with serving(tmp_path, Settings()) as server:
         *_, (of_keys, _), (of_members, _) = await replies(server, *FILL, "SCAN 0 COUNT 90", "SSCAN set 0 COUNT 40")
     async with serving(tmp_path, Settings()) as server:
         await replies(server, f"DEL {NAMES[90]}", f"SREM set {NAMES[40]}")

@@ -7,14 +7,14 @@ import logging
 
 from nokv.redis.core.call import Call
 from nokv.redis.server.database import Database, Job
-from nokv.redis.storage.positions import store_advances
+from nokv.redis.storage.positions import Advance, store_advances
 
 logger = logging.getLogger("nokv.redis")
 
 SAVED_AT_ONCE_MAX = 48
 """Each advance writes up to two rows, and a transaction of etcd has at most 128."""
-SYNCED_DELAY_S = 0.02
-"""Where each write costs a sync, the advances of this time are stored together."""
+DELAY_S = 0.5
+"""The positions that a scan passes within this time are never stored."""
 
 
 class PositionSaver:
@@ -36,17 +36,15 @@ class PositionSaver:
         if self._is_scheduled:
             return
         self._is_scheduled = True
-        if self._state.settings.appendfsync == "always":
-            self._loop.call_soon_threadsafe(self._loop.call_later, SYNCED_DELAY_S, self._save)
-        else:
-            self._loop.call_soon_threadsafe(self._save)
+        self._loop.call_soon_threadsafe(self._loop.call_later, DELAY_S, self._save)
 
     def _save(self) -> None:
         self._is_scheduled = False
-        while self._state.positions.unsaved and not self._is_closed:
-            self._submit_some()
+        advances = [] if self._is_closed else self._state.positions.take_unsaved()
+        for first in range(0, len(advances), SAVED_AT_ONCE_MAX):
+            self._submit(advances[first : first + SAVED_AT_ONCE_MAX])
 
-    def _submit_some(self) -> None:
+    def _submit(self, advances: list[Advance]) -> None:
         def store(call: Call) -> None:
             unflushed = {space.number for space in call.spaces}
             store_advances(call.step, [advance for advance in advances if advance.space.number in unflushed])
@@ -55,6 +53,4 @@ class PositionSaver:
             if error is not None:  # Clients learn of a failed disk or cluster from their own writes.
                 logger.debug("the positions of some scans are only kept in memory: %s", error)
 
-        unsaved = self._state.positions.unsaved
-        advances = [unsaved.popleft() for _ in range(min(len(unsaved), SAVED_AT_ONCE_MAX))]
         self._database.submit(Job(store, 0, True, (), done, is_background=True))

@@ -7,7 +7,6 @@ fast scan replace each other, and leave that of a paused scan alone.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Annotated, NamedTuple
 
@@ -22,7 +21,7 @@ STORED_NAME_BYTES_MAX = 4096
 """A position at a longer name is only kept in memory."""
 REMEMBERED_BYTES_MAX = 16 << 20
 UNSAVED_MAX = 1024
-"""If more advances than this wait to be stored, the oldest ones are only kept in memory."""
+"""If this many scans wait to be stored, the positions of further ones are only kept in memory."""
 DOUBLINGS_MAX = 24
 _SECTION = b"p"
 
@@ -88,7 +87,7 @@ class RecentPositions:
         self._newer: dict[int, Position] = {}
         self._older: dict[int, Position] = {}
         self._newer_bytes = 0
-        self.unsaved: deque[Advance] = deque(maxlen=UNSAVED_MAX)
+        self._unsaved: dict[tuple[int, int], list[Advance]] = {}  # by the space and the latest cursor of each scan
         self.on_unsaved: Callable[[], None] = lambda: None
 
     def get(self, cursor: int) -> Position | None:
@@ -104,5 +103,14 @@ class RecentPositions:
         self._newer[position.cursor] = position
 
     def save_later(self, advance: Advance) -> None:
-        self.unsaved.append(advance)
+        """Queue the last two positions of a scan that has not ended. A client repeats a call whose reply was lost."""
+        earlier = self._unsaved.pop((advance.space.number, advance.used), [])
+        if advance.reached is None or len(self._unsaved) >= UNSAVED_MAX:
+            return
+        if earlier:
+            earlier = [Advance(advance.space, earlier[0].used, earlier[-1].reached)]
+        self._unsaved[advance.space.number, advance.reached.cursor] = [*earlier, advance]
         self.on_unsaved()
+
+    def take_unsaved(self) -> list[Advance]:
+        return [advance for scan in list(self._unsaved) for advance in self._unsaved.pop(scan, ())]
