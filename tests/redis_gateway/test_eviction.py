@@ -51,30 +51,29 @@ async def one_each_second(steps, *lines):
 
 
 async def evict(steps, policy, count, peer_ranks=(), meanwhile=()):
-    """Evict `count` keys, and return the names of the others. `meanwhile` runs after each sample has been drawn."""
+    """Evict `count` keys, and return the names of the others. `meanwhile` runs after the snapshot has been taken."""
 
     async def sizes_of(_read, victims):
         return [1] * len(victims)
 
-    class Interrupted(Sampler):
-        async def draw(self, *arguments, **options):
-            sample = await super().draw(*arguments, **options)
-            await one_each_second(steps, "DBSIZE", *meanwhile)
-            return sample
-
-    eviction = Eviction(
-        database=steps,
-        sampler=Interrupted(Random(count)),
-        indexes=await steps.run(partial(evictable, policy)),
-        policy=policy,
-        now_ms=steps.now_ms,
-        sizes_of=sizes_of,
-        is_wanted=lambda _call: True,
-        peer_ranks=peer_ranks,
-    )
-    for _ in range(count + 1):
-        if count:
-            count -= len(await eviction.step(count))
+    async with steps.snapshot() as read:
+        eviction = Eviction(
+            database=steps,
+            read=read,
+            sampler=Sampler(Random(count)),
+            indexes=await steps.run(partial(evictable, policy)),
+            policy=policy,
+            now_ms=steps.now_ms,
+            sizes_of=sizes_of,
+            is_wanted=lambda _call: True,
+            peer_ranks=peer_ranks,
+        )
+        own, steps.state.uses = steps.state.uses, None  # as at another gateway
+        await one_each_second(steps, "DBSIZE", *meanwhile)
+        steps.state.uses = own
+        for _ in range(count + 1):
+            if count:
+                count -= len(await eviction.step(count))
     assert count == 0
     return b"".join(await command(steps, "KEYS *")).decode()
 
@@ -104,7 +103,7 @@ async def test_a_key_is_evicted_although_all_keys_are_busy(steps, policy):
 
 
 async def test_a_key_that_was_written_since_the_sample_stays_if_another_can_go(steps):
-    await one_each_second(steps, "MSET a 1 b 1 c 1 d 1", "DBSIZE")
+    await one_each_second(steps, *(f"SET {key} 1" for key in "abcd"))
     assert await evict(steps, "allkeys-lru", 2, meanwhile=["SET a 2"]) == "ad"
 
 
@@ -116,8 +115,25 @@ async def test_samples_find_the_old_keys_among_many_busy_prefixes(steps, name):
     for group in [*(names[first : first + 200] for first in range(0, len(names), 200)), busy]:
         await one_each_second(steps, f"MSET {' 1 '.join(group)} 1")
     await evict(steps, "allkeys-lru", 1500)
-    assert await command(steps, f"EXISTS {' '.join(busy)}") >= 0.98 * len(busy)
-    assert await command(steps, f"EXISTS {' '.join(names[4000:])}") >= 0.95 * 4000
+    assert await command(steps, f"EXISTS {' '.join(busy)}") == len(busy)
+    assert await command(steps, f"EXISTS {' '.join(names[4000:])}") == 4000
+
+
+@pytest.mark.parametrize("policy", sampled(["allkeys-random", "allkeys-lfu"], 2))
+async def test_keys_of_one_rank_are_evicted_evenly_whatever_their_prefix(steps, policy):
+    sizes = {"a": 100, "page": 4000, "session": 100}
+    groups = [[f"{prefix}:{number}" for number in range(size)] for prefix, size in sizes.items()]
+    await command(steps, *(f"MSET {' 1 '.join(group)} 1" for group in groups))
+    await evict(steps, policy, 1500)  # a little more than three laps
+    for group in groups:
+        assert 0.5 < await command(steps, f"EXISTS {' '.join(group)}") / len(group) < 0.8
+
+
+async def test_the_first_eviction_of_a_large_database_does_not_wait_for_a_whole_lap(steps, monkeypatch):
+    monkeypatch.setattr("nokv.redis.server.sampling.PAGES_MAX", 1)
+    await one_each_second(steps, "SET k007 1", *(f"SET k{number:03} 1" for number in range(100) if number != 7))
+    steps.now_ms -= 90_000  # Young keys have the most distinct ranks.
+    assert "k007" not in await evict(steps, "allkeys-lru", 1)
 
 
 async def test_the_few_keys_that_expire_are_found_in_any_database(steps):
@@ -134,6 +150,31 @@ async def test_a_delete_lets_only_its_own_script_add_data_at_the_limit(steps):
     assert await command(steps, "EVAL redis.call('del','a')return(redis.call('incr','c')) 0") == 1
     with pytest.raises(CommandError, match="OOM"):
         await command(steps, "DEL b", "SET d 1")  # one step, like a round on a cluster
+
+
+async def test_a_small_delete_ends_the_refusals_although_the_measurement_was_late(tmp_path):
+    database = DirectoryDatabase(nokv.open(tmp_path))
+    server, wire, rng = gateway.Gateway(database, Settings(disk_bytes_max=500_000)), Transport(), Random(0)
+    (client := Connection(server)).connection_made(wire)
+
+    async def last_reply(*requests):
+        wire.lines.clear()
+        client.data_received(b"".join(requests))
+        await async_until(lambda: len(wire.lines) == len(requests))
+        return wire.lines[-1]
+
+    async def reclaim_late():
+        await async_until(lambda: server.space.used_bytes() > 500_000)
+        while await server.space.reclaim():
+            pass
+
+    reclaiming = asyncio.create_task(reclaim_late())
+    assert "OOM" in await last_reply(*(request("SET", number, rng.randbytes(1000)) for number in range(600)))
+    assert await last_reply(request("DEL", *range(10))) == ":10"  # 2 % of the limit
+    await async_until(lambda: database.state.refusal is None)
+    reclaiming.cancel()
+    server.space.close()
+    await database.close()
 
 
 def test_above_the_limit_writers_go_on_at_a_falling_rate(tmp_path):

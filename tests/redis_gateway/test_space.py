@@ -306,6 +306,19 @@ async def test_the_recorded_size_is_exact_after_random_commands(db, seed):
                 assert await cluster.settle() == cluster.stored_bytes(), batch
 
 
+async def test_keys_that_another_gateway_writes_during_an_eviction_stay(db):
+    async def answer_and_write(_words):
+        await run_all(other.database, [[b"SET", b"new%d" % number, b"1"] for number in range(20)])
+        return []
+
+    cluster, other = Cluster(db), Cluster(db)
+    await cluster.set_limit(100_000, "allkeys-lru")
+    await run_all(cluster.database, [[b"SET", b"old%d" % number, bytes(1000)] for number in range(95)])
+    cluster.quota._ask_peers = answer_and_write
+    await cluster.settle()
+    assert cluster.database.state.evicted_keys and len(await command(cluster.database, "KEYS new*")) == 20
+
+
 def words_of(request):
     words = request.split() if isinstance(request, str) else request
     return [word if isinstance(word, bytes) else str(word).encode() for word in words]

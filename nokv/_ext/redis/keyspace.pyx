@@ -316,43 +316,12 @@ cdef inline int slot_rank(uint64_t slot, int64_t now_ms, bint by_count) noexcept
     return recency
 
 
-cdef inline int random_rank(uint64_t digest, int64_t now_ms) noexcept nogil:
-    """Return one of only 16 ranks, so that a step finds many keys with a low one."""
-    cdef uint64_t mixed = (digest ^ <uint64_t>now_ms) * 0x9E3779B97F4A7C15ULL
-    return mixed >> 60
-
-
 cdef inline int peer_rank(bytes slot_ranks, uint64_t digest) except -1:
     """Return a key's rank in a result of `UseTable.ranks`."""
     cdef uint64_t mask = len(slot_ranks) - 1
     cdef uint8_t first = slot_ranks[first_index(digest, mask)]
     cdef uint8_t second = slot_ranks[second_index(digest, mask)]
     return min(first, second)
-
-
-def eviction_ranks(Space space not None, list page not None, str policy not None, int64_t now_ms, UseTable uses, peer_ranks):
-    """Return the rank of each (row, head) of a page. It is a number from 0 to 255, and lower ones are evicted first.
-
-    `peer_ranks` are results of `UseTable.ranks` at other gateways."""
-    cdef bint by_expiry = policy.endswith("ttl")
-    cdef bint by_count = policy.endswith("lfu")
-    cdef bint by_chance = uses is None or policy.endswith("random")
-    cdef list ranks = []
-    cdef bytes row, head, theirs
-    cdef uint64_t digest
-    cdef int rank
-    for row, head in page:
-        digest = digest_of(row)
-        if by_expiry:
-            rank = duration_rank(decode_head(space, row, head).expires_ms - now_ms)
-        elif by_chance:
-            rank = random_rank(digest, now_ms)
-        else:
-            rank = slot_rank(uses.last_use(digest), now_ms, by_count)
-            for theirs in peer_ranks:
-                rank = max(rank, peer_rank(theirs, digest))
-        ranks.append(rank)
-    return ranks
 
 
 @cython.final
@@ -393,8 +362,24 @@ cdef class UseTable:
         record_use(&self.slots[second_index(digest, self.mask)], now_ms, uses)
         return 0
 
+    def key_ranks(self, list head_rows not None, int64_t now_ms, bint by_count, peer_ranks):
+        """Return the rank of each key. It is a number from 0 to 255, and lower ones are evicted first.
+
+        `peer_ranks` are results of `ranks` at other gateways."""
+        cdef list ranks = []
+        cdef bytes row, theirs
+        cdef uint64_t digest
+        cdef int rank
+        for row in head_rows:
+            digest = digest_of(row)
+            rank = slot_rank(self.last_use(digest), now_ms, by_count)
+            for theirs in peer_ranks:
+                rank = max(rank, peer_rank(theirs, digest))
+            ranks.append(rank)
+        return ranks
+
     def ranks(self, int64_t now_ms, bint by_count):
-        """Return the rank of every slot, in one byte each. Another gateway passes them to `eviction_ranks`.
+        """Return the rank of every slot, in one byte each. Another gateway passes them to `key_ranks`.
 
         This releases the GIL. A slot that is used meanwhile gets its old or its new rank."""
         cdef bytes ranks = PyBytes_FromStringAndSize(NULL, self.mask + 1)

@@ -1,32 +1,27 @@
 """Evicts keys by a `maxmemory-policy`, in small steps, for a directory and for a cluster.
 
-As in Redis, each step draws a sample of keys (`sampling.py`) and removes those that the policy ranks lowest. The caller
-knows the size of the data, says what each key frees, and asks for steps until there is enough room.
+Each step removes some of the keys that the policy ranks lowest (`sampling.py`). The caller knows the size of the data,
+says what each key frees, and asks for steps until there is enough room.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from operator import itemgetter
 
-from nokv._ext.redis.keyspace import Entry, Space, UseTable, decode_head, eviction_ranks
+from nokv._ext.redis.keyspace import Entry, UseTable, decode_head
 from nokv.redis.core.call import Call
 from nokv.redis.core.state import GatewayState
 from nokv.redis.server.database import Database, SnapshotReader
-from nokv.redis.server.sampling import Candidate, Index, Sampler
-from nokv.redis.storage.layout import STRING, Pair
+from nokv.redis.server.sampling import Candidate, Index, Sampler, next_to_expire
+from nokv.redis.storage.layout import STRING
 
 # These are shares of `maxmemory`.
 RECLAIM_FROM = 0.95
 EVICT_TO = 0.85
 
-EVICTED_SHARE_MIN, EVICTED_SHARE_MAX = 1 / 64, 1 / 4
-"""The share of a sample that one step may evict."""
-RANKS_ALIKE = 3
-"""Beyond the smallest share, a step takes only keys whose rank is at most this much higher, which is a quarter of their
-age. So a sample that has mostly hit busy keys costs none of them."""
+KEYS_PER_STEP_MAX = 256
 MEMBERS_PER_STEP_MAX = 4096
 STRING_BYTES_PER_MEMBER = 2048
 MEASURED_AT_ONCE_MAX = 32
@@ -46,7 +41,7 @@ def track_uses(state: GatewayState, bytes_max: int, policy: str) -> None:
 
 @dataclass(slots=True)
 class Victim:
-    """A key that was chosen for eviction, as the sample has it."""
+    """A key that was chosen for eviction, as the snapshot has it."""
 
     db: int
     row: bytes
@@ -55,9 +50,10 @@ class Victim:
 
 @dataclass(slots=True, kw_only=True)
 class Eviction:
-    """A series of steps under one policy."""
+    """A series of steps under one policy, which choose among the keys of one snapshot."""
 
     database: Database
+    read: SnapshotReader
     sampler: Sampler
     indexes: list[Index]
     policy: str
@@ -68,30 +64,62 @@ class Eviction:
     is_wanted: Callable[[Call], bool]
     """Returns False once the settings have changed."""
     peer_ranks: Sequence[bytes] = ()
-    """The uses of keys at other gateways."""
+    """The uses of keys at other gateways. They must be newer than the snapshot, or a new key would look unused."""
+    _candidates: list[Candidate] = field(default_factory=list)
+    _victims: list[Victim] = field(default_factory=list)  # the first candidates, whose heads have been read
 
     async def step(self, wanted_bytes: float) -> list[Victim]:
         """Evict some keys, but none after `wanted_bytes` are freed. Return the evicted keys."""
-        # A key that has been written since the sample stays. If that leaves none, a second sample spares no key.
-        for spares_written in (True, False):
-            async with self.database.snapshot() as read:
-                in_order = self.policy == "volatile-ttl"
-                sample = await self.sampler.draw(read, self.indexes, self._ranks, in_order=in_order)
-                victims = await self._enough(read, _choose(sample), wanted_bytes)
-            if evicted := await self._remove(victims, spares_written=spares_written):
+        # A key that has been written since the snapshot stays, unless two attempts find only such keys.
+        victims: list[Victim] = []
+        for _ in range(2):
+            victims = await self._take_victims(wanted_bytes) or victims
+            if evicted := await self._remove(victims, spares_written=True):
                 return evicted
-        return []
+        return await self._remove(victims, spares_written=False)
 
-    def _ranks(self, space: Space, heads: list[Pair]) -> list[int]:
-        return eviction_ranks(space, heads, self.policy, self.now_ms, self.database.state.uses, self.peer_ranks)
+    async def _take_victims(self, wanted_bytes: float) -> list[Victim]:
+        """Return the keys for one step, the lowest rank first."""
+        if not self._victims:
+            await self._read_victims()
+        victims = []
+        members = 0
+        for victim in self._victims:
+            victims.append(victim)
+            entry = victim.entry
+            members += entry.size // STRING_BYTES_PER_MEMBER if entry.kind == STRING else entry.size
+            if members > MEMBERS_PER_STEP_MAX:
+                break
+        victims = await self._enough(victims, wanted_bytes)
+        del self._victims[: len(victims)]
+        return victims
 
-    async def _enough(self, read: SnapshotReader, victims: list[Victim], wanted_bytes: float) -> list[Victim]:
+    async def _read_victims(self) -> None:
+        if not self._candidates and self.policy == "volatile-ttl":
+            self._candidates = await next_to_expire(self.read, self.indexes)
+        elif not self._candidates:
+            self._candidates = await self.sampler.lowest_ranked(self.read, self.indexes, self._ranks)
+        first = self._candidates[:KEYS_PER_STEP_MAX]
+        del self._candidates[:KEYS_PER_STEP_MAX]
+        heads = await self.read(lambda call: call.step.get_many([row for _, row in first]))
+        for (index, row), head in zip(first, heads, strict=True):
+            if head is not None:
+                entry = decode_head(index.space, row.removeprefix(index.space.heads), head)
+                self._victims.append(Victim(index.db, row, entry))
+
+    def _ranks(self, rows: list[bytes]) -> list[int]:
+        uses = self.database.state.uses
+        if uses is None or self.policy.endswith("random"):
+            return [0] * len(rows)  # Chance decides among equal ranks.
+        return uses.key_ranks(rows, self.now_ms, self.policy.endswith("lfu"), self.peer_ranks)
+
+    async def _enough(self, victims: list[Victim], wanted_bytes: float) -> list[Victim]:
         """Return the first victims that together free `wanted_bytes`, or all of them.
 
         The size of the last one decides nothing. It is not asked for, because only that key can have many members."""
         measured = victims[:-1]
         for first in range(0, len(measured), MEASURED_AT_ONCE_MAX):
-            sizes = await self.sizes_of(read, measured[first : first + MEASURED_AT_ONCE_MAX])
+            sizes = await self.sizes_of(self.read, measured[first : first + MEASURED_AT_ONCE_MAX])
             for count, size in enumerate(sizes, first + 1):
                 wanted_bytes -= size
                 if wanted_bytes <= 0:
@@ -125,20 +153,3 @@ class Eviction:
         call.remove(entry)
         call.notify("e", b"evicted", entry.key)
         return True
-
-
-def _choose(sample: list[Candidate]) -> list[Victim]:
-    """Return the keys of a sample that one step may evict, the lowest rank first."""
-    if not sample:
-        return []
-    ranked = sorted(sample, key=itemgetter(0))
-    low_rank, _, _ = ranked[int(len(ranked) * EVICTED_SHARE_MIN)]
-    victims = []
-    members = 0
-    for rank, index, (row, head) in ranked[: int(len(ranked) * EVICTED_SHARE_MAX) + 1]:
-        if rank > low_rank + RANKS_ALIKE or members > MEMBERS_PER_STEP_MAX:
-            break
-        entry = decode_head(index.space, row.removeprefix(index.space.heads), head)
-        victims.append(Victim(index.db, row, entry))
-        members += entry.size // STRING_BYTES_PER_MEMBER if entry.kind == STRING else entry.size
-    return victims

@@ -40,6 +40,7 @@ POLL_S = 0.02
 WAIT_S_MAX = 15.0
 """How long writes wait for an eviction, which may not finish while a region is down."""
 COUNTED_AT_ONCE_MAX = 2048
+EVICTED_PER_SNAPSHOT_MAX = 100_000
 RECOUNT_PAUSE_FACTOR = 10
 """Beside an earlier release, a count is repeated after this many times its duration, or when space is short."""
 NO_SPACE_YET = (
@@ -201,19 +202,24 @@ class ClusterQuota:
             await self._count()
             usage = await self._read_usage()
         if usage.indexes:
-            await self._evict(usage)
+            async with self._database.snapshot() as read:
+                await self._evict(read)
 
     async def _empty_trash(self) -> None:
         """Delete the rows of large keys that were removed, because they count until then."""
         while await self._sweeper.empty_trash():
             pass
 
-    async def _evict(self, usage: Usage) -> None:
+    async def _evict(self, read: SnapshotReader) -> None:
+        usage = await read(read_usage)  # This fixes the snapshot's time before the peers are asked.
+        if not usage.indexes:
+            return
         quota, now_ms = usage.quota, self._active_ms
         request = [b"uses", b"%d" % now_ms, quota.policy.encode()]
         answers = [] if self._state.uses is None else await self._ask_peers(request)
         eviction = Eviction(
             database=self._database,
+            read=read,
             sampler=self._sampler,
             indexes=usage.indexes,
             policy=quota.policy,
@@ -223,7 +229,7 @@ class ClusterQuota:
             peer_ranks=[await asyncio.to_thread(zlib.decompress, answer) for answer in answers],
         )
         # Heavy writers could keep this loop going until the times of use are out of date.
-        keys_left = sum(index.keys for index in usage.indexes) // 4 + 1
+        keys_left = min(sum(index.keys for index in usage.indexes) // 4 + 1, EVICTED_PER_SNAPSHOT_MAX)
         while keys_left > 0 and (excess_bytes := self.used_bytes() - quota.bytes_max * EVICT_TO) > 0:
             if not (evicted := await eviction.step(excess_bytes)):
                 break

@@ -1,9 +1,9 @@
-"""Draws the samples of keys from which an eviction chooses. The work for a sample does not grow with the data.
+"""Finds the keys that an eviction removes. The names of the keys have no influence on that.
 
-Rows are ordered and not numbered, so no key can be drawn with equal chances. Instead a number of *hands* point into
-each database, and a sample has the next page of every hand. A new hand is placed by a random descent through the
-bytes of the names. That favours rare prefixes, which often belong to a few busy keys. So the hands whose pages were
-least worth evicting are replaced, and the others go on.
+Rows are ordered and not numbered, so no key can be drawn with equal chances: a random position favours rare prefixes.
+Instead, one walk passes all keys in *laps*, a page at a time, and only as far as keys are needed. Each lap leaves an
+even sample of the keys. The next lap ranks that sample to get a *cutoff*, and chooses the keys below it. So a chosen
+key is among the lowest eighth of all keys, and about eight keys are read for it.
 
 The volatile policies read the index of expiry times instead of the heads, and so see only keys that they may evict.
 """
@@ -11,42 +11,47 @@ The volatile policies read the index of expiry times instead of the heads, and s
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, repeat
-from operator import itemgetter
+from itertools import chain
+from math import ceil
 from random import Random
 
 from nokv._ext.redis.keyspace import SPACES, Space
-from nokv._ext.redis.ranks import shared_length
 from nokv.redis.core.call import Call
 from nokv.redis.server.database import SnapshotReader, read_each
 from nokv.redis.storage import layout
 from nokv.redis.storage.layout import Pair, span
 
-HANDS = 32
-REPLACED_SHARE = 1 / 8
-PAGE_KEYS_MIN, PAGE_KEYS_MAX = 4, 32
-PAGE_BYTES = 64 << 10
+EVICTED_SHARE = 1 / 8
+SAMPLE_KEYS = 512
+PAGE_KEYS_MIN, PAGE_KEYS_MAX = 32, 1024
+PAGE_BYTES = 1 << 20
 """A head contains a short string, so pages of large strings get fewer keys."""
-DESCENT_STEPS_MAX = 12
+PAGES_MAX = 64
+"""If this many pages have no key below the cutoff, as in the first lap, the lowest keys of one of them are chosen.
+Writers therefore never wait for a whole lap over a large database."""
+EXPIRING_KEYS = 256
 SKIPS_MAX = 3
 
 
 @dataclass(slots=True)
 class Index:
-    """The rows that name the evictable keys of one database."""
+    """The range of rows that name the evictable keys of one database, during one eviction."""
 
     db: int
     space: Space
-    prefix: bytes
+    start: bytes
+    end: bytes
     keys: int
-    bounds: tuple[bytes, bytes] | None = None
-    """The first and the last row. They are read once, because many deleted rows may lie outside of them."""
+    chosen: set[bytes] = field(default_factory=set)
+    """The heads' rows that the walk has chosen. The eviction's snapshot still has them in the next lap."""
 
 
-Candidate = tuple[int, Index, Pair]
-"""The rank, the index, and the (row, head) of a key. A class would make a sample much more expensive."""
+Candidate = tuple[Index, bytes]
+"""The index of a key, and the row of its head."""
+Ranking = Callable[[list[bytes]], list[int]]
+"""Returns the rank of each head's row. Lower ranks are evicted first."""
 
 
 def used_spaces(call: Call) -> dict[int, Space]:
@@ -69,7 +74,7 @@ def used_spaces(call: Call) -> dict[int, Space]:
 
 
 def evictable(policy: str, call: Call) -> list[Index]:
-    """Return the index of each database that has keys which the policy may evict."""
+    """Return the index of each database that has keys which the policy may evict, in the order of their rows."""
     if policy == "noeviction":
         return []
     spaces = used_spaces(call)
@@ -77,101 +82,106 @@ def evictable(policy: str, call: Call) -> list[Index]:
     indexes = []
     for (db, space), (keys, expiring) in zip(spaces.items(), counts, strict=False):
         if policy.startswith("volatile"):
-            indexes.append(Index(db, space, space.expiries, expiring))
+            indexes.append(Index(db, space, *span(space.expiries), expiring))
         else:
-            indexes.append(Index(db, space, space.heads, keys))
+            indexes.append(Index(db, space, *span(space.heads), keys))
     return [index for index in indexes if index.keys > 0]
 
 
 class Sampler:
+    """The position of the walk, and its samples. They last from one eviction to the next."""
+
     def __init__(self, rng: Random) -> None:
         self._rng = rng
-        self._hands: dict[bytes, list[bytes]] = {}  # the rows at which they go on, by the prefix of their index
-        self._page_keys = 2 * PAGE_KEYS_MIN
+        self._page_keys = PAGE_KEYS_MIN
+        self._next_row = b""
+        self._sample: list[bytes] = []  # the heads' rows of some keys that the previous lap has left
+        self._next_sample: list[bytes] = []
+        self._lap_keys = 0  # the number of keys when this lap began
 
-    async def draw(
-        self,
-        read: SnapshotReader,
-        indexes: list[Index],
-        rank: Callable[[Space, list[Pair]], list[int]],
-        *,
-        in_order: bool,
-    ) -> list[Candidate]:
-        """Return a sample of distinct keys. With `in_order`, these are the first ones of each index."""
-        all_keys = sum(index.keys for index in indexes)
-        old_hands, self._hands = self._hands, {}
-        sample: dict[bytes, Candidate] = {}  # by row, because pages may overlap
-        read_keys = read_bytes = 0
-        for index in indexes:
-            if index.bounds is None:
-                index.bounds = await read(partial(_bounds, *span(index.prefix)))
-            if index.bounds is None:
+    async def lowest_ranked(self, read: SnapshotReader, indexes: list[Index], rank: Ranking) -> list[Candidate]:
+        """Walk on to the next keys that are below the cutoff, and return them, the lowest rank first."""
+        keys = sum(index.keys for index in indexes)
+        if not self._lap_keys / 2 <= keys <= self._lap_keys * 1.5:  # The samples describe other data.
+            self._next_sample = []
+            self._begin_lap(keys)
+        lowest: tuple[float, Index, list[bytes]] | None = None  # the page that would have the lowest cutoff
+        for _ in range(PAGES_MAX):
+            index, rows = await self._next_page(read, indexes, keys)
+            if not rows:
                 continue
-            count = max(HANDS * index.keys // all_keys, 1)
-            if in_order or index.keys <= count * self._page_keys:
-                hands, page_keys = [index.bounds[0]], count * self._page_keys
-            else:
-                hands, page_keys = old_hands.get(index.prefix, [])[:count], self._page_keys
-                hands += await self._place_hands(read, index.bounds, count - len(hands))
-            pages = await read(partial(read_each, [partial(_page, index, hand, page_keys) for hand in hands]))
-            lowest_ranks: dict[bytes, int] = {}
-            for heads, next_row in pages:
-                ranks = rank(index.space, heads)
-                candidates = zip(ranks, repeat(index), heads)
-                sample.update(zip(map(itemgetter(0), heads), candidates, strict=True))
-                read_keys += len(heads)
-                read_bytes += sum(map(len, chain.from_iterable(heads)))
-                if next_row is not None and ranks:
-                    lowest_ranks[next_row] = min(ranks)
-            kept = int(count * (1 - REPLACED_SHARE))
-            self._hands[index.prefix] = sorted(lowest_ranks, key=lowest_ranks.__getitem__)[:kept]
-        if sample:
-            self._page_keys = min(max(PAGE_BYTES * read_keys // read_bytes, PAGE_KEYS_MIN), PAGE_KEYS_MAX)
-        return list(sample.values())
+            ranks = rank(rows)
+            chosen = self._choose(index, rows, ranks, _cutoff(rank(self._sample)))
+            self._add_to_sample([row for row in rows if row not in index.chosen])
+            if chosen:
+                return chosen
+            if lowest is None or _cutoff(ranks) < lowest[0]:
+                lowest = _cutoff(ranks), index, rows
+        if lowest is None:
+            return []
+        _, index, rows = lowest
+        ranks = rank(rows)
+        return self._choose(index, rows, ranks, _cutoff(ranks))
 
-    async def _place_hands(self, read: SnapshotReader, bounds: tuple[bytes, bytes], count: int) -> list[bytes]:
-        ranges = [bounds] * count
-        for _ in range(DESCENT_STEPS_MAX):
-            if all(first == last for first, last in ranges):
-                break
-            # A read may run several times, so its random choices are made beforehand.
-            steps = [partial(_descend, first, last, self._rng.getrandbits(32)) for first, last in ranges]
-            ranges = await read(partial(read_each, steps))
-        return [first for first, _ in ranges]
+    def _begin_lap(self, keys: int) -> None:
+        self._sample, self._next_sample = self._next_sample, []
+        self._next_row = b""
+        self._lap_keys = keys
 
+    async def _next_page(self, read: SnapshotReader, indexes: list[Index], keys: int) -> tuple[Index, list[bytes]]:
+        """Return the heads' rows of the next keys of one index, without those that have been chosen already."""
+        if self._next_row >= indexes[-1].end:
+            self._begin_lap(keys)
+        index = next(index for index in indexes if self._next_row < index.end)
+        page = await read(partial(_scan, max(self._next_row, index.start), index.end, self._page_keys))
+        self._next_row = page[-1][0] + b"\0" if len(page) == self._page_keys else index.end
+        if page:
+            fitting = PAGE_BYTES * len(page) // sum(map(len, chain.from_iterable(page)))
+            self._page_keys = min(max(fitting, PAGE_KEYS_MIN), PAGE_KEYS_MAX)
+        rows = [row for row, _ in page]
+        if index.start != index.space.heads:
+            rows = [_head_row(index.space, row) for row in rows]
+        return index, [row for row in rows if row not in index.chosen]
 
-def _bounds(start: bytes, end: bytes, call: Call) -> tuple[bytes, bytes] | None:
-    if not (first := call.step.scan(start, end, limit=1)):
-        return None
-    return first[0][0], call.step.scan(start, end, reverse=True, limit=1)[0][0]
+    def _choose(self, index: Index, rows: list[bytes], ranks: list[int], cutoff: float) -> list[Candidate]:
+        low = [(rank + self._rng.random(), row) for rank, row in zip(ranks, rows, strict=True) if rank < cutoff]
+        chosen = [row for rank, row in sorted(low) if rank < cutoff]
+        index.chosen.update(chosen)
+        return [(index, row) for row in chosen]
 
-
-def _descend(first: bytes, last: bytes, choice: int, call: Call) -> tuple[bytes, bytes]:
-    """Narrow the rows from `first` to `last` down to those that share one more byte, and return their bounds.
-
-    `choice` selects a byte, and whether the nearest row before or after it decides."""
-    if first == last:
-        return first, last
-    shared = shared_length(first, last)
-    lowest = first[shared] if shared < len(first) else -1
-    offset, backwards = divmod(choice, 2)
-    pivot = last[:shared] + bytes([lowest + 1 + offset % (last[shared] - lowest)])
-    start, end = (first, pivot) if backwards else (pivot, last + b"\0")
-    nearest = call.step.scan(start, end, reverse=bool(backwards), limit=1)
-    if not nearest:  # The rows on this side have been evicted since the bounds were read.
-        return start, start
-    row, _ = nearest[0]
-    group_start, group_end = span(row[: shared + 1])
-    ((other, _),) = call.step.scan(max(start, group_start), min(end, group_end), reverse=not backwards, limit=1)
-    return min(row, other), max(row, other)
+    def _add_to_sample(self, rows: list[bytes]) -> None:
+        count = int(len(rows) * SAMPLE_KEYS / self._lap_keys + self._rng.random())
+        self._next_sample += self._rng.sample(rows, min(count, len(rows)))
 
 
-def _page(index: Index, start: bytes, count: int, call: Call) -> tuple[list[Pair], bytes | None]:
-    """Return the heads of the keys from a row of the index on, and where the next page begins unless none follows."""
-    rows = call.step.scan(start, span(index.prefix)[1], limit=count)
-    next_row = rows[-1][0] + b"\0" if len(rows) == count else None
-    if index.prefix == index.space.heads:
-        return rows, next_row
-    head_rows = [index.space.heads + row[len(index.prefix) + 8 :] for row, _ in rows]
-    heads = zip(head_rows, call.step.get_many(head_rows), strict=True)
-    return [(row, head) for row, head in heads if head is not None], next_row
+def _cutoff(ranks: list[int]) -> float:
+    """Return the rank below which EVICTED_SHARE of these are, or at least one. Without any ranks, return 0.
+
+    Many keys can have the same rank. The fraction of the result is the share of those that counts as below it."""
+    if not ranks:
+        return 0
+    ranks = sorted(ranks)
+    count = ceil(len(ranks) * EVICTED_SHARE)
+    last = ranks[count - 1]
+    return last + (count - ranks.index(last)) / ranks.count(last)
+
+
+async def next_to_expire(read: SnapshotReader, indexes: list[Index]) -> list[Candidate]:
+    """Return the keys that expire first, in that order, and take them out of these indexes of expiry times."""
+    scans = [partial(_scan, index.start, index.end, EXPIRING_KEYS) for index in indexes]
+    pages = await read(partial(read_each, scans))
+    found = [(index, row) for index, page in zip(indexes, pages, strict=True) for row, _ in page]
+    found.sort(key=lambda item: item[1][layout.SECTION_AT :])
+    chosen = []
+    for index, row in found[:EXPIRING_KEYS]:
+        index.start = row + b"\0"
+        chosen.append((index, _head_row(index.space, row)))
+    return chosen
+
+
+def _scan(start: bytes, end: bytes, count: int, call: Call) -> list[Pair]:
+    return call.step.scan(start, end, limit=count)
+
+
+def _head_row(space: Space, expiry_row: bytes) -> bytes:
+    return space.heads + expiry_row[len(space.expiries) + 8 :]

@@ -5,7 +5,9 @@ full size. When the sum nears `maxmemory`, the memtable is flushed, and `LiveSiz
 alive, and which keys that belongs to. If it is too much, keys are evicted (`eviction.py`). An evicted key stops
 counting at once, even if a snapshot keeps it on the disk. The engine's own compactions give the space back.
 
-Writers go on meanwhile. Above the limit they get a rate that falls as the excess grows.
+Writers go on meanwhile. Above the limit they get a rate that falls as the excess grows. If no key can be evicted,
+an excess would stay, and a client would have to delete all of it to end the refusals. So the rate then falls just below
+the limit, and at the limit writers wait for the measurement.
 
 Writers are also held back while the engine is about to stall, because a stalled write would stop the event loop.
 """
@@ -48,13 +50,14 @@ OWNER_BYTES_MAX = 4096
 """Keys are told apart by this many bytes, because the store cuts very long ones."""
 
 # These are shares of `maxmemory`.
-FLUSHED_MIN = 0.03  # Fewer new writes are not worth a flush.
+FLUSHED_MIN = 0.03  # Fewer new writes are not worth a flush,
+FLUSHED_WHEN_FULL_MIN = 0.001  # unless it decides whether writes are refused.
 EVICT_FROM = 0.90  # This much live data starts the eviction,
 EVICT_UNTIL = 0.80  # which then keeps it at EVICT_TO, until it falls below this by itself.
-FULL_FROM = 1 - FLUSHED_MIN  # Writes are refused if this much cannot be evicted.
+FULL_FROM = 0.995  # Writes are refused if this much cannot be evicted.
 CLEAN_UP_FROM = 1.5  # With tables of this size, the engine is asked not to put off its clean-up.
-EXCESS_MAX, EVICTING_EXCESS_MAX = 0.05, 0.2  # At this excess, writers have their lowest rate.
-PACED_PER_S = 0.4  # This is their rate just above the limit.
+PACED, PACED_WHILE_EVICTING = (0.97, 1.0), (1.0, 1.2)  # Between these sizes, the rate of writers falls to its lowest.
+PACED_PER_S = 0.4  # This is their rate at first.
 
 PACED_BYTES_PER_S_MAX = 32 << 20
 PACED_FACTOR_MIN = 0.05
@@ -66,10 +69,12 @@ RESERVE_BYTES_MAX = 160 << 20
 RESERVE_BELOW_FREE_BYTES = 8 << 30
 
 
-def paced_bytes_per_s(used_bytes: int, bytes_max: int, policy: str) -> float:
-    """Return the rate that writers get above the limit."""
-    excess_max = EXCESS_MAX if policy == "noeviction" else EVICTING_EXCESS_MAX
-    factor = max(1 - (used_bytes / bytes_max - 1) / excess_max, PACED_FACTOR_MIN)
+def paced_bytes_per_s(used_bytes: int, bytes_max: int, *, can_evict: bool) -> float | None:
+    """Return the rate that writers get, or None if it has no limit."""
+    first, last = PACED_WHILE_EVICTING if can_evict else PACED
+    if used_bytes <= bytes_max * first:
+        return None
+    factor = max((last - used_bytes / bytes_max) / (last - first), PACED_FACTOR_MIN)
     return factor * min(bytes_max * PACED_PER_S, PACED_BYTES_PER_S_MAX)
 
 
@@ -88,6 +93,7 @@ class DiskSpace:
         self._unmeasured_bytes = 0  # what clients have written since the flush before a measurement
         self._measured_sequence = -1
         self._is_at_limit = False
+        self._can_evict = False
         self._is_full = False  # nothing more can be freed
         self._reclaim_due = asyncio.Event()
         # Ages count up to the last time that writes ran. After a long wait, all keys would look equally old.
@@ -120,7 +126,8 @@ class DiskSpace:
             self._live_size = LiveSize(self._limit // SHARES_PER_LIMIT)
             self._unmeasured_bytes += self._stored_bytes()
             self._is_at_limit = self._is_full = False
-        if settings.eviction_policy != "noeviction":
+        self._can_evict = settings.eviction_policy != "noeviction"
+        if self._can_evict:
             self._is_full = False
         self._active_ms = time.time_ns() // 1_000_000
         if 0 < self._limit * RECLAIM_FROM < self.used_bytes():
@@ -158,7 +165,8 @@ class DiskSpace:
             is_due = self._db.sequence != self._measured_sequence
         else:
             is_due = used > limit * RECLAIM_FROM and self._unmeasured_bytes >= limit * FLUSHED_MIN
-        if is_due:
+        awaits_measurement = used > limit and not self._can_evict and not state.refusal
+        if is_due or awaits_measurement:
             self._reclaim_due.set()
 
         pause_s = self._pause_s(used, written_bytes)
@@ -167,17 +175,17 @@ class DiskSpace:
             self._timer = asyncio.get_running_loop().call_later(min(pause_s, STALL_WAIT_S), self._check_again)
         elif self._timer is None and nears_stall:
             self._timer = asyncio.get_running_loop().call_later(STALL_WAIT_S, self._admit_a_few)
-        was_throttled, state.throttled = state.throttled, pause_s > 0 or nears_stall
+        was_throttled, state.throttled = state.throttled, pause_s > 0 or nears_stall or awaits_measurement
         if was_throttled and not state.throttled:
             self._on_resume()
 
     def _pause_s(self, used_bytes: int, written_bytes: int) -> float:
         """Charge the writers for these bytes, and return how long they must wait."""
-        if used_bytes <= self._limit or self._state.refusal:
+        rate = paced_bytes_per_s(used_bytes, self._limit, can_evict=self._can_evict)
+        if rate is None or self._state.refusal:
             self._paused_until_s = 0.0
             return 0.0
         now_s = asyncio.get_running_loop().time()
-        rate = paced_bytes_per_s(used_bytes, self._limit, self._state.settings.eviction_policy)
         pause_s = min(max(self._paused_until_s - now_s, 0) + written_bytes / rate, PAUSE_S_MAX)
         self._paused_until_s = now_s + pause_s
         return pause_s if pause_s >= PAUSE_S_MIN else 0.0
@@ -222,15 +230,16 @@ class DiskSpace:
     async def _make_room(self, settings: Settings) -> bool:
         """Measure and evict. Return True if that has to be repeated."""
         limit = settings.disk_bytes_max
+        await self._find_evictable()  # This sets the pace of writers during the measurement.
         await self._measure()
-        indexes = await self._database.run(partial(evictable, settings.eviction_policy), writes=False)
+        indexes = await self._find_evictable()
         too_much = limit * (EVICT_FROM if indexes else FULL_FROM)
         is_at_limit = self._is_at_limit and self._live_bytes > limit * EVICT_UNTIL
         if not is_at_limit and self._live_bytes > too_much and settings is self._state.settings:
             # Small tables compress worse. Before data is first given up or refused, it gets the chance to fit.
             await asyncio.to_thread(self._db._compact_with, partial(merge_level_0, self._db._versions))
             await self._measure()
-            indexes = await self._database.run(partial(evictable, settings.eviction_policy), writes=False)
+            indexes = await self._find_evictable()
             is_at_limit = self._live_bytes > too_much
         if settings is not self._state.settings:
             return False
@@ -238,13 +247,23 @@ class DiskSpace:
         self._is_at_limit = is_at_limit
         self._is_full = (self._is_full or not indexes) and self._live_bytes > limit * FULL_FROM
         self._check_size()
-        has_more = is_at_limit and bool(indexes) and await self._evict(settings, indexes)
+        has_more = False
+        if is_at_limit and indexes:
+            async with self._database.snapshot() as read:
+                has_more = await self._evict(read, settings, indexes)
         if self._db.table_bytes() > limit * CLEAN_UP_FROM:
             await asyncio.to_thread(self._db._reclaim)
         return has_more
 
+    async def _find_evictable(self) -> list[Index]:
+        indexes = await self._database.run(partial(evictable, self._state.settings.eviction_policy), writes=False)
+        self._can_evict = bool(indexes)
+        return indexes
+
     async def _measure(self) -> None:
-        flushed_bytes = self._unmeasured_bytes if self._unmeasured_bytes >= self._limit * FLUSHED_MIN else 0
+        may_be_full = not self._can_evict and self.used_bytes() > self._limit * FULL_FROM
+        flushed_min = self._limit * (FLUSHED_WHEN_FULL_MIN if may_be_full else FLUSHED_MIN)
+        flushed_bytes = self._unmeasured_bytes if self._unmeasured_bytes >= flushed_min else 0
         if flushed_bytes:
             await asyncio.to_thread(self._db.flush)
         await self._empty_trash()
@@ -277,7 +296,7 @@ class DiskSpace:
             row = row[:SECTION_AT] + HEADS + row[SECTION_AT + 1 + 8 :]
         return row[:OWNER_BYTES_MAX]
 
-    async def _evict(self, settings: Settings, indexes: list[Index]) -> bool:
+    async def _evict(self, read: SnapshotReader, settings: Settings, indexes: list[Index]) -> bool:
         """Evict keys while the last measurement is recent. Return True if that was not enough."""
 
         def take_size(victim: Victim, take: Callable[[bytes, int], int]) -> int:
@@ -289,6 +308,7 @@ class DiskSpace:
 
         eviction = Eviction(
             database=self._database,
+            read=read,
             sampler=self._sampler,
             indexes=indexes,
             policy=settings.eviction_policy,
