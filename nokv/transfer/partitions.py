@@ -35,6 +35,8 @@ PARQUET_MAGIC = b"PAR1"
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 _WHOLE_NUMBER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 _LOGS = {"_delta_log": "a Delta Lake table", ".hoodie": "a Hudi table"}
+_ICEBERG_VERSION = re.compile(r"(?:v[0-9]+|[0-9]+-[0-9a-f-]{36})(?:\.gz)?\.metadata\.json(?:\.gz)?")
+_METADATA_BYTES_MAX = 1 << 20
 _NAMED_LIKE_ROWS = re.compile(r"\.(?:parquet|parq|pq|csv|tsv|jsonl|ndjson|orc)(?:\.gz|\.gzip)?\Z", re.IGNORECASE)
 
 
@@ -87,9 +89,19 @@ def partition_of(folder: str) -> dict[str, str | None]:
 
 
 def _table_kind(folder: str) -> str | None:
-    if glob.glob("metadata/*.metadata.json*", root_dir=folder):
+    if any(map(_is_iceberg_metadata, glob.iglob(f"{glob.escape(folder)}/metadata/*.metadata.json*"))):
         return "an Iceberg table"
     return next((kind for log, kind in _LOGS.items() if os.path.exists(os.path.join(folder, log))), None)
+
+
+def _is_iceberg_metadata(path: str) -> bool:
+    """Return True if a file is named as Iceberg names its versions, or has the field that identifies a table."""
+    if _ICEBERG_VERSION.fullmatch(os.path.basename(path)):
+        return True
+    if not (os.path.isfile(path) and os.access(path, os.R_OK)):
+        return False
+    with open(path, "rb") as file:
+        return b'"table-uuid"' in file.read(_METADATA_BYTES_MAX)
 
 
 def _logged_table_error(what: str) -> UsageError:

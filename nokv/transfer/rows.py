@@ -543,7 +543,9 @@ def _begin(lines: Iterator[str], kind: str, name: str, layout: Layout) -> _Table
     if not first:
         return _Table([], above, separators[0], [])
     if (keys := layout.keys()) is not None:
-        header = _whole_header(first, lines, f"{name}:{above + 1}")
+        if kind == "tsv":  # Of two separators that give as many columns, the first one counts.
+            separators = "".join(sorted(separators, key=lambda one: one != "\t"))
+        header = _whole_header(first, lines, separators, keys, f"{name}:{above + 1}")
         return _keyed_table("".join(header), above + len(header), separators, name, keys)
     found = _header(first, separators)
     if found is None:
@@ -571,10 +573,10 @@ def _separator_option(separator: str) -> str:
     return "" if separator == "," else f" --separator {_NAMED.get(separator, shown(separator))}"
 
 
-def _whole_header(first: str, lines: Iterator[str], where: str) -> list[str]:
+def _whole_header(first: str, lines: Iterator[str], separators: str, keys: KeyColumns, where: str) -> list[str]:
     """Return the lines of a header. There are several if a quoted name has line breaks."""
     header = [first]
-    while any(cell.count('"') % 2 for cell in _QUOTED_CELL.findall("".join(header))):
+    while _ends_inside_quotes(text := "".join(header), _separator_of(text, separators, keys)):
         header.append(next(lines, ""))
         if not header[-1] or len(header) > HEADER_LINES_MAX:
             hint = "close it, or replace the header: --skip-lines N --columns NAMES"
@@ -582,10 +584,20 @@ def _whole_header(first: str, lines: Iterator[str], where: str) -> list[str]:
     return header
 
 
+def _ends_inside_quotes(text: str, separator: str) -> bool:
+    cells = re.findall(rf'(?<![^{re.escape(separator)}])(?:"[^"]*"?)+', text)
+    return any(cell.count('"') % 2 for cell in cells)
+
+
+def _separator_of(header: str, separators: str, keys: KeyColumns) -> str:
+    """Return the separator with which a header has the key columns, and otherwise the most columns."""
+    wanted = {column.lower() for column in keys.names}
+    return max(separators, key=lambda one: (wanted <= set(found := _names(header, one)), len(found)))
+
+
 def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyColumns) -> _Table:
     """Read the header, which ends on `line`, of a table whose rows become JSON objects. The names keep their case."""
-    wanted = set(keys.names)
-    separator = max(separators, key=lambda one: (wanted <= set(found := _names(header, one, fold=False)), len(found)))
+    separator = _separator_of(header, separators, keys)
     names = _names(header, separator, fold=False)
     otherwise = "; if the header is further down: --skip-lines N; if there is none: --columns NAMES"
     _find_key_columns(keys, names, f"{name}:{line}", otherwise)
@@ -621,6 +633,12 @@ def _outlines(lines: list[str]) -> dict[int, str]:
             rows[at] = row
         at += 1 + row.count("\0")  # each stands for a line break inside a cell
     return rows
+
+
+def _may_be_header(line: str, keys: KeyColumns) -> bool:
+    """Return True if a line has the names of all key columns, and further cells."""
+    wanted = {column.lower() for column in keys.names}
+    return any(wanted < set(_names(line[:BATCH_CHARACTERS], separator)) for separator in SEPARATORS)
 
 
 def _refuse_title(table: _Table, below: list[str], name: str) -> None:
@@ -700,10 +718,11 @@ def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterat
             if cells > PLAIN_CHARACTERS_MAX + len(table.columns) and not index and '"' not in beginning:
                 raise BadRow(f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line")
 
-        # A line that has the name of a key column is the header, and needs no check.
-        if table.keys is not None and not (table.keys.names or layout.separator or layout.columns):
+        if table.keys is not None and not (layout.separator or layout.columns):
             lines = _next_lines(stream, check_long)
-            _refuse_title(table, lines, name)
+            # A line that has the names of the key columns is the header, unless a line below it has them too.
+            if not table.keys.names or any(_may_be_header(line, table.keys) for line in lines[:TITLE_LINES_MAX]):
+                _refuse_title(table, lines, name)
         while lines := lines or _next_lines(stream, check_long):
             batch = _plain_csv(lines, table, layout)
             if batch is None:

@@ -131,6 +131,23 @@ def test_a_title_is_still_noticed_above_cells_of_several_lines():
     assert "--skip-lines 3;" in caught.value.hint
 
 
+@pytest.mark.parametrize("title", ["Customer", "customer;;", "Customer, March"])
+def test_a_title_that_names_the_key_column_is_noticed(title):
+    text = f'{title}\n\n"customer";city\nc1;Oslo\n'
+    with pytest.raises(nokv.UsageError) as caught:
+        list(read_rows(io.StringIO(text), "csv", "f", Layout(key_column="customer")))
+    assert "--skip-lines 2;" in caught.value.hint
+
+
+@pytest.mark.parametrize("layout", [Layout(key_column="ID"), Layout(number_rows=True)])
+@pytest.mark.parametrize(("separator", "name"), [("\t", 'width, "'), (";", 'width,"'), (",", 'width|"')])
+def test_a_quote_after_another_separator_is_part_of_a_name(separator, name, layout):
+    row = {"id": "a", name: "24", "weight, kg" if separator == "\t" else "weight": "3"}
+    text = f"{separator.join(row)}\n{separator.join(row.values())}\n"
+    found = read_rows(io.StringIO(text), "tsv" if separator == "\t" else "csv", "f", layout)
+    assert [json.loads(value) for _, value, _ in found] == [row]
+
+
 # -- folders and pandas -----------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("log", ["_delta_log/0.json", ".hoodie/hoodie.properties", "metadata/v1.metadata.json"])
 def test_no_part_of_a_table_with_a_log_is_imported_in_silence(log):
@@ -142,6 +159,15 @@ def test_no_part_of_a_table_with_a_log_is_imported_in_silence(log):
         assert "rows that were deleted" in refused(path, "--number-rows")
     assert "rows that were deleted" in objects("t/data/day=a/0.parquet")[1]
     assert objects("t", "--ignore-table-log")[0] == [{"n": 1, "day": "a"}]
+
+
+def test_a_description_of_plain_files_is_no_iceberg_table():
+    write_part("exports/0.parquet", n=[1])
+    Path("metadata").mkdir()
+    Path("metadata/sales.metadata.json").write_text('{"title": "Sales"}')
+    assert objects("exports")[0] == [{"n": 1}]
+    Path("metadata/sales.metadata.json").write_text('{"format-version": 2, "table-uuid": "1"}')
+    assert "Iceberg" in refused("exports", "--number-rows")
 
 
 def test_files_without_rows_do_not_block_a_folder():
