@@ -53,6 +53,21 @@ def test_a_mirror_whose_last_segment_was_not_updated_is_refused_until_a_repair(t
         assert db[b"key"] == b"old"
 
 
+def test_after_older_files_are_put_back_the_error_names_the_file_to_remove(tmp_path):
+    with nokv.open(path := tmp_path / "db") as db:
+        db.put(b"key", b"old")
+    shutil.copytree(path, tmp_path / "committed", ignore=shutil.ignore_patterns(END_NAME))
+    with nokv.open(path) as db:
+        db.put(b"key", b"new")
+    shutil.copytree(tmp_path / "committed", path, dirs_exist_ok=True)
+    with pytest.raises(nokv.Corruption, match="incomplete copy, or older files") as caught:
+        nokv.open(path)
+    assert f"remove {path}/wal/{END_NAME};" in caught.value.hint
+    (path / "wal" / END_NAME).unlink()
+    with nokv.open(path) as db:
+        assert db[b"key"] == b"old"
+
+
 def test_a_log_without_an_engine_records_its_end(tmp_path):
     wal = Wal(OsFiles(), f"{tmp_path}/wal", 1024, ("raft",))
     wal.append_many([(16, bytes(600))] * 3)

@@ -221,10 +221,12 @@ def _check_end(last: SegmentInfo, closed_at: tuple[int, int]) -> None:
     if (last.number, last.end) < closed_at:
         number, offset = closed_at
         raise Corruption(
-            f"the write-ahead log is incomplete: it reached offset {offset} of {segment_name(number)} at its close",
+            f"the write-ahead log is incomplete: it reached offset {offset} of {segment_name(number)} at its close. "
+            f"Either this is an incomplete copy, or older files were restored, as by git, and wal/{END_NAME} was left",
             path=last.path,
             offset=last.end,
-            hint="copy or restore the whole directory again, or keep what can be read: nokv repair",
+            hint=f"if you have put an older state back on purpose, remove {last.path.rpartition('/')[0]}/{END_NAME}; "
+            "otherwise copy or restore the whole directory again, or keep what can be read: nokv repair",
         )
 
 
