@@ -19,14 +19,20 @@ from nokv._ext.read.version import Version
 from nokv.engine.compaction import cleanup
 from nokv.engine.compaction.cleanup import FLUSH, MEMTABLES, Flush, Waste, is_due, read_weight, tolerated
 from nokv.engine.compaction.picker import Compaction
-from nokv.engine.compaction.survey import Garbage, Survey, dead_entries
+from nokv.engine.compaction.survey import (
+    DELETED_SHARE_MIN,
+    Garbage,
+    Survey,
+    dead_entries,
+    deleted_ranges,
+    deletes_hide_little,
+)
 from nokv.engine.tree.versions import VersionSet
 
 __all__ = ["Cleaner", "unflushed"]
 
 MEASURE_S = 1.0  # the time between two measurements
 BUSY_SURVEY_S = 5.0  # the time between two surveys of garbage that cannot have settled
-DELETED_SHARE_MIN = 1 / 8  # a close measures if deletes may have hidden this share of the stored bytes
 
 
 class _Round(NamedTuple):
@@ -148,16 +154,19 @@ class Cleaner:
         stored = version.stored_bytes()
         if stored // unit != self._opened_bytes // unit:
             return True
-        deleted = 0.0
+        has_flushed = self._versions.last_sequence > self._opened_sequence  # The memtable may then lack some deletes.
+        deleted = 0.0  # an upper bound that reads no table
         if store._range_deletes:
-            if self._versions.last_sequence > self._opened_sequence:  # they may have been flushed
+            if has_flushed:
                 return True
             deleted += _bytes_in_deleted_ranges(version, store._view.mem, self._opened_sequence)
         if store._deletes:
             entry_bytes = [meta.size / max(meta.entries, 1) for level in version.files() for meta in level]
             entry_bytes += [meta.size / max(meta.records, 1) for meta in self._versions.values.metas.values()]
             deleted += store._deletes * max(entry_bytes)
-        return deleted >= DELETED_SHARE_MIN * stored
+        if deleted < DELETED_SHARE_MIN * stored:
+            return False
+        return has_flushed or not deletes_hide_little(version, store._view.mem, self._opened_sequence)
 
     def failed(self) -> None:
         """Note that a compaction has failed, so that it is not tried again every second."""
@@ -297,8 +306,7 @@ class Cleaner:
 
 def _bytes_in_deleted_ranges(version: Version, mem: MemTable, sequence: int) -> float:
     """Estimate from the tables' indexes how much the range deletes after `sequence` hide, with the large values."""
-    fragments = (fragment for part in mem.ranges() for fragment in part.fragments())
-    ranges = [(start, end) for start, end, sequences in fragments if sequences[0] > sequence]
+    ranges = deleted_ranges(mem, sequence)
     total = 0.0
     for table in (table for level in version.levels for table in level):
         meta = table.meta

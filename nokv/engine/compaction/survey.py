@@ -18,18 +18,31 @@ from typing import NamedTuple
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
-from nokv._ext.sst.sample import sample_ranges, sample_references, seek_each
+from nokv._ext.sst.sample import referenced_size, sample_ranges, sample_references, seek_each
 from nokv._ext.sst.table import Table
 from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
 from nokv.errors import Corruption
 
-__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by"]
+__all__ = [
+    "DELETED_SHARE_MIN",
+    "Garbage",
+    "Survey",
+    "dead_entries",
+    "deleted_in",
+    "deleted_ranges",
+    "deletes_hide_little",
+    "hidden_by",
+]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
 READ_TIMES_MAX = 8  # a table is searched for references only if it is at most this many times as large as their values
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2  # the fractions of its multiples are spread evenly
+DELETED_SHARE_MIN = 1 / 8  # a close surveys only if deletes may have hidden this share of the stored bytes
+FEW_ENTRIES_MAX = 1024  # reading more entries than this one by one costs as much as a survey
 KIND_DELETE = 0
+KINDS_OF_REFERENCES = (4, 5)
+FIRST_TRAILER = bytes(8)
 
 Entry = tuple[bytes, int, int]  # family || user key, sequence, and expiry or 0
 
@@ -159,6 +172,41 @@ def dead_entries(version: Version, mems: Iterable[MemTable], oldest: int | None,
         if times := properties["expiries"]:  # by each of these times, another equal part of the values has expired
             dead[table.meta.number] += properties["expiring"] * bisect_right(times, expired_ms) // len(times)
     return Counter({number: count * ENTRY_BYTES for number, count in dead.items() if count})
+
+
+def deletes_hide_little(version: Version, mem: MemTable, after: int = 0) -> bool:
+    """Return True if the memtable's deletes after this sequence hide few entries, and less than DELETED_SHARE_MIN.
+
+    This reads those entries, but no value file."""
+    if len(mem) > FEW_ENTRIES_MAX:
+        return False
+    ranges = deleted_ranges(mem, after)
+    ranges += [(key, key + b"\0") for key, sequence, kind, _ in mem.walk() if kind == KIND_DELETE and sequence > after]
+    size = 0
+    for count, (key, kind, value) in enumerate(_entries_in(version, ranges)):
+        size += len(key) + (referenced_size(version.values, kind, value) if kind in KINDS_OF_REFERENCES else len(value))
+        if count >= FEW_ENTRIES_MAX or size >= DELETED_SHARE_MIN * version.stored_bytes():
+            return False
+    return True
+
+
+def deleted_ranges(mem: MemTable, after: int) -> list[tuple[bytes, bytes]]:
+    """Return the start and the end of each range that the memtable has deleted after this sequence."""
+    fragments = (fragment for part in mem.ranges() for fragment in part.fragments())
+    return [(start, end) for start, end, sequences in fragments if sequences[0] > after]
+
+
+def _entries_in(version: Version, ranges: list[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int, bytes]]:
+    """Yield the key, the kind and the stored value of the tables' entries in these ranges."""
+    cursor = version.cursor()
+    for start, end in ranges:
+        cursor.seek(start + FIRST_TRAILER)
+        while cursor.valid:
+            key, _, kind, value = cursor.entry
+            if key >= end:
+                break
+            yield key, kind, value
+            cursor.next()
 
 
 def hidden_by(table: Table, entries: Sequence[tuple[bytes, int]], visible: int) -> list[int]:

@@ -585,10 +585,12 @@ class SharedDB(SharedCore, DB):
         with contextlib.suppress(NoKVError, OSError, ImportError):  # the garbage then stays for a later program
             if page.descriptor.sees_members() or not (self._deletes or self._range_deletes):
                 return
-            from nokv.engine.compaction.survey import Survey
+            from nokv.engine.compaction.survey import Survey, deletes_hide_little
 
             tail = self._fresh()
             view = tail._view
+            if deletes_hide_little(view.version, view.mem):
+                return
             garbage = Survey().measure(view.version, [view.mem], (), self._now_ms()).homes.total()
             garbage += sum(tail.versions.values.dead_bytes().values())
             if is_due_at_close(garbage, view.version.stored_bytes(), self._setup.lsm_options.table_garbage_percent):

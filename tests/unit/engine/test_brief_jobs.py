@@ -71,8 +71,23 @@ def test_a_job_that_only_deletes_frees_the_space(memory_path, shared, in_batch):
         assert list(db) == [newest]
 
 
+@pytest.mark.parametrize("shared", [False, pytest.param(True, marks=LONG)])
+def test_a_watcher_resumes_after_a_close_that_has_cleaned_up(memory_path, shared):
+    newest = fill(memory_path, 90)[-1]
+    with nokv.open(memory_path, shared=shared) as db:
+        position = db.sequence
+        db.put(b"order", b"new")
+        db.delete_range(None, newest)
+    assert stored_bytes(memory_path) < MB
+    with nokv.open(memory_path, shared=shared) as db, db.watch(prefix=b"order", after=position) as changes:
+        assert changes.poll().value == b"new"
+        assert list(db) == [newest, b"order"]
+
+
 def test_a_close_after_small_changes_does_not_measure(memory_path, monkeypatch):
     keys, surveys = fill(memory_path), []
+    with nokv.open(memory_path) as db:
+        db.put_many({b"archive": Random(0).randbytes(MB), b"temporary:1": b"1", b"z": b"1"})
     monkeypatch.setattr(Survey, "measure", lambda *arguments: surveys.append(arguments))
     with nokv.open(memory_path) as db:
         db.put(b"small", b"1")
