@@ -6,7 +6,9 @@ mapped log. The folder must be on tmpfs, which does not reuse inode numbers.
 
 import contextlib
 import ctypes
+import errno
 import fcntl
+import json
 import mmap
 import os
 import pickle
@@ -14,6 +16,7 @@ import sys
 from typing import NamedTuple
 
 VARIABLE = "SYNC_RECORDING"  # a folder with the library, the trace, and the recorded folder `disk`
+FAILING = "FAILING_SYNC"  # a JSON list of (file, line): each sync that has all of these callers gets EIO
 ROOT = 0  # stands for the inode of `disk`
 
 
@@ -30,6 +33,7 @@ class Event(NamedTuple):
     start: int = 0
     end: int = 0
     data: bytes = b""  # the bytes from `start` to `end`, without trailing zeros
+    has_failed: bool = False
 
 
 def start():
@@ -52,17 +56,18 @@ def read_trace(folder):
             yield pickle.load(trace)  # noqa: S301
 
 
-@ctypes.CFUNCTYPE(None, ctypes.c_char_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_size_t)
+@ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_char_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_size_t)
 def _on_sync(call, descriptor, address, length):
     start, source = 0, f"/proc/self/fd/{descriptor}"
     if descriptor < 0:
         source, start = _mapped_at(address)
     path = os.path.realpath(source)
     if not path.startswith(_disk()):
-        return
+        return 0
     stack, frame = [], sys._getframe()
     while frame := frame.f_back:
         stack.append((frame.f_code.co_filename, frame.f_lineno))
+    fails = FAILING in os.environ and all(tuple(caller) in stack for caller in json.loads(os.environ[FAILING]))
     with _trace() as trace, contextlib.suppress(FileNotFoundError):  # a mapped file may have been removed
         about = os.stat(source)
         inode = ROOT if path == _disk() else about.st_ino
@@ -72,7 +77,8 @@ def _on_sync(call, descriptor, address, length):
             with open(source, "rb") as file:
                 data = _steady(lambda: os.pread(file.fileno(), end - start, start))
             event = event._replace(size=about.st_size, start=start, end=end, data=data.rstrip(b"\0"))
-        pickle.dump(event, trace)
+        pickle.dump(event._replace(has_failed=fails), trace)
+    return errno.EIO if fails else 0
 
 
 def _disk():

@@ -21,17 +21,19 @@ class Replay:
         self._folders = {inode for event in events for inode in event.names}
         self._verdicts = {}
 
-    def find_loss(self, is_removed=lambda _event: False):
-        """Describe the first broken promise, or return None. The syncs that `is_removed` selects have no effect."""
+    def find_loss(self, is_removed=lambda _event: False, *, first=0):
+        """Describe the first broken promise, or return None. The syncs that `is_removed` selects have no effect.
+
+        The power is lost before each event from number `first` on."""
         durable, syncs, promises = {}, {}, {}
         for number, event in enumerate(self.events):
             promises |= event.promises or {}
-            for names in _outcomes(durable, event.names):
+            for names in _outcomes(durable, event.names) if number >= first else ():
                 disk = list(self._walk(names, syncs, ROOT, ""))
                 for promise in filter(None, promises.values()):
                     if error := self._check(promise, disk):
                         return f"power loss before event {number} ({event.call} {event.path}): {promise.path}: {error}"
-            if event.promises is not None or is_removed(event):
+            if event.promises is not None or event.has_failed or is_removed(event):
                 continue
             if event.inode in self._folders:
                 _sync_folder(durable, event.names, event.inode)

@@ -1,23 +1,28 @@
-/* A preloaded library that reports each sync to recorder.py, and then makes the system call. */
+/* A preloaded library that reports each sync to `on_sync`. It then makes the system call, unless it got an error. */
 #define _GNU_SOURCE
+#include <errno.h>
 #include <stddef.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
-void (*on_sync)(const char* call, int fd, size_t address, size_t size);
+int (*on_sync)(const char* call, int fd, size_t address, size_t size);
+
+static int fails(const char* call, int fd, size_t address, size_t size) {
+    int error = on_sync ? on_sync(call, fd, address, size) : 0;
+    if (error) errno = error;
+    return error;
+}
 
 int fsync(int fd) {
-    if (on_sync) on_sync("fsync", fd, 0, 0);
-    return syscall(SYS_fsync, fd);
+    return fails("fsync", fd, 0, 0) ? -1 : syscall(SYS_fsync, fd);
 }
 
 int fdatasync(int fd) {
-    if (on_sync) on_sync("fdatasync", fd, 0, 0);
-    return syscall(SYS_fdatasync, fd);
+    return fails("fdatasync", fd, 0, 0) ? -1 : syscall(SYS_fdatasync, fd);
 }
 
 int msync(void* address, size_t size, int flags) {
-    if (on_sync && flags & MS_SYNC) on_sync("msync", -1, (size_t)address, size);
+    if (flags & MS_SYNC && fails("msync", -1, (size_t)address, size)) return -1;
     return syscall(SYS_msync, address, size, flags);
 }

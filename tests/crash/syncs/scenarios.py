@@ -7,7 +7,9 @@ stand in for a missing sync, they use durability="process".
 import os
 import random
 import shutil
+import subprocess
 import sys
+import traceback
 from pathlib import Path
 
 import nokv
@@ -18,6 +20,7 @@ from tests.support.waiting import until
 
 LARGE = 70_000  # a value that goes to a value file
 BURST = 300_000  # a value that needs a new segment, and whose background sync covers only a range
+REPORTED = 3  # the exit status after the product has reported an error
 rng = random.Random(0)
 
 
@@ -51,7 +54,15 @@ def filled(path):
 def command(line):
     from nokv.cli.main import run
 
-    assert run(line.split()) == 0, line
+    if run(line.split()):
+        sys.exit(REPORTED)
+
+
+def await_timer(db):
+    """Wait for the sync of durability="interval". If it fails, the next write must report that."""
+    until(lambda: db.wal.failure or not db.wal.stats()["unsynced_records"], "the timer has synced")
+    if db.wal.failure:
+        db.put(b"next", b"")
 
 
 def is_settled(path):
@@ -73,7 +84,7 @@ def directory():
         writes.put(db, sync=True)
         writes.are_durable()
         writes.put(db)
-        until(lambda: not db.wal.stats()["unsynced_records"], "the timer has synced")
+        await_timer(db)
         writes.are_durable()
         db.durability = "process"
         for step in (db.sync, db.flush, db.compact):
@@ -102,7 +113,7 @@ def burst():
         writes.put(db)
         db.durability = "interval"
         writes.put(db, BURST)
-        until(lambda: not db.wal.stats()["unsynced_records"], "the timer has synced")
+        await_timer(db)
         writes.are_durable()
 
 
@@ -114,7 +125,8 @@ def restart():
         db = nokv.open("db", durability="process")
         db.put(b"unsynced", b"value")
         os._exit(0)
-    os.wait()
+    if os.wait()[1]:
+        sys.exit(REPORTED)
     writes.values[b"unsynced"] = b"value"
     shutil.copytree("db", "copy")
     sync_all(".")
@@ -123,6 +135,21 @@ def restart():
             each.are_durable()
             each.put(db)
             each.are_durable()
+
+
+UNCLOSED = """
+import sys, threading, nokv
+db = nokv.open(sys.argv[1], shared=sys.argv[1] == "shared", durability="process")
+db.put(b"last", b"value")
+threading.Thread(target=lambda db: threading.Event().wait(), args=[db], daemon=True).start()
+"""
+
+
+def unclosed():
+    """A program ends without a close. One of its threads keeps the handle, so that no finalizer syncs."""
+    for path in ("plain", "shared"):
+        subprocess.run([sys.executable, "-c", UNCLOSED, path], check=True)
+        Writes(path, {b"last": b"value"}).are_durable()
 
 
 def tables():
@@ -244,9 +271,16 @@ def store():
 
 
 SCENARIOS = {
-    each.__name__: each for each in (directory, burst, restart, tables, shared, migrate, backup, repair, cache, store)
+    each.__name__: each
+    for each in (directory, burst, restart, unclosed, tables, shared, migrate, backup, repair, cache, store)
 }
 
 if __name__ == "__main__":
     os.umask(0o022)
-    SCENARIOS[sys.argv[1]]()
+    try:
+        SCENARIOS[sys.argv[1]]()
+    except (nokv.NoKVError, OSError):
+        traceback.print_exc()
+        sys.exit(REPORTED)
+    finally:
+        promise()  # The power may also be lost after the last sync.

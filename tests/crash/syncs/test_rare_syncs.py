@@ -1,5 +1,6 @@
 """The syncs that no scenario reaches, and that no other test needs."""
 
+import importlib
 import os
 
 import pytest
@@ -12,12 +13,16 @@ from nokv.engine.wal import Wal
 from nokv.engine.wal.found import store_again
 from nokv.env.files import MappedLogFile
 from nokv.env.whole import replace_file
-from nokv.etcd.member.directory import MEMBER_FILE, Directory
-from nokv.metaroot.checkpoints import CheckpointFiles
-from nokv.migrate.seed import export_seed
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.crash.forgetful import ForgetfulFiles
+from tests.support.waiting import until
+
+
+def server_module(name):
+    """Import a module of the servers, or skip the test. The library's tests also run without the extras."""
+    pytest.importorskip("google.protobuf")
+    return importlib.import_module(name)
 
 
 def records(files):
@@ -40,6 +45,18 @@ def test_a_sync_inside_a_sync_is_durable():
     wal._sync_now = interrupt
     wal.sync()
     assert records(disks[0])[-1:] == [b"nested"]
+
+
+def test_a_write_during_the_sync_of_an_interval_gets_the_next_one(tmp_path, monkeypatch):
+    def sync_and_write(wal, **options):
+        monkeypatch.undo()
+        wal.sync(**options)
+        db.put(b"during", b"value")
+
+    with nokv.open(tmp_path) as db:
+        monkeypatch.setattr(Wal, "sync", sync_and_write)
+        db.put(b"before", b"value")
+        until(lambda: b"during" in db and not db.wal.stats()["unsynced_records"], limit_s=20)
 
 
 def test_the_cut_before_a_damaged_record_is_durable_before_records_follow():
@@ -79,7 +96,7 @@ def test_on_a_full_disk_the_name_of_the_manifest_is_synced():
 
 def test_the_checkpoints_of_a_discarded_log_stay_aside():
     files, name = CrashFiles(), f"checkpoint-{1:020d}.ckpt"
-    checkpoints = CheckpointFiles("root", files)
+    checkpoints = server_module("nokv.metaroot.checkpoints").CheckpointFiles("root", files)
     replace_file(f"root/{name}", b"old", files)
     checkpoints.set_aside()
     assert files.crash_clone("drop").listdir("root") == [f"{name}.old"]
@@ -87,8 +104,9 @@ def test_the_checkpoints_of_a_discarded_log_stay_aside():
 
 def test_a_member_that_leaves_its_cluster_forgets_its_identity_first(monkeypatch):
     files, disks = CrashFiles(), []
-    directory = Directory("member", 1, files, StepExecutor(inline=True), {})
-    path = f"member/{MEMBER_FILE}"
+    module = server_module("nokv.etcd.member.directory")
+    directory = module.Directory("member", 1, files, StepExecutor(inline=True), {})
+    path = f"member/{module.MEMBER_FILE}"
     files.makedirs(os.path.dirname(path))
     replace_file(path, b"identity", files)
     monkeypatch.setattr(directory, "write", lambda: disks.append(files.crash_clone("drop")))
@@ -112,7 +130,7 @@ def test_the_torn_record_of_a_dead_writer_is_erased_durably(tmp_path, monkeypatc
 
 STEPS = {
     "link_tables": lambda db, _: db._link_tables("db/linked"),
-    "export_seed": lambda db, files: export_seed(db, "db", 1, 101, files),
+    "export_seed": lambda db, files: server_module("nokv.migrate.seed").export_seed(db, "db", 1, 101, files),
     "remove_mode": lambda _, files: remove_mode("db", files),
     "write_origin": lambda _, files: write_origin(files, "db", 1),
 }

@@ -1,6 +1,10 @@
-"""Real processes keep their promises after a power loss at any sync, and break them if a sync is removed."""
+"""Real processes keep their promises after a power loss at any sync, and break them if a sync is removed.
+
+If a sync fails, they report no success that depends on it.
+"""
 
 import functools
+import json
 import os
 import shutil
 import subprocess
@@ -13,7 +17,7 @@ import pytest
 from tests.crash.syncs import recorder, sites
 from tests.crash.syncs.needed import BY_SCENARIO, BY_TEST, NOT_NEEDED
 from tests.crash.syncs.replay import Replay
-from tests.crash.syncs.scenarios import SCENARIOS
+from tests.crash.syncs.scenarios import REPORTED, SCENARIOS
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -27,9 +31,12 @@ COMPILED = {
     "value file": ("directory", lambda event: event.path.endswith(".val")),
 }
 
+# The gate lets the syncs fail that are nearest to the system calls. The others fail at night.
+FAILING_IN_GATE = ("env/files.py", "env/whole.py:replacing", "backup/storage.py", "engine/shared/db.py")
 
-def record(scenario, folder):
-    """Run a scenario in a new process, and return a Replay of its syncs."""
+
+def record(scenario, folder, failing=()):
+    """Run a scenario in a new process, and return a Replay of its syncs. Those with all `failing` callers fail."""
     library = f"{folder}/report_syncs.so"
     if not os.path.exists(library):
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, HERE / "report_syncs.c"], check=True)
@@ -41,9 +48,14 @@ def record(scenario, folder):
         "LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {library}",
         "PYTHONPATH": os.pathsep.join([str(HERE / "startup"), str(ROOT)]),
     }
+    if failing:
+        environment[recorder.FAILING] = json.dumps(failing)
     command = [sys.executable, "-m", "tests.crash.syncs.scenarios", scenario]
     done = subprocess.run(command, cwd=f"{folder}/disk", env=environment, capture_output=True, text=True)
-    assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
+    if failing:
+        assert done.returncode in (0, REPORTED), done.stderr
+    else:
+        assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
     return Replay(list(recorder.read_trace(folder)), f"{folder}/after")
 
 
@@ -63,6 +75,41 @@ def test_power_loss(recorded, scenario):
         planted[site] = lambda event, site=site: sites.all_sites()[site] in event.stack
     unnoticed = [name for name, is_removed in planted.items() if replay.find_loss(is_removed) is None]
     assert not unnoticed
+
+
+def first_failure(replay):
+    return next((number for number, event in enumerate(replay.events) if event.has_failed), None)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "site"),
+    [
+        pytest.param(scenario, site, marks=pytest.mark.long(ci=site.startswith(FAILING_IN_GATE)))
+        for scenario, group in BY_SCENARIO.items()
+        for site in group
+    ],
+)
+def test_a_failed_sync_is_no_success(recorded, scenario, site):
+    """The scenario needs this sync. If the error were swallowed, it would go on to a promise that does not hold."""
+    replay = recorded(scenario, failing=[sites.all_sites()[site]])
+    assert (first := first_failure(replay)) is not None
+    assert replay.find_loss(first=first) is None
+
+
+# An exit has no caller to report to, and a cluster would wait for its store in each run.
+@pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name not in ("unclosed", "store")])
+@pytest.mark.long(ci=False)
+@pytest.mark.timeout(1800)
+def test_no_caller_swallows_a_failed_sync(recorded, scenario):
+    """Each chain of calls that leads to a sync fails in turn, which includes the syncs of compiled code."""
+    events = recorded(scenario).events
+    chains = {tuple(each for each in event.stack if each[0].startswith(f"{sites.PACKAGE}/")) for event in events}
+    losses = {}
+    for callers in sorted(filter(None, chains)):
+        replay = recorded(scenario, failing=callers)
+        if (first := first_failure(replay)) is not None:  # Another thread may have done this sync now.
+            losses[callers] = replay.find_loss(first=first)
+    assert losses and not {callers: loss for callers, loss in losses.items() if loss}
 
 
 def test_every_sync_is_listed():
