@@ -28,20 +28,22 @@ RELEASES = {
 PREVIOUS = list(RELEASES)[-1]
 
 
-def environment_of(version: str) -> Path:
-    """Return a virtual environment in which a release is installed.
+def environment_of(version: str, *, optimized: bool = False) -> Path:
+    """Return a virtual environment in which a release is installed. For tests, optimizing it takes too long.
 
     Start its programs outside the checkout and without PYTHONPATH, or they import the checkout's package."""
     if given := os.environ.get("NOKV_RELEASES"):
         return ROOT / given / version
     folder = ROOT / "build" / "releases" / f"{RELEASES[version]}-{sysconfig.get_config_var('SOABI')}"
+    if optimized:
+        folder /= "optimized"
     folder.mkdir(parents=True, exist_ok=True)
     with open(folder / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Another stage or worker may be building the same release.
         stamp = folder / "built-for"
         if not stamp.exists() or stamp.read_text() != sys.prefix:
             stamp.unlink(missing_ok=True)
-            _build(version, folder)
+            _build(version, folder, optimized=optimized)
             stamp.write_text(sys.prefix)
     return folder / "venv"
 
@@ -56,19 +58,20 @@ def extract(version: str, folder: Path) -> None:
     subprocess.run(["tar", "xf", "-"], input=archive.stdout, cwd=folder, check=True)
 
 
-def _build(version: str, folder: Path) -> None:
+def _build(version: str, folder: Path, *, optimized: bool) -> None:
     source = folder / "source"
     extract(version, source)
-    _replace_text(source / "setup.py", '"-O2"', '"-O0"')  # The first releases override the level in CFLAGS.
+    if not optimized:
+        _replace_text(source / "setup.py", '"-O2"', '"-O0"')  # The first releases override the level in CFLAGS.
     if version == "0.1.0":
         # That release gives grpcio new TLS credentials at each handshake. grpcio then frees the previous ones while a
         # concurrent handshake may use them, and the server crashes. No test renews a certificate, so they can stay.
         _replace_text(source / "nokv/rpc/transport.py", "(), configuration, require", "(), lambda: None, require")
-    _install(source, folder / "venv")
+    _install(source, folder / "venv", {} if optimized else {"CFLAGS": "-O0 -fwrapv"})
     shutil.rmtree(source)
 
 
-def _install(source: Path, venv: Path) -> None:
+def _install(source: Path, venv: Path, variables: dict[str, str]) -> None:
     """Install a release into a new environment, which takes all other packages from the running one.
 
     Nothing is downloaded, and a difference between two releases cannot come from their dependencies."""
@@ -77,8 +80,7 @@ def _install(source: Path, venv: Path) -> None:
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
     command = [venv / "bin/python", "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check", source]
     command += ["--no-index", "--no-deps", "--no-build-isolation", "--ignore-installed"]
-    # The optimizer would take longer than the tests.
-    subprocess.run(command, env={**os.environ, "CFLAGS": "-O0 -fwrapv"}, check=True)
+    subprocess.run(command, env=os.environ | variables, check=True)
 
 
 def _replace_text(path: Path, before: str, after: str) -> None:
