@@ -295,17 +295,22 @@ class Writer(WritePort):
             self._access.write.release()
 
     def finish(self, store: WritableStore, *, even_if_small: bool = False) -> None:
-        """Flush for a close. A small memtable stays in the log, and so does everything if the flush fails."""
+        """Flush for a close. A small memtable stays in the log, and so does everything if the flush fails.
+
+        With `even_if_small`, such a memtable is flushed too. Its log stays, so that a watcher can resume."""
         view = store._view
         if self._access.refusal or self._wal.failure is not None:
             return
         try:
             self._wal.trim()
-            may_stay = not len(view.mem) if even_if_small else view.mem.used_bytes < CLOSE_FLUSH_BYTES
-            if may_stay and not view.immutables and not self._wal.grown:
+            keeps_log = view.mem.used_bytes < CLOSE_FLUSH_BYTES and not view.immutables and not self._wal.grown
+            if keeps_log and not (even_if_small and len(view.mem)):
                 return
-            self._wal.shrink()
+            if not keeps_log:
+                self._wal.shrink()
             self._begin_memtable(store)  # an empty one moves the log number on
+            if keeps_log:
+                store._view.mem.first_segment = view.mem.first_segment
             self._flusher.flush_all(store)
             self._wal.trim()  # the flush may have kept a segment for recycling
             # A program that never fills a memtable starts no compaction, and each of its runs adds a table here.
