@@ -129,6 +129,19 @@ async def test_keys_of_one_rank_are_evicted_evenly_whatever_their_prefix(steps, 
         assert 0.5 < await command(steps, f"EXISTS {' '.join(group)}") / len(group) < 0.8
 
 
+async def test_keys_that_expire_late_stay(steps):
+    await command(steps, *(f"SET {number} 1 EX {100 + number}" for number in range(600)))
+    await evict(steps, "volatile-ttl", 150)
+    assert await command(steps, "EXISTS " + " ".join(map(str, range(300, 600)))) == 300
+
+
+async def test_writing_a_key_again_after_its_removal_is_no_further_use(steps):
+    await one_each_second(steps, "SET a 1", "GET a", "SET b 1")
+    for _ in range(9):
+        assert await evict(steps, "allkeys-lfu", 1) == "a"
+        await command(steps, "SET b 1")
+
+
 async def test_the_first_eviction_of_a_large_database_does_not_wait_for_a_whole_lap(steps, monkeypatch):
     monkeypatch.setattr("nokv.redis.server.sampling.PAGES_MAX", 1)
     await one_each_second(steps, "SET k007 1", *(f"SET k{number:03} 1" for number in range(100) if number != 7))

@@ -34,6 +34,8 @@ cdef enum:                              # the layout of a sorted set's row of bo
     LOWEST_AT = 5                       # the highest bound follows the lowest
 
 cdef enum:
+    NEW_USES = 1                        # the count of a key that has just been created
+    USES_LOG_FACTOR = 10                # Redis's default of lfu-log-factor
     USES_MAX = 31
     USE_DECAY_MS = 60000
 
@@ -297,6 +299,11 @@ cdef inline void record_use(uint64_t* slot, int64_t now_ms, uint64_t uses) noexc
     slot[0] = new_slot(now_ms, uses)
 
 
+cdef inline void record_key_use(UseTable table, uint64_t digest, int64_t now_ms, uint64_t uses) noexcept:
+    record_use(&table.slots[first_index(digest, table.mask)], now_ms, uses)
+    record_use(&table.slots[second_index(digest, table.mask)], now_ms, uses)
+
+
 cdef inline uint64_t digest_of(bytes head_row) except? 0:
     """Return a hash that is the same in every process."""
     return key_hash(0, <const uint8_t*>PyBytes_AS_STRING(head_row), len(head_row))
@@ -350,16 +357,14 @@ cdef class UseTable:
         return min(first, second)
 
     cdef int touch(self, bytes head_row, int64_t now_ms) except -1:
-        """Record a use of a key. The chance that its count rises halves with every second rise."""
+        """Record a use of a key. As in Redis, the first one after its creation counts, and later ones ever more rarely."""
         cdef uint64_t digest = digest_of(head_row)
-        cdef uint64_t uses = decayed_uses(self.last_use(digest), now_ms)
-        cdef uint64_t one_in = 1 << (uses // 2)
+        cdef uint64_t uses = max(decayed_uses(self.last_use(digest), now_ms), <uint64_t>NEW_USES)
+        cdef uint64_t one_in = 1 + USES_LOG_FACTOR * (uses - NEW_USES)
         self.random = self.random * 6364136223846793005ULL + 1442695040888963407ULL
-        cdef uint64_t drawn = (self.random >> 40) & (one_in - 1)
-        if drawn == 0 and uses < USES_MAX:
+        if ((self.random >> 32) * one_in) >> 32 == 0 and uses < USES_MAX:
             uses += 1
-        record_use(&self.slots[first_index(digest, self.mask)], now_ms, uses)
-        record_use(&self.slots[second_index(digest, self.mask)], now_ms, uses)
+        record_key_use(self, digest, now_ms, uses)
         return 0
 
     def key_ranks(self, list head_rows not None, int64_t now_ms, bint by_count, peer_ranks):
@@ -710,7 +715,7 @@ cdef inline int announce_new_key(Keyspace keyspace, bytes key) except -1:
     """Make a new key known to eviction, to clients that WATCH its absence, and to subscribers."""
     cdef bytes marker
     if keyspace.state.uses is not None:
-        keyspace.state.uses.touch(keyspace.space.heads + key, keyspace.step.now_ms)
+        record_key_use(keyspace.state.uses, digest_of(keyspace.space.heads + key), keyspace.step.now_ms, NEW_USES)
     if keyspace.has_watch_markers:
         marker = WATCH_MARKERS + bytes([keyspace.db]) + key
         if keyspace.step.get(marker) is not None:

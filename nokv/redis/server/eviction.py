@@ -14,7 +14,7 @@ from nokv._ext.redis.keyspace import Entry, UseTable, decode_head
 from nokv.redis.core.call import Call
 from nokv.redis.core.state import GatewayState
 from nokv.redis.server.database import Database, SnapshotReader
-from nokv.redis.server.sampling import Candidate, Index, Sampler, next_to_expire
+from nokv.redis.server.sampling import Candidate, Index, Sampler
 from nokv.redis.storage.layout import STRING
 
 # These are shares of `maxmemory`.
@@ -96,9 +96,11 @@ class Eviction:
 
     async def _read_victims(self) -> None:
         if not self._candidates and self.policy == "volatile-ttl":
-            self._candidates = await next_to_expire(self.read, self.indexes)
+            self._candidates = await self.sampler.expiring_soon(self.read, self.indexes)
         elif not self._candidates:
-            self._candidates = await self.sampler.lowest_ranked(self.read, self.indexes, self._ranks)
+            self._candidates = await self.sampler.lowest_ranked(
+                self.read, self.indexes, self._ranks, spares_half=self.policy.endswith("lfu")
+            )
         first = self._candidates[:KEYS_PER_STEP_MAX]
         del self._candidates[:KEYS_PER_STEP_MAX]
         heads = await self.read(lambda call: call.step.get_many([row for _, row in first]))

@@ -5,6 +5,9 @@ Instead, one walk passes all keys in *laps*, a page at a time, and only as far a
 even sample of the keys. The next lap ranks that sample to get a *cutoff*, and chooses the keys below it. So a chosen
 key is among the lowest eighth of all keys, and about eight keys are read for it.
 
+By count of uses or by expiry, a new key can rank lowest at once, and would have little time to be read. Those policies
+therefore *spare half* of the keys by chance, and choose among the lowest quarter. Redis's small samples do about that.
+
 The volatile policies read the index of expiry times instead of the heads, and so see only keys that they may evict.
 """
 
@@ -15,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from math import ceil
+from operator import itemgetter
 from random import Random
 
 from nokv._ext.redis.keyspace import SPACES, Space
@@ -31,7 +35,10 @@ PAGE_BYTES = 1 << 20
 PAGES_MAX = 64
 """If this many pages have no key below the cutoff, as in the first lap, the lowest keys of one of them are chosen.
 Writers therefore never wait for a whole lap over a large database."""
-EXPIRING_KEYS = 256
+EXPIRY_PAGE_KEYS_MAX = 256
+FEW_KEYS = 256
+"""Among at most this many keys, none is spared."""
+TIME_BYTES = 8
 SKIPS_MAX = 3
 
 
@@ -98,20 +105,48 @@ class Sampler:
         self._sample: list[bytes] = []  # the heads' rows of some keys that the previous lap has left
         self._next_sample: list[bytes] = []
         self._lap_keys = 0  # the number of keys when this lap began
+        self._next_expiry = b""  # the position in the indexes of expiry times, after their prefix
+        self._passed_expiries = 0
 
-    async def lowest_ranked(self, read: SnapshotReader, indexes: list[Index], rank: Ranking) -> list[Candidate]:
+    async def expiring_soon(self, read: SnapshotReader, indexes: list[Index]) -> list[Candidate]:
+        """Walk on in the order of expiry, and return about half of the keys. A lap ends after a quarter of the keys."""
+        keys = sum(index.keys - len(index.chosen) for index in indexes)
+        if keys <= FEW_KEYS or self._passed_expiries >= keys / 4:
+            self._next_expiry, self._passed_expiries = b"", 0
+        count = FEW_KEYS if keys <= FEW_KEYS else min(keys // 16, EXPIRY_PAGE_KEYS_MAX)
+        chosen: list[Candidate] = []
+        while not chosen:
+            scans = [partial(_scan, index.start + self._next_expiry, index.end, count) for index in indexes]
+            pages = zip(indexes, await read(partial(read_each, scans)), strict=True)
+            found = [(row.removeprefix(index.start), index) for index, page in pages for row, _ in page]
+            if not found:
+                self._next_expiry, self._passed_expiries = b"", 0
+                break
+            for expiry, index in sorted(found, key=itemgetter(0))[:count]:
+                self._next_expiry = expiry + b"\0"
+                if (row := index.space.heads + expiry[TIME_BYTES:]) not in index.chosen:
+                    self._passed_expiries += 1
+                    if keys <= FEW_KEYS or self._rng.random() < 1 / 2:
+                        index.chosen.add(row)
+                        chosen.append((index, row))
+        return chosen
+
+    async def lowest_ranked(
+        self, read: SnapshotReader, indexes: list[Index], rank: Ranking, *, spares_half: bool
+    ) -> list[Candidate]:
         """Walk on to the next keys that are below the cutoff, and return them, the lowest rank first."""
         keys = sum(index.keys for index in indexes)
         if not self._lap_keys / 2 <= keys <= self._lap_keys * 1.5:  # The samples describe other data.
             self._next_sample = []
             self._begin_lap(keys)
+        chance = 1 / 2 if spares_half and keys > FEW_KEYS else 1
         lowest: tuple[float, Index, list[bytes]] | None = None  # the page that would have the lowest cutoff
         for _ in range(PAGES_MAX):
             index, rows = await self._next_page(read, indexes, keys)
             if not rows:
                 continue
             ranks = rank(rows)
-            chosen = self._choose(index, rows, ranks, _cutoff(rank(self._sample)))
+            chosen = self._choose(index, rows, ranks, _cutoff(rank(self._sample), EVICTED_SHARE / chance), chance)
             self._add_to_sample([row for row in rows if row not in index.chosen])
             if chosen:
                 return chosen
@@ -140,12 +175,14 @@ class Sampler:
             self._page_keys = min(max(fitting, PAGE_KEYS_MIN), PAGE_KEYS_MAX)
         rows = [row for row, _ in page]
         if index.start != index.space.heads:
-            rows = [_head_row(index.space, row) for row in rows]
+            rows = [index.space.heads + row[len(index.start) + TIME_BYTES :] for row in rows]
         return index, [row for row in rows if row not in index.chosen]
 
-    def _choose(self, index: Index, rows: list[bytes], ranks: list[int], cutoff: float) -> list[Candidate]:
+    def _choose(
+        self, index: Index, rows: list[bytes], ranks: list[int], cutoff: float, chance: float = 1
+    ) -> list[Candidate]:
         low = [(rank + self._rng.random(), row) for rank, row in zip(ranks, rows, strict=True) if rank < cutoff]
-        chosen = [row for rank, row in sorted(low) if rank < cutoff]
+        chosen = [row for rank, row in sorted(low) if rank < cutoff and self._rng.random() < chance]
         index.chosen.update(chosen)
         return [(index, row) for row in chosen]
 
@@ -154,34 +191,17 @@ class Sampler:
         self._next_sample += self._rng.sample(rows, min(count, len(rows)))
 
 
-def _cutoff(ranks: list[int]) -> float:
-    """Return the rank below which EVICTED_SHARE of these are, or at least one. Without any ranks, return 0.
+def _cutoff(ranks: list[int], share: float = EVICTED_SHARE) -> float:
+    """Return the rank below which this share of these are, or at least one. Without any ranks, return 0.
 
     Many keys can have the same rank. The fraction of the result is the share of those that counts as below it."""
     if not ranks:
         return 0
     ranks = sorted(ranks)
-    count = ceil(len(ranks) * EVICTED_SHARE)
+    count = ceil(len(ranks) * share)
     last = ranks[count - 1]
     return last + (count - ranks.index(last)) / ranks.count(last)
 
 
-async def next_to_expire(read: SnapshotReader, indexes: list[Index]) -> list[Candidate]:
-    """Return the keys that expire first, in that order, and take them out of these indexes of expiry times."""
-    scans = [partial(_scan, index.start, index.end, EXPIRING_KEYS) for index in indexes]
-    pages = await read(partial(read_each, scans))
-    found = [(index, row) for index, page in zip(indexes, pages, strict=True) for row, _ in page]
-    found.sort(key=lambda item: item[1][layout.SECTION_AT :])
-    chosen = []
-    for index, row in found[:EXPIRING_KEYS]:
-        index.start = row + b"\0"
-        chosen.append((index, _head_row(index.space, row)))
-    return chosen
-
-
 def _scan(start: bytes, end: bytes, count: int, call: Call) -> list[Pair]:
     return call.step.scan(start, end, limit=count)
-
-
-def _head_row(space: Space, expiry_row: bytes) -> bytes:
-    return space.heads + expiry_row[len(space.expiries) + 8 :]
