@@ -8,7 +8,6 @@ scans and watchers belong to their backend, and raise Forked. A client goes on w
 
 from __future__ import annotations
 
-import concurrent.futures.thread  # noqa: F401  (it has hooks for forks, so it cannot be imported during one)
 import os
 import weakref
 from importlib import import_module

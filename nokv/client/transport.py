@@ -16,6 +16,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 from google.protobuf.message import Message
@@ -31,6 +32,7 @@ from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2.status import Connectivity, RpcError, StatusCode
 from nokv.rpc.methods import method
 from nokv.rpc.regions import peer_from_pb, region_from_pb
+from nokv.rpc.threads import in_own_thread
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import Channels, Dialer, short_details
 
@@ -288,7 +290,7 @@ class StoreStream:
         except TimeoutError:
             reason = f"no connection within {self._connect_timeout_s:g} s"
         except ConnectionError as error:
-            untrusted = await asyncio.to_thread(refusal, self.address, self._tls, "failed to connect")
+            untrusted = await in_own_thread(partial(refusal, self.address, self._tls, "failed to connect"))
             reason = f"{untrusted}; {untrusted.hint}" if untrusted is not None else str(error)
         except RpcError as error:
             if error.unprocessed and not self.lost:  # if `lost`, the error is from the probe and not from the stream

@@ -17,6 +17,7 @@ from nokv.env.descriptors import fill_standard_descriptors
 from nokv.rpc.http2.connection import Connection
 from nokv.rpc.http2.core import Core
 from nokv.rpc.http2.secure import TlsTransport, wait_for_handshake
+from nokv.rpc.threads import in_own_thread
 
 __all__ = ["dial"]
 
@@ -67,7 +68,7 @@ async def _resolve(name: str, port: int) -> list[str]:
     except ValueError:
         pass
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(name, port, type=socket.SOCK_STREAM)
+        found = await in_own_thread(lambda: socket.getaddrinfo(name, port, type=socket.SOCK_STREAM))
     except UnicodeError as error:
         raise OSError(f"the name cannot be resolved: {error}") from None
     families: dict[int, list[str]] = {}

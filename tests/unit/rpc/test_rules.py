@@ -186,17 +186,13 @@ def test_every_address_of_a_name_is_tried(new_loop: Any, monkeypatch: pytest.Mon
             def resolve(*_: Any, **__: Any) -> list[Any]:
                 return [real(host, port, type=socket.SOCK_STREAM)[0] for host in hosts]
 
-            async def resolve_later(*_: Any, **__: Any) -> list[Any]:
-                return resolve()
-
-            monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve_later)
+            monkeypatch.setattr(socket, "getaddrinfo", resolve)
             async with channel_to(("three.test", port)) as channel:
                 assert (await failure(channel.unary_unary(ECHO)(b"x", timeout=30))).unprocessed
                 hosts[:] = ["127.0.0.2", "127.0.0.3", "127.0.0.1"]
                 with socket.create_server(("127.0.0.2", port)):
                     await asyncio.wait_for(channel.channel_ready(), 15)
                     assert await channel.unary_unary(ECHO)(b"x", timeout=30) == b"x"
-            monkeypatch.setattr(socket, "getaddrinfo", resolve)
             (
                 await asyncio.to_thread(BlockingStream, ("three.test", port), CHAT, message_bytes_max=9, timeout_s=30)
             ).close()

@@ -1,0 +1,33 @@
+"""Runs the rare blocking steps of making a connection, such as resolving a name."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+__all__ = ["in_own_thread"]
+
+T = TypeVar("T")
+
+
+async def in_own_thread(work: Callable[[], T]) -> T:
+    """Return the result of `work()`, which runs on a new thread.
+
+    The executor of an event loop refuses all work once the main thread has returned, although other threads go on."""
+    result: Future[T] = Future()
+
+    def run() -> None:
+        if result.set_running_or_notify_cancel():
+            try:
+                result.set_result(work())
+            except Exception as error:  # the caller raises it
+                result.set_exception(error)
+
+    try:
+        threading.Thread(target=run, name="nokv-connect", daemon=True).start()
+    except RuntimeError:  # The process is at its limit of threads, or is exiting.
+        run()
+    return await asyncio.wrap_future(result)
