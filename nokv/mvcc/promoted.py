@@ -7,7 +7,7 @@ engine family, whose id becomes its id in the cluster. This module maps raw keys
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any, NamedTuple
 
 from nokv.keyspace import (
@@ -85,12 +85,14 @@ class PromotedData:
         with self.family(space).iterator(key, key + b"\0") as rows:
             return bool(rows.seek_first()) and rows.expires_at_ms is not None
 
-    def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[Pair]:
-        """Yield the raw keys of [low, high) with their values."""
+    def scan(self, low: bytes, high: bytes, *, reverse: bool = False, values: bool = True) -> Iterator[Pair]:
+        """Yield the raw keys of [low, high) with their values. Without `values`, these are empty and are not read."""
         if low >= AREA_END or (high and high <= RESERVED):
-            return self._engine.scan(low or None, high or None, reverse=reverse)  # type: ignore[no-any-return]
+            rows: Iterator[Any] = self._engine.scan(low or None, high or None, reverse=reverse, values=values)
+            return rows if values else zip(rows, repeat(b""))
         segments = [segment for segment in self.segments(low, high) if segment.space is not None]
-        return chain.from_iterable(self._scan(one, reverse) for one in (reversed(segments) if reverse else segments))
+        ordered = reversed(segments) if reverse else segments
+        return chain.from_iterable(self._scan(one, reverse=reverse, values=values) for one in ordered)
 
     def segments(self, low: bytes, high: bytes) -> list[Segment]:
         """Divide [low, high) into segments, in order."""
@@ -101,7 +103,7 @@ class PromotedData:
         """Like `segments`, but those that hold no promoted record have no `space`, and such neighbours are joined."""
         joined: list[Segment] = []
         for segment in self.segments(low, high):
-            if segment.space is not None and next(self._scan(segment, False), None) is not None:
+            if segment.space is not None and next(self._scan(segment, values=False), None) is not None:
                 joined.append(segment)
             elif joined and joined[-1].space is None:
                 joined[-1] = joined[-1]._replace(high=segment.high)
@@ -125,11 +127,14 @@ class PromotedData:
     def _space_of(self, raw: bytes) -> Keyspace | None:
         return self._by_prefix.get(raw[:PREFIX_BYTES]) if in_area(raw) else PLAIN
 
-    def _scan(self, segment: Segment, reverse: bool) -> Iterator[Pair]:
+    def _scan(self, segment: Segment, *, reverse: bool = False, values: bool) -> Iterator[Pair]:
         space = segment.space
         assert space is not None
-        pairs: Iterator[Pair] = self.family(space).scan(*segment.engine_range(), reverse=reverse)
-        return ((space.wrap(key), value) for key, value in pairs) if segment.skip else pairs
+        rows: Iterator[Any] = self.family(space).scan(*segment.engine_range(), reverse=reverse, values=values)
+        wrap = space.prefix.__add__ if space.id else space.wrap  # the former saves a Python call for each key
+        if not values:
+            return zip(map(wrap, rows) if segment.skip else rows, repeat(b""))
+        return ((wrap(key), value) for key, value in rows) if segment.skip else rows
 
 
 def _segments_of(spaces: list[Keyspace]) -> list[Segment]:

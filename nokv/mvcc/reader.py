@@ -215,7 +215,7 @@ class MvccReader:
             more = scan_visible(
                 pairs,
                 self._commits(low, high, floor, reverse),
-                () if floor else self._promoted.scan(low, high, reverse=reverse),
+                () if floor else self._promoted.scan(low, high, reverse=reverse, values=not keys_only),
                 self._default.get,
                 ts,
                 lifetimes,

@@ -5,13 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import TS_MAX, encode_key, split_versioned_key, write_extras
-from nokv.mvcc import FAMILY_WRITE, MvccReader
-from nokv.mvcc.locks import LockedKeys
-from nokv.mvcc.view import RegionView
-from nokv.raftstore.kv.views import promoted_families
+from nokv.mvcc import FAMILY_WRITE
+from nokv.raftstore.kv.views import promoted_data
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
+    from nokv.mvcc.promoted import PromotedData
     from nokv.mvcc.view import ReadView
 
 __all__ = ["expiries"]
@@ -30,46 +29,49 @@ def expiries(db: DB, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
     that a range delete has hidden. Any thread may call this.
     """
     with db.snapshot() as snapshot:
-        written, high = _written(snapshot, low, high, ts)
-        if not db._expiring:
-            return written, high
-        promoted, high = _promoted(RegionView(snapshot, promoted=promoted_families(snapshot)), low, high, ts)
-    return promoted + [(key, at_ms) for key, at_ms in written if not high or key < high], high
+        promoted: Found = []
+        if db._expiring:
+            promoted, high = _promoted(promoted_data(snapshot), low, high)
+        written, rewritten, high = _written(snapshot, low, high, ts)
+    kept = [one for one in promoted if (not high or one[0] < high) and encode_key(one[0]) not in rewritten]
+    return kept + written, high
 
 
-def _promoted(view: RegionView, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
-    """Like `expiries`, for the values from before the promotion."""
+def _promoted(data: PromotedData, low: bytes, high: bytes) -> tuple[Found, bytes]:
+    """Like `expiries`, for the values from before the promotion, even if they have been replaced since."""
     found: Found = []
-    reader, looked_at = MvccReader(view, LockedKeys()), 0
-    for segment in view.promoted.segments(low, high):
+    looked_at = 0
+    for segment in data.segments(low, high):
         if segment.space is None:
             continue
-        with view.promoted.family(segment.space).iterator(*segment.engine_range()) as rows:
+        with data.family(segment.space).iterator(*segment.engine_range()) as rows:
             there = rows.seek_first()
             while there:
                 if looked_at == ROWS_MAX or len(found) == FOUND_MAX:
                     return found, segment.space.wrap(rows.key)
-                if rows.expires_at_ms is not None and not reader.rewritten(key := segment.space.wrap(rows.key), ts):
-                    found.append((key, rows.expires_at_ms))
+                if (at_ms := rows.expires_at_ms) is not None:
+                    found.append((segment.space.wrap(rows.key), at_ms))
                 looked_at += 1
                 there = rows.next()
     return found, high
 
 
-def _written(view: ReadView, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
-    """Like `expiries`, for the values that were written after the promotion."""
+def _written(view: ReadView, low: bytes, high: bytes, ts: int) -> tuple[Found, set[bytes], bytes]:
+    """Like `expiries`, for the values that were written after the promotion.
+
+    The second result has the encoded keys for which the reader sees a put or a delete."""
     found: Found = []
-    decided = b""  # the encoded key whose newest visible record has been seen
+    decided: set[bytes] = set()
     place = ~ts & TS_MAX
     first = encode_key(low)
     rows = view.family(FAMILY_WRITE).scan(first, encode_key(high) if high else None)
     for looked_at, (versioned, record) in enumerate(rows):
         key = versioned[:-8]
-        if key == decided or int.from_bytes(versioned[-8:], "big") < place or record[0] & 15 > 2:
+        if key in decided or int.from_bytes(versioned[-8:], "big") < place or record[0] & 15 > 2:
             continue  # older than the record that decides, newer than the reader, or neither a put nor a delete
         if key != first and (looked_at >= ROWS_MAX or len(found) >= FOUND_MAX):
-            return found, split_versioned_key(versioned)[0]
-        decided = key
+            return found, decided, split_versioned_key(versioned)[0]
+        decided.add(key)
         if record[1] & 2:
             found.append((split_versioned_key(versioned)[0], write_extras(record)[0]))
-    return found, high
+    return found, decided, high
