@@ -164,7 +164,7 @@ class AsyncTyped(_AsyncView[K, V]):
 
     async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
         """Store all pairs, or none."""
-        await self.raw.put_many(self._pairs(pairs), **options)
+        await self.raw.put_many(self._pairs(pairs, options), **options)
 
     async def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
@@ -212,7 +212,7 @@ class TransactionTyped(_AsyncView[K, V]):
 
     def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> Done:
         """Store all pairs at the commit."""
-        self.raw.put_many(self._pairs(pairs), **options)
+        self.raw.put_many(self._pairs(pairs, options), **options)
         return DONE
 
     def delete(self, key: K, **options: Unpack[DeleteOptions]) -> Done:

@@ -73,10 +73,15 @@ class View(Generic[K, V]):
         key: K = _decoded(self._decode_key, data, "key")
         return key
 
-    def _pairs(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V]) -> list[tuple[bytes, bytes]]:
-        """Encode all pairs. Buffers are copied, because an iterator or a codec may refill them for the next pair."""
+    def _pairs(
+        self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], options: Mapping[str, object]
+    ) -> Iterable[tuple[bytes, bytes]]:
+        """Encode the pairs: all at once, or as they are needed if `options` says that they are a non-atomic stream.
+
+        Buffers are copied, because an iterator or a codec may refill them for the next pair."""
         items: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
-        return [(self.key_bytes(key), copied(self.value_bytes(value))) for key, value in items]
+        encoded = ((self.key_bytes(key), copied(self.value_bytes(value))) for key, value in items)
+        return list(encoded) if options.get("atomic", True) or isinstance(pairs, (list, tuple, dict)) else encoded
 
     def _bound(self, bound: object) -> bytes | None:
         if bound is None:
@@ -356,7 +361,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
         """Store all pairs, or none."""
-        self.raw.put_many(self._pairs(pairs), **options)
+        self.raw.put_many(self._pairs(pairs, options), **options)
 
     def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""

@@ -98,6 +98,8 @@ class Backend(ABC):
         """The functions that end the background tasks of watchers."""
         self.family_names: dict[int, str] = {}
         """The names of the families that this client has looked up, by id."""
+        self.first_rows: dict[tuple[int, bool], int] = {}
+        """The number of rows that a scan asks for at first, by family id and `Scan.values`. See `Pages`."""
         self.task_queues, self.thread_queues = KeyQueues(), KeyQueues()
         """The queues in which calls of `run` wait after a conflict: one set for tasks, and one for blocking callers."""
         self.unique_versions = False
@@ -165,8 +167,10 @@ class Backend(ABC):
         """Return the newest values, all from one instant, or None if a single request cannot get them."""
         return None
 
-    async def scan_newest(self, scan: Scan, deadline: float) -> list[Pair] | None:
-        """Return the whole result of a scan of the newest data, or None if a single request cannot get it."""
+    async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
+        """Return the whole result of a scan of the newest data, or None if a single request cannot get it.
+
+        Unless `rows_max` is 0, it is below the scan's limit, and the request asks for no more rows."""
         return None
 
     # -- families -----------------------------------------------------------------------------------------------------

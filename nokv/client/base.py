@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
 from nokv.api.arguments import as_bytes, check_sequence, check_version, copied, deleted_range, missing_key, scan_range
-from nokv.api.derived import MISSING, update_batches
+from nokv.api.derived import MISSING
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
-from nokv.client.backend import Backend
+from nokv.client.backend import Backend, Pair
+from nokv.client.bulk import BulkLoad, update_pairs
 from nokv.client.keyspaces import (
     BatchFamily,
     batch_family,
@@ -173,23 +174,31 @@ class AsyncWrites(AsyncReads):
     ) -> None:
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`.
 
-        With `atomic=False` the pairs are written in groups, which loads many regions faster. A server that cannot write
-        them atomically writes them in groups after a RuntimeWarning."""
-        backend = self.backend
+        With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
+        then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
+        does the same after a RuntimeWarning."""
         if ttl is not None:
             expiry_after(0, ttl)  # raises for an invalid ttl
-        items = self._space.wrap_pairs(checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs))
-        deadline = backend.deadlines.deadline(timeout_s)
+        if atomic:
+            pairs = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
+            if await self._put_whole(self._space.wrap_pairs(pairs), ttl, timeout_s):
+                return
+        await BulkLoad(self.backend, self._space, ttl, timeout_s).run(pairs)
+
+    async def _put_whole(self, items: list[Pair], ttl: Ttl, timeout_s: float | None) -> bool:
+        """Write raw pairs atomically. Return False, and write nothing, if the server cannot do that."""
+        backend, deadline = self.backend, self.backend.deadlines.deadline(timeout_s)
         if backend.unfixed:
             await fix_read_points(backend)
-        if atomic and len(items) > 1 and await backend.put_whole(items, ttl, deadline):
-            return
+        if len(items) > 1:
+            return await backend.put_whole(items, ttl, deadline)
         await (backend.write(items, deadline) if ttl is None else backend.put_expiring(items, ttl, deadline))
+        return True
 
     async def update(self, other: Any = (), /) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        for batch in update_batches(other, {}):
-            await self.put_many(batch, atomic=self.backend.deletes_ranges)
+        pairs, few = update_pairs(other, {})
+        await self.put_many(pairs, atomic=few and self.backend.deletes_ranges)
 
     async def delete_range(
         self,

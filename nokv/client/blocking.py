@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, T
 
 from nokv._ext.base.batch import checked_pairs
 from nokv.api.arguments import copied
-from nokv.api.derived import MISSING, TransactionMethods, update_batches
+from nokv.api.derived import MISSING, TransactionMethods
 from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import ReadFrom
 from nokv.client.base import ATTEMPTS_MAX, AsyncClusterFamily, AsyncWrites
+from nokv.client.bulk import BulkLoad, update_pairs
 from nokv.client.loop_thread import LoopThread
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.attempts import Attempts
@@ -121,12 +122,12 @@ def _unless_forked(items: Iterator[_T], deadlines: Deadlines) -> Iterator[_T]:
 class ClusterIterator(Wrapper):
     """A cursor that can seek and step in both directions. Each move returns True if it has found an entry."""
 
+    _inner: AsyncClusterIterator
+
     seek_first = blocking(AsyncClusterIterator.seek_first)
     seek_last = blocking(AsyncClusterIterator.seek_last)
     seek = blocking(AsyncClusterIterator.seek)
     seek_for_prev = blocking(AsyncClusterIterator.seek_for_prev)
-    next = blocking(AsyncClusterIterator.next)
-    prev = blocking(AsyncClusterIterator.prev)
     valid: bool = _attribute("valid", "True if the iterator is positioned on an entry.")
     key: bytes = _attribute("key", "The key of the current entry.")
     value: bytes = _attribute("value", "The value of the current entry.")
@@ -135,6 +136,16 @@ class ClusterIterator(Wrapper):
         "expires_at_ms", "The Unix time in milliseconds at which this entry expires, or None."
     )
     closed: bool = _attribute("closed", "True after `close`.")
+
+    def next(self) -> bool:
+        """Move to the next entry. Raise UsageError if the iterator is not positioned on one."""
+        thread = self._live()
+        return self._inner._step_in_page(reverse=False) or thread.run(self._inner.next())
+
+    def prev(self) -> bool:
+        """Move to the previous entry. Raise UsageError if the iterator is not positioned on one."""
+        thread = self._live()
+        return self._inner._step_in_page(reverse=True) or thread.run(self._inner.prev())
 
     def close(self) -> None:
         self._inner.forget()
@@ -205,10 +216,28 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
     compact = blocking(AsyncWrites.compact)
 
+    def put_many(
+        self, pairs: Pairs, *, ttl: Ttl = None, atomic: bool = True, sync: object = None, timeout_s: float | None = None
+    ) -> None:
+        """Store a dict or (key, value) pairs atomically, all with the same `ttl`.
+
+        With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
+        then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
+        does the same after a RuntimeWarning."""
+        if atomic:
+            items = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
+            self._live().run(self._inner.put_many(items, ttl=ttl, timeout_s=timeout_s))
+            return
+
+        async def begin() -> BulkLoad:
+            return BulkLoad(self._inner.backend, self._inner._space, ttl, timeout_s)
+
+        self._here(begin()).run_blocking(pairs, self._live().run)
+
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        for batch in update_batches(other, more):
-            self._live().run(self._inner.update(batch))
+        pairs, few = update_pairs(other, more)
+        self.put_many(pairs, atomic=few and self._inner.backend.deletes_ranges)
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> ClusterWatcher:
         """Return an iterator of the changes to keys with this prefix, in commit order.
@@ -269,23 +298,6 @@ class BlockingWrites(BlockingReads, StoredMapping):
         `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key
         has that version (0 for a missing key), and return the new version."""
         return self._here(self._inner.put(key, value, ttl=ttl, expect=expect, sync=sync, timeout_s=timeout_s))  # type: ignore[arg-type, misc]
-
-    def put_many(
-        self, pairs: Pairs, *, ttl: Ttl = None, atomic: bool = True, sync: object = None, timeout_s: float | None = None
-    ) -> None:
-        """Store a dict or (key, value) pairs atomically, all with the same `ttl`.
-
-        With `atomic=False` the pairs are written in groups, which loads many regions faster. A server that cannot write
-        them atomically writes them in groups after a RuntimeWarning."""
-        self._live().run(
-            self._inner.put_many(
-                checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs),
-                ttl=ttl,
-                atomic=atomic,
-                sync=sync,
-                timeout_s=timeout_s,
-            )
-        )
 
     delete = blocking(AsyncWrites.delete, here=True)
     delete_range = blocking(AsyncWrites.delete_range)

@@ -28,7 +28,7 @@ from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.reads import Reader, Tail
 from nokv.client.txn.timestamps import FOR_LONG
-from nokv.errors import Closed, Conflict, DeadlineExceeded, KeyLocked, NoKVError, NotSupported
+from nokv.errors import Closed, Conflict, DeadlineExceeded, KeyLocked, NotSupported
 from nokv.keyspace import (
     PLAIN,
     PLAIN_NAME,
@@ -300,19 +300,11 @@ class ClusterBackend(Backend):
 
     async def write(self, writes: Sequence[Write], deadline: float) -> None:
         check_sizes(writes)
-        done = 0
 
         async def write(route: Route, positions: list[int]) -> None:
-            nonlocal done
             await self.sender.write_group(route, [writes[at] for at in positions], deadline)
-            done += len(positions)
 
-        try:
-            await self.sender.everywhere(writes, write, deadline)
-        except NoKVError as error:
-            if len(writes) > 1:
-                error.args = (f"{error} ({done} of {len(writes)} writes are certain)", *error.args[1:])
-            raise
+        await self.sender.everywhere(writes, write, deadline)
 
     # -- ranges and families ------------------------------------------------------------------------------------------
     async def delete_range(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
@@ -389,7 +381,7 @@ class ClusterBackend(Backend):
         values: Any = ALONE if call is None else await self.waves.send(call)
         return None if values is ALONE else values
 
-    async def scan_newest(self, scan: Scan, deadline: float) -> list[Pair] | None:
+    async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
         low, high, reverse, limit, values, follower = scan
         short = limit is not None and limit <= TOGETHER_KEYS_MAX
         if follower or not (short or high):
@@ -407,7 +399,7 @@ class ClusterBackend(Backend):
             self._long_scans -= 1
             return None
         flags = SCAN_REVERSE * reverse | SCAN_KEYS_ONLY * (not values) | SCAN_FAMILIES * in_area(low)
-        command = (low, high, min(limit or 0, sys.maxsize), flags)
+        command = (low, high, rows_max or min(limit or 0, sys.maxsize), flags)
         found = await self.waves.send(Call(CallKind.SCAN, route, command, size, deadline))
         if found is ALONE:
             return None

@@ -193,7 +193,7 @@ ENCODED = {
     "Key": "self.key_bytes({})",
     "Value": "self.value_bytes({})",
     "Bound": "self._bound({})",
-    "Pairs": "self._pairs({})",
+    "Pairs": "self._pairs({}, options)",
     "Iterable[Key]": "[self.key_bytes(key) for key in {}]",
     "Iterable[Value]": "[self.value_bytes(value) for value in {}]",
 }
@@ -300,18 +300,12 @@ BEGUN_HERE = {"get", "get_many", "put", "delete", "commit"}
 """The calls that begin on the caller's thread (see `Wrapper._here`)."""
 
 
-def _consumed(name: str, annotation: str) -> str:
-    if annotation == "Pairs":
-        return f"checked_pairs({name}.items() if isinstance({name}, Mapping) else {name})"
-    return _listed(name, annotation)
-
-
 def blocking(path: str, declared: Method) -> list[str]:
     method, here = _implemented(path, declared.name), declared.name in BEGUN_HERE
     if isinstance(method.whole, ast.FunctionDef):
         wrapper = "_scanning" if declared.is_scan else "_collecting"
     elif method.overloads or method.takes_iterable:  # `blocking` would lose overloads, and pass an iterable on
-        function, passed = f"self._inner.{method.name}", _arguments(method.whole, _consumed)
+        function, passed = f"self._inner.{method.name}", _arguments(method.whole)
         call = _call("self._here" if here else "self._live().run", _call(function, passed))
         if "expect=" in passed:  # no single overload takes both an int and None
             call += "  # type: ignore[arg-type, misc]"

@@ -75,6 +75,23 @@ def checked_pairs(pairs):
     return found
 
 
+def checked_slices(pairs, Py_ssize_t count_max, Py_ssize_t bytes_max):
+    """Like `checked_pairs`, but yield lists. Each ends with the pair that reaches one of the limits."""
+    cdef Py_ssize_t index = 0, size = 0
+    cdef list found = []
+    cdef tuple checked
+    for pair in _iterated(pairs):
+        checked = _checked_pair(pair, index)
+        found.append(checked)
+        index += 1
+        size += PyBytes_GET_SIZE(checked[0]) + PyBytes_GET_SIZE(checked[1])
+        if len(found) >= count_max or size >= bytes_max:
+            yield found
+            found, size = [], 0
+    if found:
+        yield found
+
+
 cdef int check_sizes(bytes key, Py_ssize_t value_size) except -1:
     if PyBytes_GET_SIZE(key) > KEY_BYTES_MAX:
         raise UsageError(f"a key of {len(key)} bytes is too long", hint=f"keys have at most {KEY_BYTES_MAX} bytes")

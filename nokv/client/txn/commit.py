@@ -455,7 +455,7 @@ class Committer:
         again = RangeRead(read.low, read.high, reverse=read.reverse)
         limit = None if read.complete else read.count
         if limit != 0:
-            scan = Scan(read.low, read.high, read.reverse, limit)
+            scan = Scan(read.low, read.high, read.reverse, limit, read.values)
             async for page in self._reader.pages_until(scan, timestamp, deadline):
                 for key, value in page:
                     again.add(key, value)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import NamedTuple
 
+from nokv._ext.cluster.calls import TOGETHER_KEYS_MAX
 from nokv._ext.cluster.command import pack_gets, pack_scan
 from nokv.client.backend import Pair, Scan
 from nokv.client.routing.attempt import Again, Overtaking, results_of
@@ -126,8 +127,10 @@ class Reader:
         key = b"" if first is None else first.region.end_key
         if not key or b"" < scan.high <= key or in_area(key) != in_area(scan.low) or (second := find(key)) is None:
             return b""
-        if scan.limit is not None:
-            return key if self.crosses(scan) else b""
+        if self.crosses(scan):
+            return key
+        if scan.limit is not None and scan.limit < TOGETHER_KEYS_MAX:
+            return b""
         end = second.region.end_key
         return key if scan.high and (not end or scan.high <= end) else b""
 

@@ -13,10 +13,12 @@ __all__ = ["RangeRead", "ReadSet"]
 class RangeRead:
     """The first `count` stored pairs of a scan of [low, high). If `complete`, the range had no others."""
 
-    def __init__(self, low: bytes, high: bytes, *, reverse: bool) -> None:
+    def __init__(self, low: bytes, high: bytes, *, reverse: bool, values: bool = True) -> None:
         self.low = low
         self.high = high
         self.reverse = reverse
+        self.values = values
+        """False if only the keys were read."""
         self.count = 0
         self.complete = False
         self._hash = blake2b()

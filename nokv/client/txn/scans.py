@@ -7,7 +7,6 @@ then waits for the page instead.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from itertools import chain
 from operator import itemgetter
@@ -29,6 +28,8 @@ __all__ = ["AsyncClusterIterator", "AsyncClusterScan", "Pages", "selected"]
 STEP_MAX = 4096
 """Maximum number of pairs that a growing request asks for."""
 ITERATOR_STEP_FIRST = 16
+FIRST_ROWS_MIN, FIRST_ROWS, FIRST_BYTES = 8, 512, 64 << 10
+"""The size of a small first page, which costs about as much as its request."""
 
 
 class Pages:
@@ -36,7 +37,11 @@ class Pages:
 
     `options` gives the direction and the limit; its bounds are ignored. With `grows` the limit is only the size of the
     first request. Pairs that are consumed are recorded in `reads`. `lookup` finds the family, in place of the catalog
-    at the scan's timestamp. Without a `point`, the scan shows the data of its creation."""
+    at the scan's timestamp. Without a `point`, the scan shows the data of its creation.
+
+    A program may leave a scan after a few rows, so the requests of a long scan begin small and grow. That would add
+    requests to every scan of a program that reads them all. So the first request is large if the program has finished
+    the last large first page of this family."""
 
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None] | None = None
     """A blocking caller sets this to a function that runs `load` to its end. `pairs` then never pauses."""
@@ -61,9 +66,11 @@ class Pages:
         self._point: ReadPoint | None = point  # None once the last page has arrived
         self._family = family
         self._keys = keys
-        self._scan = options  # what is left to read
+        self._scan = options._replace(limit=None) if grows else options  # what is left to read
         self._timeout_s = timeout_s
-        self._step = (options.limit or 0) if grows else 0
+        self._step = (options.limit or 0) if grows else 0  # the limit of the current request, or 0 for none
+        self._received = 0  # the pairs of that request so far
+        self._adapts = options.limit is None or options.limit > STEP_MAX  # True until the first page is handed out
         self._reads = reads
         self._read: RangeRead | None = None
         self._space = backend.plain
@@ -82,29 +89,46 @@ class Pages:
             self._point = None
             return
         scan, source, self._source = self._scan, self._source, None
-        source = source or self._backend.pages(scan, hold, self._timeout_s)
+        if source is None:
+            limit = min(self._step, scan.limit or self._step) or scan.limit
+            source, self._received = self._backend.pages(scan._replace(limit=limit), hold, self._timeout_s), 0
         page = await anext(source, None)
         if page is not None and scan.limit is not None:
             del page[scan.limit :]
             scan = scan._replace(limit=scan.limit - len(page))
         if page:
+            self._received += len(page)
             last = page[-1][0]
             scan = scan._replace(high=last) if scan.reverse else scan._replace(low=last + b"\0")
         self._whole = page is None or (bool(page and (scan.high or scan.reverse)) and scan.low >= scan.high)
-        if self._whole or (scan.limit == 0 and not self._step):
+        if self._whole or scan.limit == 0:
             self._point = None
-        elif scan.limit == 0:
-            self._step = min(4 * self._step, STEP_MAX)
-            scan = scan._replace(limit=self._step)
+        elif 0 < self._step <= self._received:
+            self._step = min(8 * self._step, STEP_MAX) if self._step < STEP_MAX else 0
         else:
             self._source = source
         self._scan, self._page = scan, page
+
+    async def count(self) -> int:
+        """Return the number of pairs, in place of `pairs`."""
+        total, self._adapts = 0, False
+        while self._page is not None or self._point is not None:
+            await self.load()
+            total, self._page = total + len(self._page or ()), None
+        return total
+
+    def _first_step(self, space: Keyspace) -> int:
+        if not self._adapts:
+            return self._step
+        return min(self._backend.first_rows.get((space.id, self._scan.values), FIRST_ROWS), STEP_MAX)
 
     async def _read_whole(self, deadline: float) -> Hold:
         """Fetch the whole result in one request if it is short, which needs no timestamp. Otherwise return one."""
         space, scan = self._family, self._scan
         if scan.limit != 0 and isinstance(space, Keyspace) and (bounds := raw_range(space, self._keys)) is not None:
-            page = await self._backend.scan_newest(scan._replace(low=bounds[0], high=bounds[1]), deadline)
+            page = await self._backend.scan_newest(
+                scan._replace(low=bounds[0], high=bounds[1]), deadline, self._first_step(space)
+            )
             if page is not None:
                 self._space, self._page, self._point = space, page, None
                 return Hold(0)
@@ -117,12 +141,12 @@ class Pages:
             self._lookup() if self._lookup else resolve(self._backend, self._family, deadline, timestamp)
         )
         bounds = raw_range(self._space, self._keys)
-        self._begun = True
+        self._begun, self._step = True, self._first_step(self._space)
         if bounds is None or self._scan.limit == 0:
             return False
         self._scan = self._scan._replace(low=bounds[0], high=bounds[1])
         if self._reads is not None:
-            self._read = RangeRead(*bounds, reverse=self._scan.reverse)
+            self._read = RangeRead(*bounds, reverse=self._scan.reverse, values=self._scan.values)
             self._reads.ranges.append(self._read)
         return True
 
@@ -137,14 +161,22 @@ class Pages:
                 self.run(self.load)
             elif page is None:
                 yield (PAUSE,)
-            elif self._read is not None:
-                yield self._recorded(page, self._read)
-            elif page and (self._space.id or max(page[0][0], page[-1][0]) >= RESERVED):
-                yield [(self._space.unwrap(key), value) for key, value in page]
+            elif self._adapts and len(page) >= min(small := _small_page_rows(page), self._first_step(self._space)):
+                kind, self._adapts = (self._space.id, self._scan.values), False
+                self._backend.first_rows[kind] = small
+                yield self._unwrapped(page)
+                self._backend.first_rows[kind] = STEP_MAX
             else:
-                yield page
+                yield self._unwrapped(page)
         if self._read is not None:
             self._read.complete = self._whole
+
+    def _unwrapped(self, page: list[Pair]) -> Iterable[Pair]:
+        if self._read is not None:
+            return self._recorded(page, self._read)
+        if page and (self._space.id or max(page[0][0], page[-1][0]) >= RESERVED):
+            return ((self._space.unwrap(key), value) for key, value in page)
+        return page
 
     def _recorded(self, page: list[Pair], read: RangeRead) -> Iterator[Pair]:
         for key, value in page:
@@ -153,6 +185,12 @@ class Pages:
 
     def close(self) -> None:
         self._point = self._source = self._page = None
+
+
+def _small_page_rows(page: list[Pair]) -> int:
+    """Return the number of rows in a small first page, if they are as large as the first rows of this one."""
+    size = sum(len(key) + len(value) for key, value in page[:FIRST_ROWS_MIN])
+    return min(max(FIRST_ROWS_MIN * FIRST_BYTES // (size + 1), FIRST_ROWS_MIN), FIRST_ROWS)
 
 
 def selected(pairs: Iterator[Pair], *, keys: bool, values: bool) -> Iterator[Any]:
@@ -230,8 +268,8 @@ class AsyncClusterIterator:
         self._keys = keys
         self._timeout_s = timeout_s
         self._owner = owner
-        self._row: Row | None = None
-        self._ahead: deque[Row] = deque()
+        self._rows: list[Row] = []  # the last page, in the order in which it was read
+        self._at = 0
         self._reverse = False
         self._step = ITERATOR_STEP_FIRST
 
@@ -253,18 +291,21 @@ class AsyncClusterIterator:
 
     async def next(self) -> bool:
         """Move to the next entry. Raise UsageError if the iterator is not positioned on one."""
-        after = self.key + b"\0"
-        return self._advance(reverse=False) or await self._fill(after, None, reverse=False, continues=True)
+        return self._step_in_page(reverse=False) or await self._fill(
+            self.key + b"\0", None, reverse=False, continues=True
+        )
 
     async def prev(self) -> bool:
         """Move to the previous entry. Raise UsageError if the iterator is not positioned on one."""
-        before = self.key
-        return self._advance(reverse=True) or await self._fill(b"", before, reverse=True, continues=True)
+        return self._step_in_page(reverse=True) or await self._fill(b"", self.key, reverse=True, continues=True)
 
-    def _advance(self, *, reverse: bool) -> bool:
-        if reverse != self._reverse or not self._ahead:
+    def _step_in_page(self, *, reverse: bool) -> bool:
+        """Move to the adjacent entry and return True, if that has been fetched. This does not need the event loop."""
+        self._check()
+        at = self._at + (1 if reverse == self._reverse else -1)
+        if not 0 <= at < len(self._rows):
             return False
-        self._row = self._ahead.popleft()
+        self._at = at
         return True
 
     async def _fill(self, first: bytes, last: bytes | None, *, reverse: bool, continues: bool = False) -> bool:
@@ -282,8 +323,9 @@ class AsyncClusterIterator:
                     expiries = await backend.expiries(low, high + b"\0", hold, deadline)
                     rows = [(space.unwrap(key), value, expiries.get(key)) for key, value in page]
                     break
-        self._row, self._ahead, self._reverse, self._step = None, deque(rows), reverse, step
-        return self._advance(reverse=reverse)
+        behind = [self._current()] if rows and continues else []  # for a step back
+        self._rows, self._at, self._reverse, self._step = behind + rows, len(behind), reverse, step
+        return bool(rows)
 
     def _check(self) -> ReadPoint:
         self._backend.deadlines.check_open()
@@ -294,16 +336,17 @@ class AsyncClusterIterator:
         return self._point
 
     def _current(self) -> Row:
+        rows = self._rows  # before the check, because another thread may close the iterator
         self._check()
-        if self._row is None:
+        if not rows:
             raise UsageError("the iterator stands on no entry", hint="seek first, and look at `valid`")
-        return self._row
+        return rows[self._at]
 
     @property
     def valid(self) -> bool:
         """True if the iterator is positioned on an entry."""
         self._check()
-        return self._row is not None
+        return bool(self._rows)
 
     @property
     def key(self) -> bytes:
@@ -328,7 +371,7 @@ class AsyncClusterIterator:
 
     def forget(self) -> None:
         """Close the iterator, from any thread."""
-        self._point, self._row, self._ahead = None, None, deque()
+        self._point, self._rows = None, []
 
     async def close(self) -> None:
         self.forget()

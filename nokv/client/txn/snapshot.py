@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Iterable
+from functools import partial
 from typing import Any, Self, TypeVar, overload
 
 from nokv.api.arguments import as_bytes, scan_range
-from nokv.api.derived import count_async_rows
 from nokv.api.typed_method import async_typed
 from nokv.api.types import Buffer
 from nokv.client.arguments import ReadFrom, from_follower
@@ -18,6 +18,9 @@ from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan, Pages,
 from nokv.errors import AmbiguousTimestamp, Closed, UsageError
 
 __all__ = ["AsyncClusterSnapshot", "AsyncReads"]
+
+READ_AT_ONCE = 32_768
+"""A `get_many` of more keys reads them in slices of this size, and the client's timeout applies to each."""
 
 _D = TypeVar("_D")
 
@@ -62,7 +65,24 @@ class AsyncReads:
         deadline = self.backend.deadlines.deadline(timeout_s)
         read_ts = 0 if point is None else (await point.hold()).timestamp
         space = self._space = await resolve(self.backend, self._space, deadline, read_ts)
-        return await self.backend.read_keys(space.wrap_keys(wanted), read_ts, deadline, follower)
+        raw = space.wrap_keys(wanted)
+        if len(raw) <= READ_AT_ONCE:
+            return await self.backend.read_keys(raw, read_ts, deadline, follower)
+        await self.backend.deadlines.on_loop()
+        read_all = partial(self._read_slices, raw, point, None if timeout_s is None else deadline, follower)
+        return await self._unambiguous(read_all, timeout_s)
+
+    async def _read_slices(
+        self, keys: list[bytes], point: ReadPoint | None, deadline: float | None, follower: bool
+    ) -> list[bytes | None]:
+        """Read raw keys at one timestamp. Without a `deadline`, each slice gets its own."""
+        backend, values = self.backend, []
+        hold = await (backend.hold(deadline or backend.deadlines.deadline(None)) if point is None else point.hold())
+        backend.keep(hold)
+        for at in range(0, len(keys), READ_AT_ONCE):
+            until = deadline or backend.deadlines.deadline(None)
+            values += await backend.read_keys(keys[at : at + READ_AT_ONCE], hold.timestamp, until, follower)
+        return values
 
     async def contains(self, key: Buffer, *, timeout_s: float | None = None, read: ReadFrom | None = None) -> bool:
         """Return True if `key` has a value."""
@@ -102,9 +122,7 @@ class AsyncReads:
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
         return await self._unambiguous(
-            lambda: count_async_rows(
-                self.scan(start, end, prefix=prefix, values=False, timeout_s=timeout_s, read=read)
-            ),
+            lambda: self.scan(start, end, prefix=prefix, values=False, timeout_s=timeout_s, read=read).pages.count(),
             timeout_s,
         )
 

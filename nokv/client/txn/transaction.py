@@ -204,7 +204,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         wanted = scan_range(start, end, prefix, limit, keys=keys, values=values)
         own = self._writes[name].walk(*wanted, reverse) if name in self._writes else None
         self._has_read = True
-        options = Scan(b"", b"", reverse, limit)
+        options = Scan(b"", b"", reverse, limit, bool(values))
         pages = Pages(
             self.backend,
             point,

@@ -193,10 +193,10 @@ def _repeated_expect_conflicts(original: Any) -> Any:
 def _scans_end_with_their_region(original: Any) -> Any:
     """The client takes the answer of the first region for the whole result."""
 
-    def scan_newest(self: ClusterBackend, scan: Any, deadline: float) -> Any:
+    def scan_newest(self: ClusterBackend, scan: Any, *arguments: Any) -> Any:
         route = self.sender.cache.find(scan.low)
         end = route.region.end_key if route else b""
-        return original(self, scan._replace(high=end) if end and scan.high > end else scan, deadline)
+        return original(self, scan._replace(high=end) if end and scan.high > end else scan, *arguments)
 
     return scan_newest
 

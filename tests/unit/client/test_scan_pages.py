@@ -9,7 +9,7 @@ from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.client.txn.readset import ReadSet
-from nokv.client.txn.scans import ITERATOR_STEP_FIRST, STEP_MAX, AsyncClusterScan, Pages
+from nokv.client.txn.scans import FIRST_ROWS, FIRST_ROWS_MIN, ITERATOR_STEP_FIRST, STEP_MAX, AsyncClusterScan, Pages
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.errors import Closed, Forked, Unavailable, UsageError
 from nokv.keyspace import PLAIN, RESERVED, Catalog
@@ -26,7 +26,7 @@ class Stores:
         self.unfixed, self.family_names, self.families, self.expiring = {}, {}, Catalog(), {}
         self.keys, self.page_size, self.scans, self.errors = sorted(keys), page_size, [], []
         self.holds = self.lookups = self.pages_sent = 0
-        self.answers_at_once = False
+        self.answers_at_once, self.first_rows = False, {}
 
     def keep(self, hold):
         pass
@@ -46,7 +46,7 @@ class Stores:
         keys = [key for key in self.keys if scan.low <= key and (not scan.high or key < scan.high)]
         return [(key, b"=" + key) for key in keys[:: -1 if scan.reverse else 1][: scan.limit]]
 
-    async def scan_newest(self, scan, deadline):
+    async def scan_newest(self, scan, deadline, rows_max):
         self.scans.append(scan)
         return self._pairs(scan) if self.answers_at_once else None
 
@@ -111,10 +111,29 @@ async def test_a_scan_that_has_reached_its_bound_asks_for_no_more():
 
 
 @virtual
-async def test_the_requests_of_a_growing_scan_become_larger_up_to_a_maximum():
-    stores = Stores(numbered(5500), page_size=STEP_MAX)
-    assert len(await scan_of(stores, limit=256, grows=True).fetch(9999)) == 5500
-    assert [scan.limit for scan in stores.scans] == [256, 1024, STEP_MAX, STEP_MAX]
+async def test_the_requests_of_a_growing_scan_become_larger_until_they_have_no_limit():
+    stores = Stores(numbered(6500), page_size=STEP_MAX)
+    assert len(await scan_of(stores, limit=256, grows=True).fetch(9999)) == 6500
+    assert [scan.limit for scan in stores.scans] == [256, 2048, STEP_MAX, None]
+
+
+@virtual
+async def test_scans_begin_small_unless_the_program_reads_on():
+    for reverse, limit in ((False, None), (True, None), (False, 10**6)):
+        stores = Stores(numbered(600), page_size=STEP_MAX)
+        for count, limits in ((5, [FIRST_ROWS]), (600, [FIRST_ROWS, STEP_MAX]), (5, [STEP_MAX]), (5, [FIRST_ROWS])):
+            stores.scans.clear()
+            found = await scan_of(stores, reverse=reverse, limit=limit).fetch(count)
+            assert [key for key, _ in found] == sorted(stores.keys, reverse=reverse)[:count]
+            assert [scan.limit for scan in stores.scans] == limits
+
+
+@virtual
+async def test_the_first_page_of_large_rows_has_few_of_them():
+    stores = Stores([key + bytes(20_000) for key in numbered(30)], page_size=20)
+    for _ in range(2):
+        await scan_of(stores).fetch(5)
+    assert stores.scans[-1].limit == FIRST_ROWS_MIN
 
 
 @virtual
@@ -225,7 +244,7 @@ async def test_an_iterator_reads_further_ahead_while_it_keeps_its_direction():
         seek, onward, back = (
             (cursor.seek_last, cursor.prev, cursor.next) if reverse else (cursor.seek_first, cursor.next, cursor.prev)
         )
-        for move in (seek, *[onward] * 15, back, seek, seek):
+        for move in (seek, *[onward] * 15, back, onward, back, back, seek, seek):
             assert await move()
         growing = [first, 4 * first, 16 * first, 64 * first, STEP_MAX, STEP_MAX]
         assert [scan.limit for scan in stores.scans] == [*growing, first, first, first]

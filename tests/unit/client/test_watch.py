@@ -114,7 +114,9 @@ async def a_long_fill_is_no_timeout(stage, patch):
     patch(commit_index, "FILL_ENTRIES", 1)
     store, loop = stage.leader().node.store, asyncio.get_running_loop()
     background, began_s = store.background, loop.time()
-    patch(store, "background", lambda work, done: asyncio.get_running_loop().call_later(0.4, background, work, done))
+    patch(
+        store, "background", lambda work, done, *_: asyncio.get_running_loop().call_later(0.4, background, work, done)
+    )
     async with db.watch(prefix=A, after=position) as watcher:
         assert len(await taken(watcher, 20)) == 20
     assert loop.time() - began_s > 2 * db.backend.deadlines.timeout_s and fills(stage) == 1

@@ -1,0 +1,137 @@
+"""Writes the pairs of `put_many(atomic=False)` in slices, so that a load of any size needs little memory.
+
+The caller takes the pairs from its iterable on its own thread, while the event loop writes the earlier slices.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from itertools import chain, islice
+from typing import Any, NamedTuple
+
+from nokv._ext.base.batch import checked_pairs, checked_slices, expiry_after
+from nokv.api.derived import update_batches
+from nokv.api.types import Pairs, Ttl
+from nokv.client.backend import Backend, Pair
+from nokv.client.txn.readpoint import fix_read_points
+from nokv.errors import Indeterminate, NoKVError
+from nokv.keyspace import Keyspace
+
+__all__ = ["BulkLoad", "update_pairs"]
+
+SLICE_PAIRS, SLICE_BYTES = 2048, 256 << 10
+"""A slice ends at one of these sizes. A store applies it without a pause, while the calls of other clients wait."""
+SLICES_UNDER_WAY_MAX = 4
+
+
+def _slices_of(pairs: Pairs) -> Iterator[list[Pair]]:
+    """Divide the pairs. A list or a dict is checked and copied first, so the program may change it meanwhile."""
+    items = pairs.items() if isinstance(pairs, Mapping) else pairs
+    in_memory = isinstance(pairs, (list, tuple, dict))
+    return checked_slices(checked_pairs(items) if in_memory else items, SLICE_PAIRS, SLICE_BYTES)
+
+
+def update_pairs(other: Any, more: Mapping[str, Any]) -> tuple[Iterator[Any], bool]:
+    """Return the pairs for these arguments of `update`, and True if they are few enough for one atomic write."""
+    batches = update_batches(other, more)
+    first = list(islice(batches, 2))
+    return chain.from_iterable(chain(first, batches)), len(first) < 2
+
+
+class _Slice(NamedTuple):
+    values: dict[bytes, bytes]
+    pairs: int
+    """The number of pairs in the input, where a key may repeat."""
+    written: asyncio.Task[None]
+
+
+class BulkLoad:
+    """The slices of one call that are under way.
+
+    `timeout_s` bounds the whole load. If it is None, each slice gets the client's timeout."""
+
+    def __init__(self, backend: Backend, space: Keyspace, ttl: Ttl, timeout_s: float | None) -> None:
+        if ttl is not None:
+            expiry_after(0, ttl)  # raises for an invalid ttl
+        self._backend = backend
+        self._space = space
+        self._ttl = ttl
+        deadline = backend.deadlines.deadline(timeout_s)
+        self._deadline = None if timeout_s is None else deadline
+        self._under_way: deque[_Slice] = deque()
+        self._stored = 0  # this many pairs at the beginning of the input have been written
+
+    async def run(self, pairs: Pairs) -> None:
+        """Write the pairs. An exception says how many of them are stored."""
+        slices = _slices_of(pairs)
+        try:
+            for part in slices:
+                await self._add(part)
+            await self._finish()
+        except (Exception, asyncio.CancelledError) as error:
+            await self._fail(error)
+            raise
+
+    def run_blocking(self, pairs: Pairs, wait: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+        """Like `run`, on another thread. `wait` runs a coroutine on the event loop."""
+        slices = _slices_of(pairs)
+        try:
+            for part in slices:
+                wait(self._add(part))
+            wait(self._finish())
+        except BaseException as error:
+            wait(self._fail(error))
+            raise
+
+    async def _add(self, pairs: list[Pair]) -> None:
+        """Start to write a slice. It waits for earlier slices with one of its keys, so that the last value wins."""
+        values, under_way = dict(self._space.wrap_pairs(pairs)), self._under_way
+        while (
+            len(under_way) >= SLICES_UNDER_WAY_MAX
+            or (under_way and under_way[0].written.done())
+            or not all(earlier.values.keys().isdisjoint(values.keys()) for earlier in under_way)
+        ):
+            await self._finish_oldest()
+        if self._backend.unfixed:
+            await fix_read_points(self._backend)
+        under_way.append(_Slice(values, len(pairs), asyncio.create_task(self._write(list(values.items())))))
+
+    async def _finish(self) -> None:
+        """Wait until all slices are written."""
+        while self._under_way:
+            await self._finish_oldest()
+
+    async def _fail(self, error: BaseException) -> None:
+        """End the slices that are under way, and make `error` say how far the load got.
+
+        If `error` is a slice's refusal, and the outcome of another slice is unknown, raise that one's error instead."""
+        tasks = [one.written for one in self._under_way]
+        if not isinstance(error, Exception):  # Ctrl-C and cancellation do not wait for the stores.
+            for task in tasks:
+                task.cancel()
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        for outcome in outcomes:
+            if outcome is not None:
+                break
+            self._stored += self._under_way.popleft().pairs
+        text = f"the first {self._stored:,} pairs are stored"
+        if uncertain := sum(one.pairs for one in self._under_way):
+            text += f", and any of the next {uncertain:,} may be"
+        if not (isinstance(error, NoKVError) and error in outcomes):
+            error.add_note(f"put_many: {text}")
+            return
+        worst = next((outcome for outcome in outcomes if isinstance(outcome, Indeterminate)), error)
+        worst.args = (f"{worst} ({text})", *worst.args[1:])
+        if worst is not error:
+            raise worst
+
+    async def _finish_oldest(self) -> None:
+        await self._under_way[0].written
+        self._stored += self._under_way.popleft().pairs
+
+    async def _write(self, pairs: list[Pair]) -> None:
+        backend, ttl = self._backend, self._ttl
+        deadline = backend.deadlines.deadline(None) if self._deadline is None else self._deadline
+        await (backend.write(pairs, deadline) if ttl is None else backend.put_expiring(pairs, ttl, deadline))
