@@ -1,7 +1,7 @@
-"""Measure the promotion of a large directory to three replicas: python -m bench.promotion --megabytes 10000
+"""Measure the move of a directory to three other stores: python -m bench.promotion --records 3000000 30000000
 
-The directory is filled with random keys and values. While `expand` runs, a client overwrites and deletes promoted keys,
-and halfway the leader is killed. The stages and figures go to summary.json, with the time of `cp -r` and `sync`.
+For each size, it fills a directory with records of about 250 bytes in three families, one of which expires. It then
+runs `nokv migrate run --to COORDINATOR --leave` with its defaults on a terminal, and judges the figures.
 """
 
 from __future__ import annotations
@@ -9,159 +9,158 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import pty
 import random
-import shutil
-import signal
 import subprocess
+import sys
 import tempfile
-import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from itertools import pairwise
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cache
 from pathlib import Path
 
 import nokv
-from nokv.admin.blocking import AdminClient
-from nokv.cli.summary import write_summary
-from nokv.local.migration import MigrationRun
+from nokv.local.cluster import LocalCluster
+from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.local.summary import Summary
-from nokv.operator.leader import Waiter
 
-VALUE_BYTES = 1000
+FAMILIES = ("plain", "orders", "sessions")
 RUN_KEYS = 1000
-"""Keys are loaded in runs of this length. One run in ten is out of order, so the tables of several levels overlap."""
+"""This many consecutive records go to one family. One run in ten is loaded late, so that several levels overlap."""
+TTL = timedelta(days=7)
+VALUE_BYTES = 235
+DISTINCT_VALUES = 300 * RUN_KEYS
+"""Values repeat after this many records, which is too far apart for the compression to notice."""
+NOKV = [sys.executable, "-m", "nokv.cli"]
+
+
+@dataclass(frozen=True, slots=True)
+class Promoted:
+    cluster: LocalCluster
+    address: str
+    records: int
+    figures: dict[str, float]
 
 
 def key(number: int) -> bytes:
     return b"key%012d" % number
 
 
-def fill(path: Path, keys: int) -> None:
+def value(number: int) -> bytes:
+    return _values()[number % DISTINCT_VALUES]
+
+
+def family(number: int) -> str:
+    return FAMILIES[number // RUN_KEYS % len(FAMILIES)]
+
+
+@cache
+def _values() -> list[bytes]:
     rng = random.Random(1)
-    runs = range(0, keys, RUN_KEYS)
-    late = rng.sample(runs, len(runs) // 10)
-    noise = rng.randbytes(64 << 20)
+    return [rng.randbytes(VALUE_BYTES) for _ in range(DISTINCT_VALUES)]
+
+
+def fill(path: Path, records: int) -> None:
+    runs = range(0, records, RUN_KEYS)
+    late = random.Random(1).sample(runs, len(runs) // 10)
+    endings = [b"%03d" % number for number in range(RUN_KEYS)]
     with nokv.open(path) as db:
+        families = {name: db.family(name, create=True) for name in FAMILIES}
         for first in (*sorted(set(runs) - set(late)), *late):
-            at = rng.randrange(len(noise) - RUN_KEYS * VALUE_BYTES)
-            starts = range(at, at + RUN_KEYS * VALUE_BYTES, VALUE_BYTES)
-            db.put_many([(key(first + n), noise[start : start + VALUE_BYTES]) for n, start in enumerate(starts)])
+            keys, at = map(key(first)[:-3].__add__, endings[: records - first]), first % DISTINCT_VALUES
+            pairs = list(zip(keys, _values()[at : at + RUN_KEYS], strict=False))
+            families[family(first)].put_many(pairs, ttl=TTL if family(first) == "sessions" else None)
 
 
-def disk_bytes(path: Path) -> int:
-    """Return the space that a directory takes. A file with several links counts once."""
-    blocks = {}
-    for folder, _, names in os.walk(path):
-        for name in names:
-            with suppress(FileNotFoundError):
-                found = os.stat(f"{folder}/{name}")
-                blocks[found.st_ino] = found.st_blocks
-    return 512 * sum(blocks.values())
+def count_seconds(path: Path) -> float:
+    began = time.monotonic()
+    for name in FAMILIES:
+        subprocess.run([*NOKV, "count", "--db", path, "--family", name], check=True, stdout=subprocess.DEVNULL)
+    return time.monotonic() - began
 
 
-def copy_seconds(path: Path) -> dict[str, float]:
-    copy, began = path.with_name("copy"), time.monotonic()
-    subprocess.run(["cp", "-r", "--reflink=never", path, copy], check=True)
-    copied = time.monotonic()
-    subprocess.run(["sync", *(file for file in copy.rglob("*") if file.is_file())], check=True)
-    found = {"cp_s": round(copied - began, 1), "cp_and_sync_s": round(time.monotonic() - began, 1)}
-    shutil.rmtree(copy)
-    return found
+def run_on_terminal(words: list[str | Path]) -> dict[str, float]:
+    """Run the command, and return its time, its longest silence, its peak memory, and when programs could connect."""
+    screen, terminal = pty.openpty()
+    figures = dict.fromkeys(("total_s", "downtime_s", "silence_s", "memory_mb"), 0.0)
+    began = last = time.monotonic()
+    output = b""
+    with subprocess.Popen([*NOKV, *words], stdin=subprocess.DEVNULL, stdout=terminal, stderr=terminal) as command:
+        os.close(terminal)
+        try:
+            with suppress(OSError):  # Linux reports the end of a terminal as an error.
+                while chunk := os.read(screen, 1 << 16):
+                    now, output = time.monotonic(), output + chunk
+                    figures["silence_s"], last = max(figures["silence_s"], now - last), now
+                    figures["memory_mb"] = max(figures["memory_mb"], peak_megabytes(command.pid))
+                    if not figures["downtime_s"] and b"may connect" in output:
+                        figures["downtime_s"] = now - began
+        except BaseException:
+            command.kill()
+            raise
+        finally:
+            os.close(screen)
+    if command.returncode:
+        sys.exit(output[-4000:].decode(errors="replace"))
+    return figures | {"total_s": time.monotonic() - began}
+
+
+def peak_megabytes(pid: int) -> float:
+    """Return the largest resident size of a process so far, with its mapped files and without its children."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return max((int(line.split()[1]) * 1024 / 1e6 for line in lines if line.startswith("VmHWM")), default=0.0)
 
 
 @contextmanager
-def repeating(step: Callable[[], None], pause_s: float) -> Iterator[None]:
-    over = threading.Event()
-
-    def work() -> None:
-        while not over.wait(pause_s):
-            step()
-
-    thread = threading.Thread(target=work)
-    thread.start()
+def promoted(records: int, folder: Path) -> Iterator[Promoted]:
+    """Fill a directory in `folder`, move it, and print the figures. Its three stores run until the block ends."""
+    path = folder / "data"
+    fill(path, records)
+    os.sync()
+    figures = {"data_mb": sum(file.stat().st_size for file in path.glob("*.sst")) / 1e6, "count_s": count_seconds(path)}
+    cluster = LocalCluster.create(folder / "cluster", options={"coordinator": ["--replicas", "3"]})
     try:
-        yield
+        first_start(cluster, [])
+        (address,) = cluster.coordinator_addresses
+        figures |= run_on_terminal(["migrate", "run", "--db", path, "--to", address, "--leave", "--artifacts", folder])
+        stages = {stage["name"]: stage for stage in json.loads((folder / "summary.json").read_text())["stages"]}
+        verified = stages["verify"]["details"]
+        assert (verified["keys"], verified["regions_without_original"]) == (records, 0), verified
+        figures |= {f"{name}_s": stage["duration_s"] for name, stage in stages.items()}
+        report(records, figures | {"regions": verified["regions"]})
+        yield Promoted(cluster, address, records, figures)
     finally:
-        over.set()
-        thread.join()
+        with suppress(nokv.NotFound):
+            LocalCluster.load(folder / "data.cluster").stop_all()
+        LocalCluster.load(cluster.directory).stop_all()
 
 
-def expand_beside_writes(job: MigrationRun, keys: int, data_bytes: int, *, kill: bool) -> dict[str, object]:
-    stores, rng = job.running.role("store"), random.Random(2)
-    peaks = {store.name: 0 for store in stores}
-    written: dict[bytes, bytes | None] = {}
-    answered = [time.monotonic()]
-    victims = [stores[0].pid] if kill else []
-
-    def write() -> None:
-        one, value = key(rng.randrange(keys)), rng.choice([rng.randbytes(VALUE_BYTES), None])
-        written.pop(one, None)
-        with suppress(nokv.Unavailable):
-            db.delete(one) if value is None else db.put(one, value)
-            written[one] = value
-            answered.append(time.monotonic())
-
-    def watch() -> None:
-        for store in stores:
-            peaks[store.name] = max(peaks[store.name], disk_bytes(Path(store.workdir)))
-        if victims and peaks[stores[-1].name] > data_bytes / 2:
-            os.kill(victims.pop(), signal.SIGKILL)
-
-    with nokv.connect(",".join(job.running.coordinator_addresses)) as db:
-        with repeating(write, 0.005), repeating(watch, 0.2):
-            job.expand()
-        lost = [one for one, value in written.items() if db.get(one) != value]
-    with AdminClient(stores[0].address) as store:
-        regions = store.hosted_regions()
-    assert not lost, lost
-    assert all(len(region.peers) == len(stores) for region in regions), regions
-    return {
-        "regions": len(regions),
-        "writes": len(answered) - 1,
-        "longest_write_pause_s": round(max(b - a for a, b in pairwise(answered)), 2),
-        "peak_disk_by_data": {name: round(peak / data_bytes, 3) for name, peak in peaks.items()},
-        "written_by_data": {store.name: round(written_bytes(store.pid) / data_bytes, 3) for store in stores[1:]},
-    }
+def report(records: int, figures: dict[str, float]) -> None:
+    print(f"promotion of {records:,} records: " + ", ".join(f"{name} {one:,.1f}" for name, one in figures.items()))
+    judge("whole run / copy", figures["total_s"] / figures["expand_s"], 5)
+    judge("downtime, s", figures["downtime_s"], 2 * figures["count_s"] + 10)
+    judge("memory of the command, MB", figures["memory_mb"], 300)
+    judge("longest silence, s", figures["silence_s"], 5)
 
 
-def written_bytes(pid: int) -> int:
-    """Return the bytes that a process has sent to the disk."""
-    return int(dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())["write_bytes"])
+def judge(name: str, found: float, limit: float) -> None:
+    print(f"  {name:<28}{found:8.1f}  at most {limit:.1f}: {'met' if found <= limit else 'MISSED'}", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--megabytes", type=int, default=1000, help="The size of the directory.")
-    parser.add_argument("--part-size", type=int, default=256, help="The size of a part, in MiB.")
-    parser.add_argument("--no-kill", action="store_true", help="Leave the leader running.")
-    parser.add_argument("--artifacts", type=Path, default=Path("artifacts/promotion"))
-    options = parser.parse_args()
+    parser.add_argument("--records", type=int, nargs="+", default=[3_000_000, 30_000_000], help="The sizes to run.")
+    sizes = sorted(parser.parse_args().records)
     sigterm_is_interrupt()
-    keys = options.megabytes * 1_000_000 // VALUE_BYTES
-    summary = Summary("python -m bench.promotion", lambda line: print(line, flush=True))
-    with tempfile.TemporaryDirectory(prefix="nokv-promotion-") as folder:
-        path = Path(folder) / "data"
-        with summary.stage("fill", f"{keys:,} keys"):
-            fill(path, keys)
-        data_bytes = disk_bytes(path)
-        summary.facts.update(data_bytes=data_bytes, **copy_seconds(path))
-        job = MigrationRun(path, Path(folder) / "cluster", summary, waiter=Waiter(120.0, 0.02))
-        job.part_bytes = options.part_size << 20
-        try:
-            job.init()
-            job.control(3)
-            job.serve()
-            job.stores(2)
-            with job.supervised():
-                summary.facts.update(expand_beside_writes(job, keys, data_bytes, kill=not options.no_kill))
-                with summary.stage("verify", "the digests of all replicas"):
-                    job.replica_digests()
-        finally:
-            job.stop()
-            write_summary(summary, options.artifacts)
-    print(json.dumps(summary.facts, indent=1))
+    times = []
+    for records in sizes:
+        with tempfile.TemporaryDirectory(prefix="nokv-promotion-") as folder, promoted(records, Path(folder)) as done:
+            times.append(done.figures["total_s"])
+    if len(sizes) > 1:
+        judge("largest / smallest run", times[-1] / times[0], 1.2 * sizes[-1] / sizes[0])
 
 
 if __name__ == "__main__":

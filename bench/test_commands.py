@@ -31,7 +31,7 @@ ARGUMENTS = {
     "grpc_data": "--seconds 0.1 --rounds 1",
     "interpreters": "{python} --rounds 1",
     "kubekv": "--callers 2 --seconds 0.1 --rounds 1",
-    "promotion": "--megabytes 20 --no-kill --artifacts {scratch}",
+    "promotion": "--records 30000",
     "real_data": "--only counters --rounds 1",
     "redis_gateway": "always",
     "redis_soak": "--mb 20 --seconds 2",

@@ -136,6 +136,7 @@ NETWORK_FILES = frozenset(
         "nokv/etcd/services/watch.py",
         "nokv/local/etcd.py",
         "nokv/local/etcd_status.py",
+        "nokv/migrate/destination.py",
         "nokv/metaroot/client.py",
         "nokv/metaroot/membership/node.py",
         "nokv/metaroot/node.py",

@@ -19,10 +19,9 @@ from nokv.cli.output import note, quoted
 from nokv.cli.summary import check_artifacts, summary_text, write_summary
 from nokv.local.demo import clear, demo
 from nokv.local.demo_data import default_source
-from nokv.local.migration import MigrationRun
+from nokv.local.migration import MigrationGoal, MigrationRun
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.local.summary import Summary
-from nokv.operator.leader import Waiter
 
 __all__ = ["main"]
 
@@ -48,14 +47,14 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
     check_artifacts(folder)
     clear(base)
     summary = Summary("nokv demo", note)
-    job = MigrationRun(base / "data", base / "cluster", summary, waiter=Waiter(60.0, 0.05))
+    job = MigrationRun(base / "data", base / "cluster", summary, MigrationGoal())
     try:
         with summary.recording_errors():
             demo(Path(data) if data else default_source(), job)
     finally:
         failed = sys.exc_info()[0] is not None
         with uninterrupted():
-            if not keep or failed:
+            if (not keep or failed) and job.running_names():
                 job.stop()
             write_summary(summary, folder)
         click.echo("\n" + summary_text(summary))

@@ -94,7 +94,7 @@ EXAMPLES = {
     "migrate:rename_family": ["migrate rename-family default main --db data"],
     "migrate_back:rollback": ["migrate rollback --db data --dry-run"],
     "migrate_back:collapse": ["migrate collapse --db c --workdir one"],
-    "migrate_run:run": ["migrate run --db data --replicas 3"],
+    "migrate_run:run": ["migrate run --db data --keep", "migrate run --db data --to 10.0.0.1:2379 --leave"],
     "local:up": ["cluster up --db c --detach"],
     "local:status": ["cluster status c"],
     "local:kill": ["cluster kill store-1 --db c"],

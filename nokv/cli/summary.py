@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
@@ -34,11 +35,28 @@ def check_artifacts(artifacts: Path) -> None:
             raise in_the_way(path)
 
 
-def write_summary(summary: Summary, artifacts: Path) -> None:
-    """Write summary.json and summary.txt into `artifacts`, replacing each file atomically."""
+def write_summary(summary: Summary, artifacts: Path) -> bool:
+    """Write summary.json and summary.txt into `artifacts`, replacing each file atomically.
+
+    Return False instead if they record this directory's promotion, and a repeated run has nothing better to say.
+    """
+    if summary.is_repeated and _has_better(summary, artifacts):
+        return False
     artifacts.mkdir(parents=True, exist_ok=True)
     for name, text in (("summary.json", json_text(KIND, summary.as_dict(), 2)), ("summary.txt", summary_text(summary))):
         replace_file(str(artifacts / name), f"{text}\n".encode(), OsFiles())
+    return True
+
+
+def _has_better(summary: Summary, artifacts: Path) -> bool:
+    try:
+        earlier = json.loads((artifacts / "summary.json").read_bytes())
+    except (FileNotFoundError, ValueError):
+        return False
+    now = summary.as_dict()
+    if not earlier.get("ok") or os.path.realpath(earlier.get("workdir", "")) != os.path.realpath(now["workdir"]):
+        return False
+    return not now["ok"] or "digest_before" not in now or earlier.get("started_at") == now["started_at"]
 
 
 def summary_text(summary: Summary) -> str:

@@ -44,6 +44,9 @@ def read_description(folder: str) -> dict[str, Any]:
 def coordinators_in(description: dict[str, Any], folder: str) -> tuple[str, ...]:
     """Return the addresses of the coordinators of the local cluster in `folder`. Raise UsageError if it has none."""
     try:
+        if "outside" in description:
+            hint = f"connect to {','.join(description['outside']['coordinators'])}"
+            raise UsageError(f"{folder} has only this machine's part of a cluster", hint=hint)
         found = tuple(str(each["address"]) for each in description["processes"] if each["role"] == "coordinator")
     except (KeyError, TypeError) as error:
         raise UsageError(f"{os.path.join(folder, DESCRIPTION)} is not a cluster description: {error}") from None

@@ -1,4 +1,4 @@
-"""A local cluster: real processes on loopback, described by DIR/cluster.json.
+"""A local cluster: real processes on loopback, or this machine's part of a cluster, described by DIR/cluster.json.
 
     DIR/cluster.json   each process's name, role, ports, arguments, pid and identity (replaced atomically)
     DIR/cluster.lock   locked with flock while a command changes the cluster
@@ -41,9 +41,9 @@ from nokv.local import processes
 from nokv.server.partition import LOCAL_VARIABLE
 
 if TYPE_CHECKING:
-    from nokv.local.reports import ProcessRow
+    from nokv.local.reports import ProcessRow, RunReport
 
-__all__ = ["LocalCluster", "ProcessRecord", "ProcessSpec", "free_ports"]
+__all__ = ["LocalCluster", "Outside", "ProcessRecord", "ProcessSpec", "Promotion", "free_ports"]
 
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]
@@ -136,6 +136,26 @@ class ProcessRecord:
         return "dead" if self.pid else "stopped"
 
 
+@dataclass(slots=True, frozen=True)
+class Outside:
+    """The cluster on several machines to which the processes belong. They all use the certificate in `tls_dir`."""
+
+    coordinators: list[str]
+    tls_dir: str = ""
+
+
+@dataclass(slots=True, frozen=True)
+class Promotion:
+    """The record of the promotion from which a cluster grows (docs/internals/formats/migration_checkpoint.md)."""
+
+    workdir: str
+    replicas: int
+    pinned_ts: int = 0
+    report: RunReport | None = None
+    leaves: bool = False
+    finished: bool = False
+
+
 def _whole(path: str | Path) -> Path:
     return Path(local_path(path) if path else path).absolute()
 
@@ -169,6 +189,8 @@ class LocalCluster:
         self.records = records
         self.tls_dir = tls_dir
         self.options: Options = options or {}
+        self.outside: Outside | None = None
+        self.promotion: Promotion | None = None
         self.monotonic: Callable[[], float] = time.monotonic
         """The clock for the timeout of `wait_ready`."""
         self._probe = probe
@@ -176,7 +198,7 @@ class LocalCluster:
     @property
     def client_tls_dir(self) -> str | None:
         """The certificate directory for clients of this cluster, or None without TLS."""
-        return client_tls_dir(self.tls_dir)
+        return client_tls_dir(self.tls_dir) if self.outside is None else self.outside.tls_dir or None
 
     # -- description -------------------------------------------------------------------------------------------------
     @classmethod
@@ -190,13 +212,14 @@ class LocalCluster:
         seed: str | Path | None = None,
         tls_dir: str | Path | None = None,
         options: Options | None = None,
+        promotion: Promotion | None = None,
     ) -> LocalCluster:
         """Describe a new cluster in `directory` without starting it. Store 1 serves `seed` if that is given."""
         path = _whole(directory)
         plan = cls.resized([], {"meta-root": meta_roots, "coordinator": coordinators, "store": stores})
         if seed is not None:
             plan = [replace(p, workdir=str(seed)) if (p.role, p.id) == ("store", 1) else p for p in plan]
-        return cls.describe_new(path, plan, tls_dir=tls_dir, options=options)
+        return cls.describe_new(path, plan, tls_dir=tls_dir, options=options, promotion=promotion)
 
     @staticmethod
     def resized(plan: list[ProcessSpec], counts: dict[str, int]) -> list[ProcessSpec]:
@@ -226,25 +249,18 @@ class LocalCluster:
         *,
         tls_dir: str | Path | None = None,
         options: Options | None = None,
+        outside: Outside | None = None,
+        promotion: Promotion | None = None,
     ) -> LocalCluster:
         """Write the description of a new cluster, choosing the ports and directories that `plan` leaves empty.
 
         With `tls_dir`, also create the CA and the certificates that are missing.
         """
-        if (path / "cluster.json").exists():
-            raise PreconditionFailed(
-                f"{path} already holds a cluster", hint=f"nokv cluster status --db {shlex.quote(str(path))}"
-            )
-        if _is_database(path):
-            beside = shlex.quote(f"{path}.cluster")
-            raise PreconditionFailed(
-                f"{path} is a database, and a cluster needs a directory of its own",
-                hint=f"nokv migrate run --db {shlex.quote(str(path))} --dir {beside} --keep --dry-run",
-            )
-        make_private_directory(path)
+        cls.prepare_directory(path)
         ports = iter(free_ports(2 * len(plan)))
         ca = str(_whole(tls_dir)) if tls_dir is not None else ""
         cluster = cls(path, [], tls_dir=ca, options=options)
+        cluster.outside, cluster.promotion = outside, promotion
         for spec in plan:
             name = f"{spec.role}-{spec.id}"
             free, metrics = (f"127.0.0.1:{next(ports)}" for _ in range(2))
@@ -259,6 +275,21 @@ class LocalCluster:
         cluster.save()
         return cluster
 
+    @staticmethod
+    def prepare_directory(path: Path) -> None:
+        """Create the directory for a new cluster. Raise PreconditionFailed if it holds a cluster or a database."""
+        if (path / "cluster.json").exists():
+            raise PreconditionFailed(
+                f"{path} already holds a cluster", hint=f"nokv cluster status --db {shlex.quote(str(path))}"
+            )
+        if _is_database(path):
+            beside = shlex.quote(f"{path}.cluster")
+            raise PreconditionFailed(
+                f"{path} is a database, and a cluster needs a directory of its own",
+                hint=f"nokv migrate run --db {shlex.quote(str(path))} --dir {beside} --keep --dry-run",
+            )
+        make_private_directory(path)
+
     def new_log(self, name: str) -> str:
         """Return the path for the log of a new process. It is NAME.log, or NAME.2.log and so on if that exists."""
         paths = (self.directory / f"{name}{f'.{number}' * (number > 1)}.log" for number in itertools.count(1))
@@ -270,6 +301,8 @@ class LocalCluster:
         common += self.options.get(record.role, [])
         if self.tls_dir:
             common += ["--tls-dir", str(Path(self.tls_dir) / record.name)]
+        if self.outside is not None:
+            return _arguments_in(self.outside, record) + common
         if record.role == "meta-root":
             peers = [option for root in roots for option in ("--peer", root)]
             return ["meta-root", "--node-id", str(record.id), "--workdir", record.workdir, *peers, *common]
@@ -342,7 +375,10 @@ class LocalCluster:
             document = read_description(str(path))
             records = [ProcessRecord(**record) for record in document["processes"]]
             options = document.get("options", {})
-            return cls(path, records, tls_dir=str(document.get("tls_dir", "")), options=options)
+            cluster = cls(path, records, tls_dir=str(document.get("tls_dir", "")), options=options)
+            cluster.outside = Outside(**document["outside"]) if "outside" in document else None
+            cluster.promotion = Promotion(**document["promotion"]) if "promotion" in document else None
+            return cluster
         except FileNotFoundError:
             quoted = shlex.quote(str(path))
             if _is_database(path):
@@ -360,28 +396,32 @@ class LocalCluster:
             "options": self.options,
             "processes": [asdict(record) for record in self.records],
         }
+        for name, part in (("outside", self.outside), ("promotion", self.promotion)):
+            if part is not None:
+                document[name] = asdict(part)
         text = json.dumps(document, indent=2) + "\n"
         replace_file(str(self.directory / "cluster.json"), text.encode(), OsFiles())
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
+    def locked(self, *, wait: bool = False) -> Iterator[None]:
         """Take the lock for changing the cluster, and reload the records, which another command may have changed."""
-        with self.exclusive("cluster.lock", "another command is changing"):
-            self.records = self.load(self.directory).records
+        with self.exclusive("cluster.lock", "another command is changing", wait=wait):
+            stored = LocalCluster.load(self.directory)
+            self.records, self.promotion = stored.records, stored.promotion
             yield
 
     @contextlib.contextmanager
-    def exclusive(self, lock_file: str, otherwise: str) -> Iterator[None]:
+    def exclusive(self, lock_file: str, otherwise: str, *, wait: bool = False) -> Iterator[None]:
         """Hold a lock file in the cluster's directory.
 
-        If another process holds it, raise PreconditionFailed with a message that starts with `otherwise`.
+        If it is held, `wait` for it, or else raise PreconditionFailed with a message that starts with `otherwise`.
         """
         path = self.directory / lock_file
         if path.is_symlink():
             raise in_the_way(str(path))
         with open(path, "a", encoding="ascii") as file:
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise PreconditionFailed(
                     f"{otherwise} the cluster in {self.directory}", hint="wait for it, then try again"
@@ -392,6 +432,9 @@ class LocalCluster:
         return [record for record in self.records if record.role == role]
 
     def check_has_coordinator(self) -> None:
+        if self.outside is not None:
+            hint = f"name the whole cluster: --db {','.join(self.outside.coordinators)}"
+            raise UsageError(f"{self.directory} has only this machine's part of a cluster", hint=hint)
         if not self.role("coordinator"):
             endpoints = ",".join(record.address for record in self.role("etcd"))
             hint = f"their data is at etcd://{endpoints}; a NoKV cluster or a dashboard needs another directory"
@@ -406,6 +449,8 @@ class LocalCluster:
 
     @property
     def coordinator_addresses(self) -> list[str]:
+        if self.outside is not None:
+            return self.outside.coordinators
         self.check_has_coordinator()
         return [record.address for record in self.role("coordinator")]
 
@@ -423,7 +468,7 @@ class LocalCluster:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env={**_child_environment(), **(environment or {})},
+                env={**_child_environment(is_local=self.outside is None), **(environment or {})},
                 start_new_session=True,  # Ctrl-C must reach only the parent, which stops them in order
             )
             record.pid = child.pid
@@ -438,22 +483,29 @@ class LocalCluster:
         for record in self.records:  # a drill that was killed may have left one paused
             processes.send_signal(record.pid, record.identity, signal.SIGCONT)
         for role in (*START_ORDER, DASHBOARD):
-            names = [r.name for r in self.role(role) if r.state != "running"]
+            names = [r.name for r in self.role(role) if r.state != "running" and not self.is_run_by_others(r)]
             for name in names:
                 self.start(name, wait=False)
             if wait:
                 self.wait_ready(names)
 
+    def is_run_by_others(self, record: ProcessRecord) -> bool:
+        """Return True for the store of a joined directory that a service manager, for example, has taken over."""
+        if self.outside is None or self.promotion is None or record.state == "running":
+            return False
+        return not _default_probe(self.client_tls_dir, needs_quorum=False)(record.role, record.address)
+
     def wait_ready(self, names: list[str], timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until all named processes are ready.
 
         Raise Unavailable if one exits, quoting the end of its log, or if the timeout passes, saying what it is waiting
-        for.
+        for. The timeout starts again while a process is still reading its directory.
         """
-        probe = self._probe or _default_probe(self.client_tls_dir)
+        probe = self._probe or _default_probe(self.client_tls_dir, needs_quorum=self.outside is None)
         deadline = self.monotonic() + timeout_s
         records = [self.get(name) for name in names]
         for name, record in zip(names, records, strict=True):
+            faults = processes.page_faults(record.pid)
             while True:
                 for one in records:  # check all: a process that has exited may be why this one is not ready
                     processes.wait_gone(one.pid, one.identity, 0.0)
@@ -465,9 +517,12 @@ class LocalCluster:
                 if not waits_for:
                     break
                 if self.monotonic() > deadline:
-                    raise Unavailable(
-                        f"{name} is not ready after {timeout_s:g} s: {waits_for}", hint=f"read {record.log}"
-                    )
+                    before, faults = faults, processes.page_faults(record.pid)
+                    if faults == before or _listens(record.address):
+                        raise Unavailable(
+                            f"{name} is not ready after {timeout_s:g} s: {waits_for}", hint=f"read {record.log}"
+                        )
+                    deadline = self.monotonic() + timeout_s
                 time.sleep(POLL_S)
 
     def kill(self, name: str) -> None:
@@ -519,18 +574,37 @@ class LocalCluster:
         ]
 
 
-def _child_environment() -> dict[str, str]:
+def _arguments_in(outside: Outside, record: ProcessRecord) -> list[str]:
+    """Return the beginning of the command line for a process of a cluster on several machines."""
+    tls = ["--tls-dir", outside.tls_dir] if outside.tls_dir else []
+    if record.role == "meta-root":
+        return ["meta-root", "--node-id", str(record.id), "--workdir", record.workdir, *tls]
+    if record.role == "coordinator":
+        return ["coordinator", "--coordinator-id", record.name, *tls]
+    coordinators = ["--coordinator-addr", ",".join(outside.coordinators)]
+    return ["serve", "--store-id", str(record.id), "--workdir", record.workdir, *coordinators, *tls]
+
+
+def _listens(address: str) -> bool:
+    from nokv.local.readiness import connect_error
+
+    return not connect_error(address, 1.0)
+
+
+def _child_environment(*, is_local: bool = True) -> dict[str, str]:
     root = str(Path(next(iter(nokv.__path__))).parent)
     path = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     environment = {k: v for k, v in os.environ.items() if k not in DROPPED and not k.startswith(SERVER_VARIABLES)}
-    return {**environment, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1", LOCAL_VARIABLE: "1"}
+    if is_local:
+        environment[LOCAL_VARIABLE] = "1"
+    return {**environment, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
 
 
-def _default_probe(tls_dir: str | None) -> Probe:
+def _default_probe(tls_dir: str | None, *, needs_quorum: bool) -> Probe:
     from nokv.local.readiness import probe
     from nokv.rpc.tls import load_tls
 
-    return partial(probe, tls=load_tls(tls_dir))
+    return partial(probe, tls=load_tls(tls_dir), needs_quorum=needs_quorum)
 
 
 def _tail(path: str, size: int = 600) -> str:

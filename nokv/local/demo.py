@@ -24,10 +24,12 @@ from nokv.env.ownership import read_part
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster
 from nokv.local.demo_data import Counts, read_entries
-from nokv.local.migration import ContentDigest, MigrationRun, leader_soon
+from nokv.local.migration import MigrationRun
 from nokv.local.processes import uninterrupted
 from nokv.local.supervisor import Supervisor
+from nokv.operator.leader import leader_soon
 from nokv.operator.split import split_region
+from nokv.transfer.digest import ContentDigest
 
 __all__ = ["Ledger", "Writer", "clear", "demo", "load", "verify_entries"]
 
@@ -68,7 +70,10 @@ class Writer:
     it as acknowledged only after the client has returned.
     """
 
-    def __init__(self, coordinators: list[str], ledger: Ledger, promoted: list[bytes]) -> None:
+    def __init__(
+        self, coordinators: list[str], ledger: Ledger, promoted: list[bytes], *, tls_dir: str | None = None
+    ) -> None:
+        self.tls_dir = tls_dir
         self.coordinators = coordinators
         self.ledger = ledger
         self.promoted = promoted
@@ -105,7 +110,7 @@ class Writer:
 
     def _run(self) -> None:
         try:
-            client = nokv.connect(self.coordinators, timeout_s=WRITER_TIMEOUT_S)
+            client = nokv.connect(self.coordinators, timeout_s=WRITER_TIMEOUT_S, tls_dir=self.tls_dir)
             try:
                 for number, (key, value) in enumerate(self._writes()):
                     if self._stop.is_set():
@@ -203,13 +208,14 @@ def demo(source: Path, job: MigrationRun) -> None:
         summary.facts["source"] = cast(str, details.pop("source"))
         for name, value in details.items():
             summary.detail(f"{name.replace('_', ' '):<18} {value}")
-    promoted = sorted(ledger.expected)
-    job.plan()
-    job.init()
-    job.control(meta_roots=3)
-    job.serve()
-    job.stores(2)
-    writer = Writer(job.running.coordinator_addresses, ledger, promoted)
+    with job.serving():
+        _beside_a_writer(job, ledger)
+        job.finish()
+
+
+def _beside_a_writer(job: MigrationRun, ledger: Ledger) -> None:
+    summary = job.summary
+    writer = Writer(job.running.coordinator_addresses, ledger, sorted(ledger.expected))
     try:
         writer.start()
         with job.supervised() as supervisor:
@@ -228,9 +234,7 @@ def demo(source: Path, job: MigrationRun) -> None:
                     unresolved=writer.unresolved,
                     longest_wait_s=round(writer.longest_wait_s, 3),
                 )
-            with summary.stage("verify", "every key on every replica by digest, and through the client") as details:
-                job.replica_digests()
-                job.retrying(lambda: _verify_client(job, ledger, details))
+            job.verify(also=lambda details: _verify_client(job, ledger, details))
             with summary.stage("split", "make two regions, and change both in one transaction") as details:
                 _split_and_change(job, ledger, details)
     finally:
@@ -253,14 +257,17 @@ def _kill_and_restart(job: MigrationRun, supervisor: Supervisor, writer: Writer,
 
 
 def _verify_client(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
-    """Check each entry that the client reads against the ledger, and their digest against the replicas' digests."""
+    """Check each entry that the client reads against the ledger, and their number and size against the replicas."""
     seen = ContentDigest()
     client = nokv.connect(job.running.coordinator_addresses, timeout_s=30.0)
     try:
         keys, size = verify_entries(ledger, seen.through(client.scan()))
     finally:
         client.close()
-    job.check_client_digest(seen)
+    job.summary.facts["client_digest"] = seen.digest
+    for name, found in job.summary.facts["digests"].items():
+        if (found["keys"], found["bytes"]) != (keys, size):
+            raise PreconditionFailed(f"{name} holds {found['keys']} keys, the client reads {keys}: they differ")
     details.update(keys=keys, bytes=size, unresolved=len(ledger.unknown))
 
 

@@ -1,85 +1,171 @@
-"""Drives a whole promotion on this machine, stage by stage.
+"""The one procedure that promotes a directory, into a new cluster on this machine or into a running one elsewhere.
 
-    plan -> init -> control (meta-roots, coordinator) -> serve -> stores -> expand -> transfer-leader -> verify
+    check -> plan -> init -> control -> serve -> stores -> expand -> transfer-leader -> verify -> leave
 
-`MigrationRun` has the stages, and leaves every change of state to `nokv.migrate`. `nokv migrate run` and the demo call
-all of them. `grow`, for `nokv migrate guide` and `nokv backup restore`, starts all processes at once, and can resume.
+Each stage compares what exists with what was asked for, so a repeated run resumes. The directory's mode, the processes
+and the members of the regions show what exists. The little that they cannot show is the `Promotion` in cluster.json.
+A running cluster needs no `control` and `stores`, and only it has `check` and `leave`.
 """
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
 import os
 import shlex
+import threading
+import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from itertools import pairwise
-from operator import attrgetter
 from pathlib import Path
 from typing import TypeVar
 
 import nokv
-from nokv.admin.blocking import AdminClient
-from nokv.errors import InvariantError, PreconditionFailed
-from nokv.local.cluster import LocalCluster
-from nokv.local.processes import sigterm_is_interrupt, uninterrupted
-from nokv.local.reports import ReplicaDigest
-from nokv.local.status import settled_status
+from nokv.admin.store import RegionStatus
+from nokv.coordinator.placement import voters_of
+from nokv.coordinator.repairs import USUAL_REPLICAS
+from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
+from nokv.env.files import OsFiles
+from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
+from nokv.local.cluster import LocalCluster, ProcessRecord, Promotion
+from nokv.local.joining import Source, check_destination
+from nokv.local.processes import uninterrupted
+from nokv.local.readiness import awaited_format
 from nokv.local.summary import Summary
 from nokv.local.supervisor import Supervisor
+from nokv.metaroot.events import StoreLeft
+from nokv.migrate.cluster import ControlPlane
+from nokv.migrate.destination import Destination, choose_stores
 from nokv.migrate.expand import expand
+from nokv.migrate.failpoints import NO_FAILPOINTS
 from nokv.migrate.init import DEFAULT_IDS, init
-from nokv.migrate.parts import PART_BYTES
-from nokv.migrate.plan import plan
+from nokv.migrate.original import has_original, keep_original, open_original, remove_original
+from nokv.migrate.parts import PART_BYTES, targets_in
+from nokv.migrate.plan import Plan, plan
+from nokv.migrate.reports import membership
 from nokv.migrate.rollout import RolloutLog, Target
 from nokv.migrate.status import status
 from nokv.migrate.transfer_leader import transfer_leader
-from nokv.operator.check import check_regions
-from nokv.operator.leader import Waiter, leader_soon
+from nokv.migrate.verify import Verification
+from nokv.operator.leader import Waiter
+from nokv.operator.repair import Goal, Repair
+from nokv.operator.witness import ClusterState, with_witness
 from nokv.raftstore.kv.views import promoted_families
+from nokv.region import Region
 from nokv.rpc.tls import load_tls
-from nokv.transfer.cluster import ClusterRows
-from nokv.transfer.digest import ContentDigest, lasting_digest
-from nokv.transfer.directory import DirectoryRows
+from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 
-__all__ = ["PEER", "REGION", "STORE", "ContentDigest", "MigrationRun", "begun_cluster", "grow", "leader_soon"]
+__all__ = ["MigrationGoal", "MigrationRun", "begun_cluster", "replicas_of"]
 
-STORE, REGION, PEER = DEFAULT_IDS
-REPLICA_S = 3600.0
-"""How long `grow` waits for one store to receive all data."""
+WAIT_S = 60.0
+POLL_S = 0.05
 _T = TypeVar("_T")
 
 
-class MigrationRun:
-    """Has one method for each stage of the module docstring, and `run` to call them all in order.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MigrationGoal:
+    """What the user has asked for. The shape of a local cluster applies only when the cluster is created."""
 
-    `cluster` is None before `control`. Whatever happens, `stop` ends the processes that were started.
+    replicas: int = 0
+    """If it is 0, an earlier run decides, or else the coordinators, or else it is 3."""
+    leave_behind: tuple[str, ...] = ()
+    meta_roots: int = 3
+    stores: int = 0
+    """The number of local stores, if there are to be more than replicas."""
+    automatic_placement: bool = False
+    """Start the coordinator with --replicas."""
+    moves_leader: bool = False
+    """Let store 2 lead the first region."""
+    destination: Destination | None = None
+    leave: bool = False
+
+
+class MigrationRun:
+    """Promotes `workdir`. `directory` describes the processes on this machine, and `command` repeats the run.
+
+    `run` is the whole procedure. The demo calls its stages itself, to put its own between them.
     """
 
     def __init__(
-        self, workdir: Path, directory: Path, summary: Summary, *, waiter: Waiter, leave_behind: tuple[str, ...] = ()
+        self,
+        workdir: Path,
+        directory: Path,
+        summary: Summary,
+        goal: MigrationGoal,
+        *,
+        command: str = "",
+        wait_s: float = WAIT_S,
     ) -> None:
         self.workdir = workdir
-        self.leave_behind = leave_behind
         self.directory = directory
         self.summary = summary
-        self.waiter = waiter
+        self.goal = goal
+        self.command = command or shlex.join(
+            ["nokv", "migrate", "run", "--db", str(workdir), "--dir", str(directory), "--keep"]
+        )
+        self.waiter = Waiter(wait_s, POLL_S)
         self.part_bytes = PART_BYTES
+        self.failpoints = NO_FAILPOINTS
+        self.plan: Plan | None = None
+        """A caller that has made the plan sets this, so that the data is not read again."""
         self.cluster: LocalCluster | None = None
-        self.supervisor: Supervisor | None = None
-        self.seed_digest: ContentDigest | None = None
-        self.command = shlex.join(["nokv", "migrate", "run", "--db", str(workdir), "--dir", str(directory)])
-        """The command that resumes this run."""
+        self.was_running = False
+        self._supervisor: Supervisor | None = None
+        self._pin = ExitStack()
         summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
 
-    @property
-    def running(self) -> LocalCluster:
-        if self.cluster is None:
-            raise InvariantError("the cluster was not described yet")
-        return self.cluster
+    def run(self) -> None:
+        """Do what is left to do. The cluster runs afterwards."""
+        if self.recall_finished():
+            with self.running.locked(wait=True):
+                self.running.start_all()
+            return
+        with self.serving():
+            with self.supervised():
+                if not self._promotion.leaves:
+                    self.expand()
+                    if self.goal.moves_leader and self._promotion.replicas > 1:
+                        self.transfer(2)
+                    self.verify()
+                if self.goal.leave or self._promotion.leaves:
+                    self._leave()
+            self.finish()
 
-    @contextlib.contextmanager
+    def recall_finished(self) -> bool:
+        """Return True if an earlier run has reached this goal. The summary then becomes the summary of that run."""
+        self._load()
+        done = None if self.cluster is None else self.cluster.promotion
+        if done is None or not done.finished or done.report is None:
+            return False
+        if not done.leaves and (self.goal.leave or self.goal.replicas > done.replicas):
+            return False
+        self.summary.say(f"the promotion of {self.workdir} is finished already")
+        self.summary.recall(done.report)
+        return True
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """Promote the directory, and start this machine's processes. No other run can begin during the body.
+
+        An error leaves a cluster that serves running, and gets notes that say how to go on. An interrupt stops a local
+        cluster that this run has started.
+        """
+        self._load()
+        source = self._promote()
+        with self._describe(source).exclusive("promotion.lock", "another command is promoting a directory into"):
+            try:
+                with self._pin:
+                    self._begin()
+                    self._start()
+                    yield
+            except BaseException as error:
+                with uninterrupted():
+                    self._after(error)
+                raise
+
+    @contextmanager
     def supervised(self) -> Iterator[Supervisor]:
         """Restart processes that die while the body runs, record that in the summary, and resume the operation."""
         restarted = self.summary.facts.setdefault("restarted", [])
@@ -89,287 +175,414 @@ class MigrationRun:
 
         plain = self.waiter
         with Supervisor(self.running, told, self.summary.detail).watching() as supervisor:
-            self.supervisor = supervisor
+            self._supervisor = supervisor
             self.waiter = replace(plain, sleep=supervisor.sleep)
             try:
                 yield supervisor
             finally:
-                self.supervisor, self.waiter = None, plain
+                self._supervisor, self.waiter = None, plain
 
     def retrying(self, operation: Callable[[], _T]) -> _T:
-        """Run a repeatable operation. Inside `supervised`, run it again after each restart."""
-        return operation() if self.supervisor is None else self.supervisor.retrying(operation)
+        """Run a repeatable operation until it succeeds, or until the stage has not advanced for the time to wait."""
+        while True:
+            try:
+                return operation() if self._supervisor is None else self._supervisor.retrying(operation)
+            except (Unavailable, RetryError) as error:
+                if isinstance(error, NotTrusted) or self.summary.stalled_s() >= self.waiter.wait_s:
+                    raise
+            time.sleep(4 * POLL_S)
 
-    def run(self, *, meta_roots: int, replicas: int) -> None:
-        """Run every stage except `stop`."""
-        if (self.directory / "cluster.json").exists() and status(str(self.workdir)).mode in ("seeded", "cluster"):
-            raise PreconditionFailed(
-                f"{self.directory} already holds its cluster",
-                hint=f"nokv cluster up --db {shlex.quote(str(self.directory))}",
-            )
-        self.promote()
-        self.control(meta_roots)
-        self.serve()
-        if replicas > 1:
-            self.stores(replicas - 1)
-        with self.supervised():
-            if replicas > 1:
-                self.expand()
-                self.transfer(2)
-            with self.summary.stage("verify", "every key on every replica, and through the client") as details:
-                self.replica_digests()
-                seen = self.retrying(self.compare_with_seed)
-                details.update(keys=seen.keys, bytes=seen.bytes)
+    @contextmanager
+    def _stage(self, name: str, title: str) -> Iterator[dict[str, object]]:
+        with self.summary.stage(name, title) as details:
+            yield details
+            self.failpoints.hit(name)
 
-    def promote(self) -> bool:
-        """Run `plan` and `init`, and note what the seed holds. Return False if an earlier run has promoted it."""
-        mode = status(str(self.workdir)).mode
-        if mode in ("seeded", "cluster"):
-            self.summary.say(f"{self.workdir} is {mode} already: plan and init are done")
-        else:
-            self.plan()
-            self.init()
-        if mode != "cluster":
-            seed = nokv.open(self.workdir, create=False, read_only=True, mode="seeded")
-            with DirectoryRows(seed) as store:
-                left_behind = set(store.families()) - set(promoted_families(seed))
-                self.seed_digest = lasting_digest(store, sorted(left_behind))
-            self.summary.facts["digest_before"] = self.seed_digest.digest
-        return mode not in ("seeded", "cluster")
+    # -- before the cluster serves ------------------------------------------------------------------------------------
+    def _load(self) -> None:
+        self.summary.is_repeated = status(str(self.workdir)).mode == CLUSTER
+        self.cluster = begun_cluster(str(self.workdir), str(self.directory), self.goal.destination)
+        self.was_running = bool(self.running_names())
 
-    def compare_with_seed(self) -> ContentDigest:
-        """Return the digest of what a client reads. Raise PreconditionFailed if the seed held something else."""
-        cluster = self.running
-        with ClusterRows.connect(
-            cluster.coordinator_addresses, timeout_s=30.0, tls_dir=cluster.client_tls_dir
-        ) as store:
-            seen = lasting_digest(store)
-        self.summary.facts["client_digest"] = seen.digest
-        if self.seed_digest is not None and seen.digest != self.seed_digest.digest:
-            raise PreconditionFailed(
-                f"the cluster's {seen.keys:,} keys differ from the directory's {self.seed_digest.keys:,}"
-            )
-        return seen
-
-    def plan(self) -> None:
-        with self.summary.stage("plan", "may the directory be promoted? (read-only)") as details:
-            found = plan(str(self.workdir), leave_behind=self.leave_behind)
-            details.update(mode=found.mode, eligible=found.eligible, blockers=[b.name for b in found.blockers])
-            if not found.eligible and found.mode != "preparing":
-                first = found.blockers[0]
-                raise PreconditionFailed(f"{self.workdir}: {first.name}: {first.detail}", hint=first.hint)
-
-    def init(self) -> None:
-        with self.summary.stage("init", "promote it in place: no data is rewritten") as details:
-            result = init(
-                str(self.workdir),
-                store_id=STORE,
-                region_id=REGION,
-                peer_id=PEER,
-                leave_behind=self.leave_behind,
-                say=self.summary.detail,
-            )
-            details.update(outcome=result.outcome, mode=result.mode, snapshot_files=result.snapshot_files)
-
-    def control(self, meta_roots: int) -> None:
-        with self.summary.stage("control", f"{meta_roots} meta-roots and a coordinator") as details:
-            self.cluster = LocalCluster.create(
-                self.directory, meta_roots=meta_roots, coordinators=1, stores=1, seed=self.workdir
-            )
-            for role in ("meta-root", "coordinator"):
-                names = [record.name for record in self.cluster.role(role)]
-                for name in names:
-                    self.cluster.start(name, wait=False)
-                self.cluster.wait_ready(names)
-                details[role] = len(names)
-            details["coordinator_address"] = self.cluster.coordinator_addresses[0]
-
-    def serve(self) -> None:
-        with self.summary.stage("serve", "store-1 serves the promoted directory") as details:
-            record = self.running.start("store-1")
-            leader = leader_soon(record.address, REGION, self.waiter)
-            members = leader.region.peers if leader.region is not None else ()
-            self.summary.facts["membership_before"] = [
-                {"peer_id": p.peer_id, "store_id": p.store_id, "role": p.role.value} for p in members
-            ]
-            details.update(address=record.address, leader_peer=leader.leader_peer_id)
-
-    def stores(self, count: int) -> None:
-        with self.summary.stage("stores", f"{count} empty stores join") as details:
-            names = [self.running.add_store().name for _ in range(count)]
-            for name in names:
-                self.running.start(name, wait=False)
-            self.running.wait_ready(names)
-            details["started"] = ", ".join(names)
-
-    def targets(self) -> list[Target]:
-        return [Target(r.id, r.id * 100 + 1, r.address) for r in self.running.role("store") if r.id != STORE]
-
-    def expand(self, replicas: int | None = None) -> None:
-        targets = self.targets()[: None if replicas is None else replicas - 1]
-        with self.summary.stage("expand", "to one replica per store") as details:
-            result = self.retrying(
-                lambda: expand(
-                    self.running.get("store-1").address,
-                    REGION,
-                    targets,
-                    command=self.command,
-                    tls=load_tls(self.running.client_tls_dir),
-                    waiter=self.waiter,
-                    log=RolloutLog(str(self.workdir)),
+    def _promote(self) -> Source | None:
+        """Make the directory a seed. Return its place in the destination, unless that was chosen before."""
+        if self.cluster is not None:
+            return None
+        goal, workdir, source = self.goal, str(self.workdir), None
+        LocalCluster.resized([], {"meta-root": goal.meta_roots, "coordinator": 1})  # This refuses a wrong number.
+        if goal.destination is not None:
+            with self._stage("check", "can the cluster take the directory? (read-only)") as details:
+                source = check_destination(goal.destination, workdir, goal.replicas, leave=goal.leave)
+                details.update(store=source.store_id, address=source.advertised, replicas=source.replicas)
+        mode = status(workdir).mode
+        if mode == STANDALONE:
+            self._check_plan()
+        LocalCluster.prepare_directory(self.directory)
+        if mode in (STANDALONE, PREPARING):
+            with self._stage("init", "promote it in place: no data is rewritten") as details:
+                result = init(
+                    workdir,
+                    store_id=None if source is None else source.store_id,
+                    leave_behind=goal.leave_behind,
+                    planned=self.plan,
+                    failpoints=self.failpoints,
                     say=self.summary.detail,
-                    part_bytes=self.part_bytes,
                 )
+                details.update(outcome=result.outcome, mode=result.mode, snapshot_files=result.snapshot_files)
+        return source
+
+    def _check_plan(self) -> None:
+        with self._stage("plan", "may the directory be promoted? (read-only)") as details:
+            found = self.plan = self.plan or plan(str(self.workdir), leave_behind=self.goal.leave_behind)
+            details.update(mode=found.mode, eligible=found.eligible, blockers=[b.name for b in found.blockers])
+            for warning in found.warnings:
+                self.summary.detail(f"warning: {warning}")
+            if not found.eligible:
+                first = found.blockers[0]
+                error = PreconditionFailed(f"{self.workdir}: {first.name}: {first.detail}", hint=first.hint)
+                error.add_note(f"the directory is kept; once it can be promoted, resume with: {self.command}")
+                raise error
+
+    def _describe(self, source: Source | None) -> LocalCluster:
+        if source is not None:
+            self.cluster = source.describe(self.directory, self.workdir)
+        elif self.cluster is None:
+            goal, replicas = self.goal, self.goal.replicas or USUAL_REPLICAS
+            self.cluster = LocalCluster.create(
+                self.directory,
+                meta_roots=goal.meta_roots,
+                stores=max(goal.stores, replicas),
+                seed=self.workdir,
+                options={"coordinator": ["--replicas", str(replicas)]} if goal.automatic_placement else None,
+                promotion=Promotion(os.path.realpath(self.workdir), replicas),
             )
-            self.summary.facts["membership_after"] = result.membership_after
-            details.update(replicas=len(result.membership_after))
-            if result.parts:
-                details.update(parts=result.parts, bytes=result.bytes)
+        return self.cluster
+
+    def _begin(self) -> None:
+        """Record what is asked for, and add the stores that are missing for it."""
+        cluster = self.running
+        with cluster.locked(wait=True):
+            promotion = cluster.promotion or Promotion(os.path.realpath(self.workdir), replicas_of(cluster))
+            replicas = self.goal.replicas or promotion.replicas
+            cluster.promotion = replace(promotion, replicas=replicas, finished=False)
+            cluster.save()
+            while cluster.outside is None and len(cluster.role("store")) < replicas:
+                cluster.add_store()
+        if promotion.report is not None and "digest_before" in promotion.report:
+            self.summary.facts["digest_before"] = promotion.report["digest_before"]
+        if promotion.report is not None and promotion.leaves:
+            self.summary.recall(promotion.report, continues=True)
+
+    def _start(self) -> None:
+        cluster = self.running
+        if self._promotion.leaves:
+            if self._source is not None and self._regions_on_source(self.retrying(self.control.state)):
+                self._start_processes([self._source])
+            return
+        if cluster.outside is None:
+            with self._stage("control", "start the meta-roots and the coordinator") as details:
+                for role in ("meta-root", "coordinator"):
+                    self._start_processes(cluster.role(role))
+                    details[role] = len(cluster.role(role))
+                details["coordinator_address"] = cluster.coordinator_addresses[0]
+        is_new = status(str(self.workdir)).mode == SEEDED
+        with self._stage("serve", f"store-{self._source_id} serves the promoted directory") as details:
+            details.update(self._serve(is_new=is_new))
+        if others := [record for record in cluster.role("store") if record.id != self._source_id]:
+            with self._stage("stores", "start the other stores") as details:
+                self._start_processes(others, is_new=is_new)
+                details["started"] = ", ".join(record.name for record in others)
+
+    def _serve(self, *, is_new: bool) -> dict[str, object]:
+        cluster, source = self.running, self._source
+        assert source is not None
+        if is_new and source.state != "running":
+            keep_original(str(self.workdir))
+        pinned_ts = self.retrying(lambda: self.control.pin(self._promotion.pinned_ts))
+        self._pin.enter_context(self.control.pinned(pinned_ts))
+        self._record(replace(self._promotion, pinned_ts=pinned_ts))
+        # A region that has other voters already needs their stores.
+        self._start_processes([source] if is_new else cluster.role("store"), is_new=is_new and cluster.outside is None)
+        leader, region = self.retrying(self._first_region)
+        self.summary.facts["membership_before"] = membership(region)
+        self.retrying(self._read_as_client)
+        tls = ", tls_dir=..." if cluster.client_tls_dir else ""
+        self.summary.announce(
+            f'programs may connect now: nokv.connect("{",".join(cluster.coordinator_addresses)}"{tls})'
+        )
+        return {"address": source.address, "leader_peer": leader.leader_peer_id}
+
+    def _start_processes(self, records: list[ProcessRecord], *, is_new: bool = False) -> None:
+        """Start those that do not run, and wait for all. The stores of a new cluster must also use all formats."""
+        cluster, tls = self.running, self.control.tls
+        names = [record.name for record in records if not cluster.is_run_by_others(record)]
+        with cluster.locked(wait=True):
+            for name in names:
+                if cluster.get(name).state != "running":
+                    cluster.start(name, wait=False)
+        cluster.wait_ready(names, max(self.waiter.wait_s, WAIT_S))
+        for record in records if is_new else ():
+            self.waiter.until(partial(awaited_format, record.name, record.address, tls))
+
+    def _read_as_client(self) -> None:
+        with nokv.connect(self.control.coordinators, tls_dir=self.running.client_tls_dir) as db:
+            for name in db.families():
+                db.family(name).get(b"")
+
+    # -- while it serves ----------------------------------------------------------------------------------------------
+    def expand(self) -> None:
+        """Give every region its replicas. A source that is to leave does not count as one."""
+        replicas = self._promotion.replicas
+        if replicas == 1 and not self.goal.leave:
+            return
+        with self._stage("expand", f"copy the data until it has {replicas} replicas") as details:
+            while self.retrying(lambda: self._expand_next(details)):
+                pass
+            self.summary.facts["membership_after"] = membership(self.retrying(self._first_region)[1])
+            details["replicas"] = replicas
+
+    def _expand_next(self, details: dict[str, object]) -> bool:
+        """Expand the first region that lacks replicas, with all its parts. Return False if there is none."""
+        state = self.control.state()
+        lacking = [route.region for route in state.routes if self._missing_voters(route.region) > 0]
+        if not lacking:
+            return False
+        leader, region = self.control.leader(state, lacking[0])
+        if self._missing_voters(region) <= 0:
+            raise Unavailable(f"the new members of region {region.region_id} are not in the rooted log yet")
+        result = expand(
+            leader.address,
+            region.region_id,
+            targets_in(region, self._targets(state, region, leader.used_bytes)),
+            command=self.command,
+            tls=self.control.tls,
+            waiter=self.waiter,
+            log=RolloutLog(str(self.workdir), failpoints=self.failpoints),
+            say=self.summary.detail,
+            show=self.summary.progress,
+            part_bytes=self.part_bytes,
+        )
+        if result.parts:
+            details.update(parts=result.parts, bytes=result.bytes)
+        return True
+
+    def _missing_voters(self, region: Region) -> int:
+        staying = [peer for peer in voters_of(region) if not (self.goal.leave and peer.store_id == self._source_id)]
+        return self._promotion.replicas - len(staying)
+
+    def _targets(self, state: ClusterState, region: Region, size: int) -> list[Target]:
+        """Return the stores that are to get a vote in the region. Those that have a learner come first."""
+        voting = {peer.store_id for peer in voters_of(region)}
+        if self.running.outside is None:
+            targets = [Target(one.id, one.id * 100 + 1, one.address) for one in self.running.role("store")]
+        else:
+            count = self._promotion.replicas - (self._source_id in voting and not self.goal.leave)
+            first_id = self.control.call(state, lambda calls: calls.alloc_id(count))
+            targets = [
+                Target(store_id, peer_id, state.store(store_id).store.address)
+                for peer_id, store_id in enumerate(choose_stores(state, self._source_id, count, size), first_id)
+            ]
+        targets = [target for target in targets if target.store_id not in voting]
+        targets.sort(key=lambda target: region.peer_on(target.store_id) is None)
+        return targets[: self._missing_voters(region)]
 
     def transfer(self, store_id: int) -> None:
+        """Let a local store lead the first region, if it has a replica of it."""
         record = self.running.get(f"store-{store_id}")
-        with self.summary.stage("transfer-leader", f"to {record.name}") as details:
-            result = self.retrying(
-                lambda: transfer_leader(
-                    self.running.get("store-1").address,
-                    REGION,
-                    store_id * 100 + 1,
-                    command=f"nokv migrate transfer-leader --addr {record.address} --peer {store_id * 100 + 1}",
+
+        def transfer(details: dict[str, object]) -> None:
+            leader, region = self._first_region()
+            if (peer := region.peer_on(store_id)) is not None:
+                result = transfer_leader(
+                    leader.address,
+                    region.region_id,
+                    peer.peer_id,
+                    command=self.command,
                     target_address=record.address,
                     waiter=self.waiter,
-                    log=RolloutLog(str(self.workdir)),
+                    log=RolloutLog(str(self.workdir), failpoints=self.failpoints),
                     say=self.summary.detail,
+                    tls=self.control.tls,
                 )
-            )
-            details.update(leader_before=result["leader_before"], leader=result["leader"])
+                details.update(leader_before=result["leader_before"], leader=result["leader"])
 
-    def replica_digests(self) -> dict[str, ReplicaDigest]:
-        """Return the digest that each store computes for its replica. Raise PreconditionFailed if they differ."""
-        found = self.retrying(self._replica_digests)
-        self.summary.facts["digests"] = found
-        if len({d["digest"] for d in found.values()}) != 1:
-            raise PreconditionFailed(f"replicas differ: { {n: d['digest'] for n, d in found.items()} }")
-        return found
+        with self._stage("transfer-leader", f"to {record.name}") as details:
+            self.retrying(lambda: transfer(details))
 
-    def _replica_digests(self) -> dict[str, ReplicaDigest]:
-        first = self.running.get("store-1").address
-        leader_soon(first, REGION, self.waiter)
-        with AdminClient(first) as store:
-            regions = [region.region_id for region in sorted(store.hosted_regions(), key=attrgetter("start_key"))]
-        applied = {region_id: leader_soon(first, region_id, self.waiter).applied_index for region_id in regions}
-        found: dict[str, ReplicaDigest] = {}
-        for record in self.running.role("store"):
-            with AdminClient(record.address) as store:
-                answers = [store.digest(region_id, index) for region_id, index in applied.items()]
-            digests = " ".join(answer.digest for answer in answers)
-            found[record.name] = {
-                "digest": f"sha256:{hashlib.sha256(digests.encode()).hexdigest()}" if answers[1:] else digests,
-                "keys": sum(answer.keys for answer in answers),
-                "bytes": sum(answer.bytes for answer in answers),
-                "applied_index": answers[0].applied_index,
+    def verify(self, also: Callable[[dict[str, object]], None] = lambda _details: None) -> None:
+        """Compare every replica with the original, and run the caller's own check. Raises PreconditionFailed."""
+        facts = self.summary.facts
+        with self._stage("verify", "compare every key on every replica") as details:
+            with self._original() as original:
+                found = Verification(self.control, original, self.waiter.left(), self.summary.progress)
+                self.retrying(found.run)
+            details.update(keys=found.compared.keys, bytes=found.compared.size, regions=found.regions)
+            details.update(regions_without_original=found.regions_without_original, cut_off_ms=found.cut_off_ms)
+            facts["digests"] = {
+                f"store-{store_id}": {
+                    "digest": f"sum64:{one.visible.value:016x}",
+                    "keys": one.visible.keys,
+                    "bytes": one.visible.size,
+                    "applied_index": one.applied_index,
+                }
+                for store_id, one in sorted(found.stores.items())
             }
-        return found
+            self.summary.announce(f"every replica has the same {found.compared.keys:,} keys")
+            if found.shows_original:
+                facts["client_digest"] = facts["digest_before"]
+                self.summary.announce("a client reads exactly what the directory held")
+            self.retrying(lambda: also(details))
+            self._pin.close()
+        self._record(replace(self._promotion, report=self.summary.as_dict(), leaves=self.goal.leave))
 
-    def check_client_digest(self, seen: ContentDigest) -> None:
-        """Raise PreconditionFailed unless every replica of a cluster without named families has this digest."""
-        self.summary.facts["client_digest"] = seen.digest
-        for name, found in self.summary.facts["digests"].items():
-            if found["digest"] != seen.digest:
-                raise PreconditionFailed(
-                    f"{name} holds {found['keys']} keys, the client reads {seen.keys}: they differ"
-                )
+    @contextmanager
+    def _original(self) -> Iterator[nokv.DB | None]:
+        """Yield the original if there is one. A thread computes its digest for the summary meanwhile."""
+        if not has_original(str(self.workdir), OsFiles()):
+            yield None
+            return
+        digest, cancelled = ContentDigest(), threading.Event()
+
+        def compute() -> None:
+            for _ in digest.add_directory(db, ["plain", *promoted_families(db)], ALL_EXPIRED_MS):
+                if cancelled.is_set():
+                    return
+
+        with open_original(str(self.workdir)) as db, ThreadPoolExecutor(1, "nokv-digest") as thread:
+            try:
+                computed = thread.submit(compute)
+                yield db
+                self.summary.progress("digest of the original", 0, 0)
+                computed.result()
+            finally:
+                cancelled.set()
+        self.summary.facts["digest_before"] = digest.digest
+
+    def _leave(self) -> None:
+        control, store_id = self.control, self._source_id
+
+        def drain() -> None:
+            goal = Goal(leaving=store_id, replicas=self._promotion.replicas)
+            with_witness(
+                control.coordinators,
+                control.tls,
+                lambda witness: Repair(witness, goal, self.waiter.wait_s, self.summary.detail).run(),
+            )
+
+        def retire() -> None:
+            if (state := control.state()).store(store_id).liveness != "tombstone":
+                control.call(state, lambda calls: calls.publish(StoreLeft(store_id)))
+
+        with self._stage("leave", f"drain and remove store-{store_id}"):
+            self.retrying(drain)
+            self.failpoints.hit("drained")
+            with self.running.locked(wait=True):
+                self.running.stop_all()
+                self.running.records = []
+                self.running.save()
+            self.retrying(retire)
+            self.summary.facts["membership_after"] = membership(self.retrying(self._first_region)[1])
+
+    # -- the end ------------------------------------------------------------------------------------------------------
+    def finish(self) -> None:
+        """Remove the original, and record that the goal is reached."""
+        remove_original(str(self.workdir), OsFiles())
+        self._record(replace(self._promotion, report=self.summary.as_dict(), finished=True))
 
     def stop(self) -> None:
         if self.cluster is not None:
-            with self.summary.stage("stop", "stop everything that was started") as details:
+            with (
+                self._stage("stop", "stop everything that was started") as details,
+                self.cluster.locked(wait=True),
+            ):
                 details["killed"] = ", ".join(self.cluster.stop_all()) or "none"
 
+    def _after(self, error: BaseException) -> None:
+        cluster = self.running
+        serves = status(str(self.workdir)).mode == CLUSTER
+        is_cancelled = isinstance(error, KeyboardInterrupt) and cluster.outside is None
+        if not self.was_running and (is_cancelled or not serves):
+            self.stop()
+        if names := self.running_names():
+            down = shlex.join(["nokv", "cluster", "down", "--db", str(self.directory)])
+            error.add_note(f"still running: {', '.join(names)} (to stop: {down})")
+        error.add_note(f"the progress is kept; resume with: {self.command}")
 
-def begun_cluster(workdir: str, directory: str) -> LocalCluster | None:
-    """Return the cluster that an earlier call described in `directory`, or None if there is none.
+    # -- what exists --------------------------------------------------------------------------------------------------
+    @property
+    def running(self) -> LocalCluster:
+        if self.cluster is None:
+            raise InvariantError("the cluster was not described yet")
+        return self.cluster
 
-    Raise PreconditionFailed if `workdir` and `directory` do not belong together.
+    @cached_property
+    def control(self) -> ControlPlane:
+        given = () if self.goal.destination is None else self.goal.destination.coordinators
+        return ControlPlane([*given, *self.running.coordinator_addresses], load_tls(self.running.client_tls_dir))
+
+    @property
+    def _promotion(self) -> Promotion:
+        assert self.running.promotion is not None
+        return self.running.promotion
+
+    def _record(self, promotion: Promotion) -> None:
+        with self.running.locked(wait=True):
+            self.running.promotion = promotion
+            self.running.save()
+
+    @cached_property
+    def _source_id(self) -> int:
+        return status(str(self.workdir)).store_id
+
+    @property
+    def _source(self) -> ProcessRecord | None:
+        return next((record for record in self.running.role("store") if record.id == self._source_id), None)
+
+    def _regions_on_source(self, state: ClusterState) -> list[Region]:
+        return [route.region for route in state.routes if route.region.peer_on(self._source_id) is not None]
+
+    def _first_region(self) -> tuple[RegionStatus, Region]:
+        state = self.control.state()
+        if not state.routes:
+            raise Unavailable("the coordinator does not know the directory's region yet")
+        return self.control.leader(state, state.routes[0].region)
+
+    def running_names(self) -> list[str]:
+        records = () if self.cluster is None else self.cluster.records
+        return [record.name for record in records if record.state == "running"]
+
+
+def begun_cluster(workdir: str, directory: str, destination: Destination | None = None) -> LocalCluster | None:
+    """Return the cluster that an earlier run described in `directory`, or None if there is none.
+
+    Raise PreconditionFailed if the three do not belong together.
     """
     now = status(workdir)
     if not os.path.exists(os.path.join(directory, "cluster.json")):
-        if now.mode == "cluster":
+        if now.mode == CLUSTER:
             raise PreconditionFailed(f"{workdir} belongs to a cluster already", hint="name its directory with --dir")
-        if now.mode != "standalone" and (now.store_id, now.region_id, now.peer_id) != (STORE, REGION, PEER):
+        if now.mode != STANDALONE and destination is None and now.store_id != DEFAULT_IDS[0]:
             raise PreconditionFailed(f"{workdir} was promoted with ids of its own", hint=now.resume_hint)
         return None
     cluster = LocalCluster.load(directory)
-    served = [os.path.realpath(store.workdir) for store in cluster.role("store") if store.id == STORE]
-    if served != [os.path.realpath(workdir)] or now.mode == "standalone":
+    served = [store.workdir for store in cluster.role("store") if store.id == now.store_id]
+    served += [] if cluster.promotion is None else [cluster.promotion.workdir]
+    if os.path.realpath(workdir) not in map(os.path.realpath, served) or now.mode not in (SEEDED, CLUSTER):
         raise PreconditionFailed(f"{directory} holds another cluster", hint="name a new directory with --dir")
+    if destination is not None and cluster.outside is None:
+        hint = f"copy its keys instead: nokv copy {shlex.quote(directory)} nokv://{','.join(destination.coordinators)}"
+        raise PreconditionFailed(f"{workdir} belongs to the local cluster in {directory}", hint=hint)
+    given = set(() if destination is None else destination.coordinators)
+    if cluster.outside is not None and given.isdisjoint(cluster.coordinator_addresses):
+        joined = ",".join(cluster.coordinator_addresses)
+        hint = f"continue with: nokv migrate run --db {shlex.quote(workdir)} --to {joined}"
+        raise PreconditionFailed(f"{workdir} has joined the cluster at {joined}", hint=hint)
     return cluster
 
 
-def grow(
-    workdir: str,
-    directory: str,
-    *,
-    stores: int,
-    replicas: int,
-    meta_roots: int,
-    leave_behind: tuple[str, ...] = (),
-    say: Callable[[str], None],
-    summary: Summary | None = None,
-) -> LocalCluster:
-    """Promote `workdir` into a running cluster in `directory`, and return the cluster when all replicas are equal.
-
-    A second call resumes an interrupted one. An error or an interrupt stops the cluster if this call has started it.
-    The stages are recorded in `summary`, whose progress messages then go to `say`.
-    """
-    sigterm_is_interrupt()
-    cluster = begun_cluster(workdir, directory)
-    os.makedirs(directory, exist_ok=True)  # find an unwritable directory before the promotion
-    waiter = Waiter(REPLICA_S, 0.05)
-    summary = summary or Summary("grow")
-    summary.say = lambda line: say(f"expand   {line.strip()}") if line.startswith("    part ") else None
-    job = MigrationRun(Path(workdir), Path(directory), summary, waiter=waiter, leave_behind=leave_behind)
-    job.command = shlex.join(["nokv", "migrate", "guide", "--db", workdir, "--dir", directory])
-    try:
-        if job.promote():
-            say(f"promote  {workdir} is region {REGION} on store {STORE}")
-    except PreconditionFailed as error:
-        shape = f"--replicas {replicas} --meta-roots {meta_roots}"
-        error.add_note(f"the directory is kept; once it can be promoted, resume with: {job.command} {shape}")
-        raise
-    if cluster is None:
-        options = {"coordinator": ["--replicas", str(replicas)]}
-        cluster = LocalCluster.create(directory, meta_roots=meta_roots, stores=stores, seed=workdir, options=options)
-    job.cluster = cluster
-    replicas = int(dict(pairwise(cluster.options.get("coordinator", []))).get("--replicas", replicas))  # as it began
-    with cluster.locked():
-        was_running = any(record.state == "running" for record in cluster.records)
-        try:
-            say(f"start    {', '.join(record.name for record in cluster.records)}")
-            with summary.stage("start", "all processes of the cluster") as details:
-                cluster.start_all()
-                details["coordinator_address"] = cluster.coordinator_addresses[0]
-            if others := cluster.role("store")[1:replicas]:
-                say(f"expand   the data goes to {', '.join(store.name for store in others)}")
-                job.expand(replicas)
-            with summary.stage("verify", "every key on every replica, and through the client") as details:
-                settled_status(cluster)
-                details["keys"] = _keys_of_equal_replicas(cluster)
-                say(f"verify   every replica has the same {details['keys']:,} keys")
-                if job.seed_digest is not None:
-                    job.compare_with_seed()
-                    say("verify   a client reads exactly what the directory held")
-        except BaseException as error:
-            error.add_note(f"the progress is kept; resume with: {job.command}")
-            if not was_running:
-                with uninterrupted():
-                    job.stop()
-            raise
-    return cluster
-
-
-def _keys_of_equal_replicas(cluster: LocalCluster) -> int:
-    """Return the number of keys in all regions. Raise PreconditionFailed unless the replicas of each are equal."""
-    found = check_regions(cluster.coordinator_addresses, 0, load_tls(cluster.client_tls_dir))
-    if not found["ok"]:
-        hint = f"nokv region check --db {shlex.quote(str(cluster.directory))}"
-        raise PreconditionFailed("the replicas could not be shown to be equal", hint=hint)
-    return sum(region["replicas"][0]["keys"] or 0 for region in found["regions"])
+def replicas_of(cluster: LocalCluster) -> int:
+    """Return the number of replicas with which the cluster's promotion has begun."""
+    if cluster.promotion is not None:
+        return cluster.promotion.replicas
+    asked = dict(pairwise(cluster.options.get("coordinator", []))).get("--replicas")
+    return USUAL_REPLICAS if asked is None else min(int(asked), len(cluster.role("store")))

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from nokv.errors import UsageError
-from nokv.local.cluster import LocalCluster
+from nokv.local.cluster import LocalCluster, Outside, Promotion
 from nokv.local.topology import first_region, load_topology, process_specs
 from nokv.migrate.status import status as migrate_status
+from nokv.rpc.tls import load_tls, split_address
+from nokv.server.addresses import check_listen
 
-__all__ = ["plan_cluster"]
+__all__ = ["plan_cluster", "plan_machine"]
 
 REPLICAS = 3
 """Default number of replicas per region."""
@@ -68,8 +71,40 @@ def plan_cluster(
         seed=seed,
         tls_dir=tls_dir,
         options=options,
+        promotion=Promotion(os.path.realpath(seed), size) if seed is not None and size > 1 else None,
     )
     return found, [(number, number * 100 + 1) for number in range(1, min(size, stores) + 1)]
+
+
+def plan_machine(
+    directory: str,
+    host: str,
+    *,
+    topology: str,
+    tls_dir: str | None,
+    insecure_listen: bool,
+    replicas: int | None,
+    auto_split: int | None,
+    auto_split_busy: int | None,
+    read_lease: bool,
+) -> LocalCluster:
+    """Describe the processes that a topology file places on `host`. Their cluster waits for a promoted directory."""
+    everywhere = process_specs(load_topology(topology))
+    plan = [spec for spec in everywhere if split_address(spec.address)[0] == host]
+    if not plan:
+        hosts = ", ".join(dict.fromkeys(split_address(spec.address)[0] for spec in everywhere))
+        raise UsageError(f"{topology} has no process on {host}", hint=f"one of: {hosts}")
+    check_listen(plan[0].address, load_tls(tls_dir) is not None or insecure_listen)
+    stores = sum(spec.role == "store" for spec in everywhere)
+    common = ["--config", os.path.abspath(topology), *["--insecure-listen"] * insecure_listen]
+    options = {
+        "meta-root": common,
+        "coordinator": [*common, "--replicas", str(replicas or min(REPLICAS, stores))],
+        "store": common + _store_options(auto_split, auto_split_busy, read_lease),
+    }
+    coordinators = [spec.address for spec in everywhere if spec.role == "coordinator"]
+    outside = Outside(coordinators, os.path.abspath(tls_dir) if tls_dir else "")
+    return LocalCluster.describe_new(Path(directory).absolute(), plan, options=options, outside=outside)
 
 
 def _store_options(auto_split: int | None, auto_split_busy: int | None, read_lease: bool) -> list[str]:

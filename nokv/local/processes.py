@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping
 
 from nokv._platform import LINUX
 
-__all__ = ["identify", "is_alive", "send_signal", "sigterm_is_interrupt", "uninterrupted", "wait_gone"]
+__all__ = ["identify", "is_alive", "page_faults", "send_signal", "sigterm_is_interrupt", "uninterrupted", "wait_gone"]
 
 POLL_S = 0.02
 
@@ -38,6 +38,18 @@ def identify(pid: int) -> str:
         ended = fields[0] in (b"Z", b"X") and int(fields[17]) <= 1
         return "" if ended else f"{boot}:{int(fields[19])}"
     return _start_time(pid, os.environ | {"TZ": "UTC0", "LC_ALL": "C"})
+
+
+def page_faults(pid: int) -> int:
+    """Return a number that rises while the process reads mapped files or fills its memory, or 0 if it is unknown."""
+    if not LINUX:
+        return 0
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
+    return int(fields[7]) + int(fields[9])
 
 
 def _start_time(pid: int, environment: Mapping[str, str]) -> str:

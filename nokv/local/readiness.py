@@ -9,20 +9,21 @@ from nokv.control import FORMATS
 from nokv.errors import NoKVError
 from nokv.rpc.tls import Tls, split_address
 
-__all__ = ["awaited_format", "probe"]
+__all__ = ["awaited_format", "connect_error", "probe"]
 
 
-def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float = 1.0) -> str:
+def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float = 1.0, needs_quorum: bool = True) -> str:
     """Return "" if the process is ready, and otherwise one line that says what it is waiting for.
 
-    A NoKVError is returned as that line instead of being raised.
+    A NoKVError is returned as that line instead of being raised. Without `needs_quorum`, the process need not have
+    found the other machines yet.
     """
     if role == "dashboard":
-        return _listens(address, timeout_s)
+        return connect_error(address, timeout_s)
     try:
         if role == "meta-root":
             with RootAdmin(address, timeout_s=timeout_s, tls=tls) as root:
-                return "" if root.status().leader_id else "no leader elected yet"
+                return "" if root.status().leader_id or not needs_quorum else "no leader elected yet"
         if role == "etcd":
             from nokv.local.etcd_status import member_waits_for
 
@@ -30,7 +31,7 @@ def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float =
         if role == "coordinator":
             with CoordinatorAdmin(address, timeout_s=timeout_s, tls=tls) as coordinator:
                 status = coordinator.status()
-                return "" if status.lease_holder or status.lease.holder else "no lease yet"
+                return "" if status.lease_holder or status.lease.holder or not needs_quorum else "no lease yet"
         with AdminClient(address, timeout_s=timeout_s, tls=tls) as store:
             state = store.execution_status().restart.state
             return "" if state == "ready" else f"restart posture {state or 'unknown'}"
@@ -45,7 +46,8 @@ def awaited_format(name: str, address: str, tls: Tls | None) -> str:
     return next((f"{name} has not heard yet that {one} is on" for one in FORMATS if one not in enabled), "")
 
 
-def _listens(address: str, timeout_s: float) -> str:
+def connect_error(address: str, timeout_s: float) -> str:
+    """Return "" if a process listens at `address`, and otherwise the reason why it cannot be reached."""
     try:
         socket.create_connection(split_address(address), timeout_s).close()
     except OSError as error:

@@ -31,7 +31,9 @@ def cluster_status(found: LocalCluster) -> ClusterStatus:
         "problems": [],
         "warnings": [],
     }
-    if found.role("coordinator"):
+    if found.outside is not None:
+        payload = {**payload, **cluster(found.coordinator_addresses, load_tls(found.client_tls_dir))}
+    elif found.role("coordinator"):
         overview = cluster(
             found.coordinator_addresses,
             load_tls(found.client_tls_dir),
@@ -51,6 +53,8 @@ def cluster_status(found: LocalCluster) -> ClusterStatus:
     if "running" in states.values():
         starts = [f"nokv cluster start {name} --db {directory}" for name in states if states[name] == "dead"]
         payload["next"] = starts or payload.get("next", [])
+    elif found.outside is not None:
+        payload["next"] = [f"nokv cluster up --db {directory}"] if states else payload["next"]
     else:
         payload["problems"] = ["no process of this cluster runs"]
         payload["next"] = [f"nokv cluster up --db {directory}"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator
+from typing import cast
 
 from nokv.local.reports import RunFacts, RunReport, StageRow
 
@@ -12,11 +13,27 @@ __all__ = ["Summary"]
 
 
 class Summary:
-    """Records the stages of a run. `say(line)` is called with progress messages while a stage runs."""
+    """Records the stages of a run, and reports them to `say(line)` and to `show(label, bytes done, total)`.
 
-    def __init__(self, title: str, say: Callable[[str], None] = lambda _line: None) -> None:
+    A `brief` summary says one line for each stage and each announcement, and no details."""
+
+    def __init__(
+        self,
+        title: str,
+        say: Callable[[str], None] = lambda _line: None,
+        show: Callable[[str, int, int], None] = lambda _label, _done, _total: None,
+        *,
+        brief: bool = False,
+    ) -> None:
         self.title = title
         self.say = say
+        self.is_repeated = False
+        """True if the directory was in a cluster before this run, so that a summary of its promotion may exist."""
+        self._show = show
+        self._brief = brief
+        self._recalled: RunReport | None = None
+        self._most_done = 0
+        self._advanced = time.monotonic()
         self.started = time.time()
         self._clock = time.monotonic()
         self.stages: list[StageRow] = []
@@ -29,8 +46,9 @@ class Summary:
         details: dict[str, object] = {}
         record: StageRow = {"name": name, "title": title, "ok": False, "duration_s": 0.0, "details": details}
         self.stages.append(record)
-        begin = time.monotonic()
-        self.say(f"\n=== {len(self.stages)}. {name}: {title}")
+        begin = self._advanced = time.monotonic()
+        self.say(f"{name:<8} {title}" if self._brief else f"\n=== {len(self.stages)}. {name}: {title}")
+        self.progress(name, 0, 0)
         try:
             yield details
             record["ok"] = True
@@ -52,13 +70,37 @@ class Summary:
 
     def detail(self, line: str) -> None:
         """Print a progress message for the current stage."""
-        self.say(f"    {line}")
+        if not self._brief:
+            self.announce(line)
+
+    def announce(self, line: str) -> None:
+        """Print a result of the current stage."""
+        self.say(f"{self.stages[-1]['name']:<8} {line}" if self._brief else f"    {line}")
+
+    def progress(self, label: str, done: int, total: int) -> None:
+        """Show how far the current stage is. A count begins with `done` at 0. Any thread may call this."""
+        if done > self._most_done:
+            self._advanced = time.monotonic()
+        self._most_done = max(self._most_done, done) if done else 0
+        self._show(label, done, total)
+
+    def stalled_s(self) -> float:
+        """Return the time since a stage has begun or advanced. Work that is only repeated does not count."""
+        return time.monotonic() - self._advanced
+
+    def recall(self, report: RunReport, *, continues: bool = False) -> None:
+        """Take over the stages and facts of an earlier run. Unless this one `continues` it, its times stay too."""
+        self.stages = list(report["stages"])
+        self.facts.update(cast(RunFacts, {k: v for k, v in report.items() if k in RunFacts.__annotations__}))
+        self._recalled = None if continues else report
 
     @property
     def ok(self) -> bool:
         return not self.error and all(stage["ok"] for stage in self.stages)
 
     def as_dict(self) -> RunReport:
+        if self._recalled is not None and self.ok:
+            return self._recalled
         return {
             "title": self.title,
             "ok": self.ok,
@@ -66,5 +108,5 @@ class Summary:
             "started_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self.started)),
             "duration_s": round(time.monotonic() - self._clock, 3),
             **self.facts,
-            "stages": self.stages,
+            "stages": list(self.stages),
         }

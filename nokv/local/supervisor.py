@@ -5,7 +5,7 @@ recorded ports. `retrying` runs an idempotent operation, and repeats it if a res
 `sleep` raises `Disturbed`, so the operation never waits for work that the dead process had accepted.
 
 Only the thread that created the supervisor may call `retrying`, `kill`, `start` and `sleep`. While the supervisor is
-watching, no other code may start or kill the cluster's processes.
+watching, other code must hold the cluster's lock to start or stop a process.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from typing import TypeVar
 
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
-from nokv.local.cluster import LocalCluster
+from nokv.local.cluster import LocalCluster, ProcessRecord
 
 __all__ = ["Disturbed", "Supervisor"]
 
 POLL_S = 0.1
-RESTARTS_MAX = 10  # per process; beyond this, the process itself is assumed to be broken
+RESTARTS_MAX = 10  # per process and window; beyond this, the process itself is assumed to be broken
+RESTARTS_WINDOW_S = 3600.0
 AFTERMATH_S = 20.0  # operations may still fail during the election and lease change after a restart
 
 _T = TypeVar("_T")
@@ -52,6 +53,7 @@ class Supervisor:
         self._failure: BaseException | None = None
         self._seen = 0  # number of restarts when the current operation began
         self._last_restart = float("-inf")
+        self._restart_times: dict[str, list[float]] = {}
         self.restarts: list[str] = []
 
     @contextmanager
@@ -68,20 +70,28 @@ class Supervisor:
         if self._failure is not None:
             raise self._failure
         with self._lock:
-            for record in self._cluster.records:
-                if record.name in self._held or not record.pid:
-                    continue
-                if not processes.wait_gone(record.pid, record.identity, 0.0):
-                    continue
-                if self.restarts.count(record.name) >= RESTARTS_MAX:
-                    raise Unavailable(
-                        f"{record.name} died {RESTARTS_MAX + 1} times: not started again", hint=f"read {record.log}"
-                    )
-                self._say(f"{record.name} died: starting it again")
-                self._cluster.start(record.name, wait=False)
-                self.restarts.append(record.name)
-                self._last_restart = time.monotonic()
-                self._on_restart(record.name)
+            if self._dead():
+                with self._cluster.locked(wait=True):  # Another command may have stopped or restarted them.
+                    for record in self._dead():
+                        self._restart(record)
+
+    def _dead(self) -> list[ProcessRecord]:
+        started = [record for record in self._cluster.records if record.pid and record.name not in self._held]
+        return [record for record in started if processes.wait_gone(record.pid, record.identity, 0.0)]
+
+    def _restart(self, record: ProcessRecord) -> None:
+        now = time.monotonic()
+        recent = [then for then in self._restart_times.get(record.name, ()) if now - then < RESTARTS_WINDOW_S]
+        if len(recent) >= RESTARTS_MAX:
+            raise Unavailable(
+                f"{record.name} died {RESTARTS_MAX + 1} times: not started again", hint=f"read {record.log}"
+            )
+        self._say(f"{record.name} died: starting it again")
+        self._cluster.start(record.name, wait=False)
+        self.restarts.append(record.name)
+        self._restart_times[record.name] = [*recent, now]
+        self._last_restart = now
+        self._on_restart(record.name)
 
     def kill(self, name: str) -> bool:
         """Kill a process, and keep it down until `start` is called. Return False if it was dead already."""

@@ -8,7 +8,8 @@
 
 Addresses are read at every start. Regions are read only once, to bootstrap the cluster; after that, routes come from
 the coordinator. A key is text, `hex:...` or `base64:...`, and an empty key or `-` means unbounded. "pd" is another name
-for "coordinator". An unknown field is an error.
+for "coordinator". Its "standbys" are the addresses of further coordinators, which `nokv cluster up` starts. An unknown
+field is an error.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ class CoordinatorSection(msgspec.Struct, forbid_unknown_fields=True):
     docker_addr: str = ""
     work_dir: str = ""
     docker_work_dir: str = ""
+    standbys: list[str] = []
 
 
 class StoreSection(msgspec.Struct, forbid_unknown_fields=True):
@@ -171,6 +173,7 @@ def check_processes(found: Topology, path: str) -> None:
     named: list[tuple[str, RootPeer | CoordinatorSection | StoreSection]] = [
         *((f"meta-root {peer.node_id}", peer) for peer in found.meta_root.peers),
         ("the coordinator", found.coordinator),
+        *((f"coordinator {n}", CoordinatorSection(addr)) for n, addr in enumerate(found.coordinator.standbys, 2)),
         *((f"store {store.store_id}", store) for store in found.stores),
     ]
     wrong: list[str] = []
@@ -281,6 +284,7 @@ def process_specs(found: Topology) -> list[ProcessSpec]:
     check_processes(found, "the topology file")
     plan = [ProcessSpec("meta-root", peer.node_id, peer.addr, peer.work_dir) for peer in found.meta_root.peers]
     plan.append(ProcessSpec("coordinator", 1, found.coordinator.addr, found.coordinator.work_dir))
+    plan += [ProcessSpec("coordinator", *standby) for standby in enumerate(found.coordinator.standbys, 2)]
     return plan + [ProcessSpec("store", store.store_id, store.addr, store.work_dir) for store in found.stores]
 
 

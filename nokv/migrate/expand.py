@@ -18,8 +18,9 @@ from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.migrate.checkpoint import Rollout
+from nokv.migrate.meter import CopyMeter, ShowProgress
 from nokv.migrate.parts import PART_BYTES, Parts, progress, targets_in
-from nokv.migrate.reports import Member, TargetOutcome
+from nokv.migrate.reports import Member, TargetOutcome, membership
 from nokv.migrate.rollout import RolloutLog, Target, checked_status, disagree, format_target
 from nokv.operator.leader import Waiter, leader_soon, leader_status, with_leader
 from nokv.operator.move import check_room
@@ -49,11 +50,6 @@ class ExpandResult:
     """The size of these parts on the leader's disk."""
 
 
-def membership(region: Region | None) -> list[Member]:
-    peers = region.peers if region is not None else ()
-    return [{"peer_id": p.peer_id, "store_id": p.store_id, "role": p.role.value} for p in peers]
-
-
 def expand(
     address: str,
     region_id: int,
@@ -64,6 +60,7 @@ def expand(
     log: RolloutLog | None = None,
     resolve: Callable[[int], str] | None = None,
     say: Say = _silent,
+    show: ShowProgress = lambda _label, _done, _total: None,
     tls: Tls | None = None,
     dry_run: bool = False,
     part_bytes: int = PART_BYTES,
@@ -72,7 +69,8 @@ def expand(
 
     `command` is the command line that resumes an interrupted call. With `dry_run`, every target is checked and the
     result says what would happen. `resolve(store_id)` returns the address of a target that has none. A promoted
-    directory of more than `part_bytes` is split, and all its regions get the targets. 0 turns that off.
+    directory of more than `part_bytes` is split, and all its regions get the targets. 0 turns that off. A wait
+    ends only if no data has arrived at any target for the waiter's time.
     """
     waiter = waiter or Waiter()
     log = log or RolloutLog(None)
@@ -95,6 +93,8 @@ def expand(
             result.targets.append({"store_id": target.store_id, "peer_id": target.peer_id, "outcome": effect})
     if dry_run:
         return result
+    total_bytes = sum(_missing_bytes(target, before, parts) for target in targets)
+    waiter = replace(waiter, progress=CopyMeter([one.address for one in targets], total_bytes, show, tls).arrived)
     names = tuple(format_target(target) for target in targets)
     log.write(Rollout("expand-rollout-started", region_id, command, names))
     for together in [targets] if parts else [[target] for target in targets]:

@@ -1,7 +1,8 @@
 """Failpoints at which a test can stop a migration. Production code passes `NO_FAILPOINTS`.
 
 The command line reads them from NOKV_FAILPOINT as `name:kill` or `name:error`, separated by commas. The names are the
-milestones and stages of `checkpoint.py`. With the prefix `before-`, the failure comes before the step.
+milestones and stages of `checkpoint.py`. With the prefix `before-`, the failure comes before the step. Each stage of
+`nokv migrate run` has one at its end too.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ from nokv.migrate.checkpoint import (
     save_checkpoint,
 )
 from nokv.migrate.failpoints import NO_FAILPOINTS, Failpoints
-from nokv.migrate.plan import families_to_promote, plan
+from nokv.migrate.plan import Plan, families_to_promote, plan
 from nokv.migrate.seed import SEED_DIRECTORY, export_seed, load_seed, verify_seed
 from nokv.raftstore.lifecycle import bootstrap
 from nokv.region import Peer, Region
@@ -72,6 +72,7 @@ def init(
     region_id: int | None = None,
     peer_id: int | None = None,
     leave_behind: Sequence[str] = (),
+    planned: Plan | None = None,
     files: Files | None = None,
     executor: Executor | None = None,
     failpoints: Failpoints = NO_FAILPOINTS,
@@ -81,14 +82,15 @@ def init(
 
     Ids that are left out keep their earlier values, or default to DEFAULT_IDS. The cluster serves all named families
     except those in `leave_behind`. Raises PreconditionFailed if `plan` finds a blocker or the ids differ from those of
-    an earlier run, and Locked if another process has the directory open.
+    an earlier run, and Locked if another process has the directory open. `planned` is the caller's own result of
+    `plan`, which saves a pass over the data unless the directory has been written since.
     """
     files = files if files is not None else OsFiles()
     require_directory(files, workdir)
     found = read_mode(workdir, files)
     record = _ids(workdir, found, store_id, region_id, peer_id)
     if found.mode == STANDALONE:
-        _refuse_blockers(workdir, files, leave_behind)
+        _refuse_blockers(workdir, files, leave_behind, planned)
     elif found.mode not in (PREPARING, SEEDED):
         raise ModeError(
             f"{workdir} is {found.mode}: it already serves",
@@ -131,8 +133,8 @@ def _ids(workdir: str, found: ModeRecord, store: int | None, region: int | None,
     return ModeRecord(PREPARING, wanted[0], wanted[1], wanted[2])
 
 
-def _refuse_blockers(workdir: str, files: Files, leave_behind: Sequence[str]) -> None:
-    blockers = plan(workdir, files=files, leave_behind=leave_behind).blockers
+def _refuse_blockers(workdir: str, files: Files, leave_behind: Sequence[str], planned: Plan | None) -> None:
+    blockers = plan(workdir, files=files, leave_behind=leave_behind, earlier=planned).blockers
     if blockers:
         raise PreconditionFailed(
             f"{workdir} cannot be promoted: {blockers[0].name}: {blockers[0].detail}", hint=blockers[0].hint

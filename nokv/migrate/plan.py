@@ -63,15 +63,20 @@ class Plan:
     """Named families that hold data and that the cluster will not serve."""
     families: list[str] = field(default_factory=list)
     """Named families that the cluster will serve."""
+    sequence: int = 0
+    """The sequence number of the directory's last write."""
 
     def as_dict(self) -> dict[str, object]:
         return asdict(self)
 
 
-def plan(workdir: str, *, files: Files | None = None, leave_behind: Sequence[str] = ()) -> Plan:
+def plan(
+    workdir: str, *, files: Files | None = None, leave_behind: Sequence[str] = (), earlier: Plan | None = None
+) -> Plan:
     """Check a directory without changing it. Raises NotFound if it does not exist, and OSError if it cannot be read.
 
-    `leave_behind` names families that stay in this directory and are not served by the cluster.
+    `leave_behind` names families that stay in this directory and are not served by the cluster. If an `earlier`
+    plan has accepted the same data, its sizes are not checked or warned about again.
     """
     files = files if files is not None else OsFiles()
     require_directory(files, workdir)
@@ -101,7 +106,7 @@ def plan(workdir: str, *, files: Files | None = None, leave_behind: Sequence[str
         check_seed_names(workdir, files)
     except UsageError as error:
         answer.blockers.append(Blocker("incompatible-state", str(error), error.hint))
-    _look_inside(answer, files, leave_behind)
+    _look_inside(answer, files, leave_behind, earlier)
     _judge_families(answer, leave_behind)
     return _finish(answer)
 
@@ -128,7 +133,7 @@ def _lock_is_free(workdir: str, files: Files) -> bool:
     return True
 
 
-def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str]) -> None:
+def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlier: Plan | None) -> None:
     try:
         with open_for_reading(answer.workdir, answer.mode, files) as db:
             stats = db.stats()
@@ -140,7 +145,9 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str]) -> Non
             answer.families = families_to_promote(db, leave_behind)
             left = [name for name in _named_families(db) if name not in answer.families]
             answer.families_left_behind = [name for name in left if family_in_use(db, name)]
-            too_large, warnings = check_sizes(db, answer.families)
+            answer.sequence = db.sequence
+            is_checked = earlier is not None and earlier.eligible and earlier.sequence == db.sequence
+            too_large, warnings = ("", []) if is_checked else check_sizes(db, answer.families)
     except (Locked, Busy) as error:
         answer.blockers.append(Blocker("locked", str(error), error.hint))
         return

@@ -8,8 +8,8 @@ from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.migrate.checkpoint import Rollout
-from nokv.migrate.expand import membership
-from nokv.migrate.reports import PeerChange
+from nokv.migrate.remaining import StoreRegions
+from nokv.migrate.reports import PeerChange, membership
 from nokv.migrate.rollout import RolloutLog, checked_status, members_of, with_address
 from nokv.operator.leader import Waiter, leader_status, with_leader
 from nokv.raftstore.membership.plan import check_majority, plan_removal, successor
@@ -56,11 +56,12 @@ def remove_peer(
     say: Callable[[str], None] = lambda _line: None,
     tls: Tls | None = None,
     dry_run: bool = False,
+    cluster: str = "COORDINATOR",
 ) -> PeerChange:
     """Remove a peer. It is safe to repeat, and `address` may be the store that loses its replica.
 
     With `dry_run`, only `effect` is filled in. Raises PreconditionFailed, with nothing changed, for the leader, for the
-    last voter, and if no majority of the remaining voters is available.
+    last voter, and if no majority of the remaining voters is available. `cluster` is the value of --db in advice.
     """
     waiter = waiter or Waiter()
     log = log or RolloutLog(None)
@@ -72,7 +73,7 @@ def remove_peer(
     result: PeerChange = {"region_id": region_id, "peer_id": peer_id, "membership_before": membership(before.region)}
     if dry_run:
         return {**result, "dry_run": True, "effect": effect, "command": command}
-    present = before.region.peer(peer_id) is not None
+    peer = before.region.peer(peer_id)
     address = before.address  # the leader stays; the store that was named may be the one that leaves
     log.write(Rollout("remove-peer-started", region_id, with_address(command, address), current=str(peer_id)))
 
@@ -97,7 +98,10 @@ def remove_peer(
 
     waiter.until(waits_for)
     log.advance(stage="remove-peer-finished", last_finished=f"remove-peer {peer_id}")
-    return {**result, "membership_after": membership(after.region), "outcome": "removed" if present else "already"}
+    others = StoreRegions.at(after.address, cluster, tls)
+    if remaining := others.replicas_on(peer.store_id) if peer else others.after_removal(region_id):
+        result["remaining"] = remaining
+    return {**result, "membership_after": membership(after.region), "outcome": "removed" if peer else "already"}
 
 
 def _kept_by_target(address: str, region_id: int, peer_id: int, say: Callable[[str], None], tls: Tls | None) -> str:

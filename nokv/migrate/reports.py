@@ -2,11 +2,24 @@
 
 from typing import Literal, TypedDict
 
+from nokv.region import Region
+
 
 class Member(TypedDict):
     peer_id: int
     store_id: int
     role: str
+
+
+def membership(region: Region | None) -> list[Member]:
+    peers = region.peers if region is not None else ()
+    return [{"peer_id": p.peer_id, "store_id": p.store_id, "role": p.role.value} for p in peers]
+
+
+class RegionMembers(TypedDict):
+    region_id: int
+    leads: bool
+    membership: list[Member]
 
 
 class PeerChange(TypedDict, total=False):
@@ -22,6 +35,7 @@ class PeerChange(TypedDict, total=False):
     dry_run: bool
     effect: str
     command: str
+    remaining: str
 
 
 class TargetOutcome(TypedDict):

@@ -22,6 +22,7 @@ from nokv.errors import PreconditionFailed
 from nokv.migrate.checkpoint import ROLLBACK_STARTED, Checkpoint, remove_checkpoint, save_checkpoint
 from nokv.migrate.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.migrate.inspect import open_for_reading
+from nokv.migrate.original import remove_original
 from nokv.migrate.seed import remove_seed
 from nokv.raftstore.lifecycle.rollback import changed_since_seed, forget_store
 from nokv.region import Peer
@@ -120,6 +121,7 @@ def _undo(
 
     def remove_snapshot() -> None:
         remove_seed(workdir, files)
+        remove_original(workdir, files)
         files.sync_dir(workdir)
 
     done: tuple[tuple[str, Callable[[], None]], ...] = (

@@ -16,8 +16,10 @@ from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import NoKVError
 from nokv.migrate.checkpoint import MILESTONES, ROLLBACK_STARTED, Checkpoint, load_checkpoint
+from nokv.migrate.original import has_original
 from nokv.migrate.plan import Plan, plan
-from nokv.migrate.reports import Member, RolloutStatus
+from nokv.migrate.remaining import StoreRegions
+from nokv.migrate.reports import Member, RegionMembers, RolloutStatus, membership
 
 if TYPE_CHECKING:
     from nokv.admin.blocking import AdminClient
@@ -49,6 +51,10 @@ class ClusterView:
     membership: tuple[Member, ...] = ()
     applied_index: int = 0
     applied_term: int = 0
+    regions: tuple[RegionMembers, ...] = ()
+    """All regions of this store, because a large directory is promoted in parts."""
+    remaining: str = ""
+    """What the last command has left to do in the other regions."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -76,6 +82,10 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
     rollout = None
     if checkpoint.rollout is not None:
         rollout = cast(RolloutStatus, {**asdict(checkpoint.rollout), "pending": checkpoint.rollout.pending})
+    hint = resume_hint(workdir, mode.mode, checkpoint, (mode.store_id, mode.region_id, mode.peer_id))
+    if has_original(workdir, files) and not (rollout and rollout["pending"]) and mode.mode == "cluster":
+        command = f"`{rollout['command']}`" if rollout else "the command that began it"
+        hint = f"the promotion is not finished: unless it still runs, run {command} again"
     return Status(
         workdir=workdir,
         mode=mode.mode,
@@ -83,7 +93,7 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
         store_id=mode.store_id,
         region_id=mode.region_id,
         peer_id=mode.peer_id,
-        resume_hint=resume_hint(workdir, mode.mode, checkpoint, (mode.store_id, mode.region_id, mode.peer_id)),
+        resume_hint=hint,
         rollout=rollout,
     )
 
@@ -119,13 +129,21 @@ def resume_hint(workdir: str, mode: str, checkpoint: Checkpoint, ids: tuple[int,
     return "serving; grow it: nokv migrate expand --addr STORE_ADDR --region REGION --target STORE:PEER@ADDR"
 
 
-def cluster_view(client: AdminClient, region_id: int) -> ClusterView:
-    """Ask the store for its state. If it does not answer, the error is part of the result."""
+def cluster_view(client: AdminClient, region_id: int, stage: str = "", cluster: str = "COORDINATOR") -> ClusterView:
+    """Ask the store for its state. If it does not answer, the error is part of the result.
+
+    `stage` is that of the last rollout, and `cluster` the value of --db in commands.
+    """
     try:
         found = client.region_status(region_id)
+        store = StoreRegions.ask(client, cluster)
     except NoKVError as error:
         return ClusterView(client.address, region_id, error=str(error))
     peers = found.region.peers if found.region is not None else ()
+    remaining = store.after_removal(region_id) if stage.startswith("remove-peer") or not found.hosted else ""
+    remaining = remaining or store.after_expansion()
+    if stage.startswith("transfer-leader"):
+        remaining = remaining or store.after_transfer(found.leader_store_id)
     return ClusterView(
         address=client.address,
         region_id=region_id,
@@ -135,9 +153,14 @@ def cluster_view(client: AdminClient, region_id: int) -> ClusterView:
         local_hosted=found.hosted,
         local_peer=found.local_peer_id,
         membership_size=len(peers),
-        membership=tuple({"peer_id": p.peer_id, "store_id": p.store_id, "role": p.role.value} for p in peers),
+        membership=tuple(membership(found.region)),
         applied_index=found.applied_index,
         applied_term=found.applied_term,
+        regions=tuple(
+            {"region_id": one.region_id, "leads": one.region_id in store.led, "membership": membership(one)}
+            for one in store.regions
+        ),
+        remaining=remaining,
     )
 
 
@@ -149,7 +172,7 @@ def with_view(now: Status, view: ClusterView | None) -> Status:
         if view.local_hosted and not view.leader_peer:
             hint = f"region {view.region_id} has no leader; find the missing members: nokv regions --db HOST:PORT"
             return replace(now, cluster=view, resume_hint=hint)
-        return replace(now, cluster=view)
+        return replace(now, cluster=view, resume_hint=view.remaining or now.resume_hint)
     stage, current = now.rollout["stage"], now.rollout["current"]
     members = {str(m["peer_id"]): m["role"] for m in view.membership}
     if stage.startswith("remove-peer"):
@@ -162,7 +185,8 @@ def with_view(now: Status, view: ClusterView | None) -> Status:
     if not done:
         return replace(now, cluster=view)
     name = f"{stage.removesuffix('-started').removesuffix('-pending').removesuffix('-hosted')} {current}".strip()
-    return replace(now, cluster=view, resume_hint=f"{name} was interrupted and is done; nothing to resume")
+    hint = f"{name} was interrupted and is done; {view.remaining or 'nothing to resume'}"
+    return replace(now, cluster=view, resume_hint=hint)
 
 
 @dataclass(slots=True, frozen=True)
@@ -207,6 +231,8 @@ def report(workdir: str, *, files: Files | None = None, cluster: ClusterView | N
     else:
         stage, summary = "cluster-active", f"store {now.store_id} of a cluster"
         steps = [now.resume_hint]
+    if cluster is None and now.mode == "cluster":
+        steps.append(f"check the other regions too: nokv migrate report --db {quote(workdir)} --addr STORE_ADDR")
     if cluster is not None and cluster.error:
         steps.append(f"the store at {cluster.address} does not answer: {cluster.error}")
     return Report(

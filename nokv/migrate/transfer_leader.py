@@ -8,6 +8,7 @@ from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import PreconditionFailed
 from nokv.migrate.checkpoint import Rollout
+from nokv.migrate.remaining import StoreRegions
 from nokv.migrate.reports import PeerChange
 from nokv.migrate.rollout import RolloutLog, checked_status, members_of, with_address
 from nokv.operator.leader import Waiter, leader_status, with_leader
@@ -57,10 +58,12 @@ def transfer_leader(
     say: Callable[[str], None] = lambda _line: None,
     tls: Tls | None = None,
     dry_run: bool = False,
+    cluster: str = "COORDINATOR",
 ) -> PeerChange:
     """Make the peer the leader. It is safe to repeat.
 
     With `target_address`, the target itself must confirm that it leads. With `dry_run`, only `effect` is filled in.
+    `cluster` is the value of --db in advice.
     """
     waiter = waiter or Waiter()
     log = log or RolloutLog(None)
@@ -103,4 +106,7 @@ def transfer_leader(
 
     waiter.until(waits_for)
     log.advance(stage="transfer-leader-finished", last_finished=f"transfer-leader {peer_id}")
+    peer = None if before.region is None else before.region.peer(peer_id)
+    if peer and (remaining := StoreRegions.at(address, cluster, tls).after_transfer(peer.store_id)):
+        result["remaining"] = remaining
     return {**result, "leader": peer_id, "outcome": "already" if before.leader_peer_id == peer_id else "transferred"}

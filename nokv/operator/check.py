@@ -8,7 +8,7 @@ no writes, all replicas are at the same entry anyway.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
@@ -37,13 +37,26 @@ def diverging_stores(digests: Mapping[int, str]) -> list[int]:
     return sorted(store_id for store_id, digest in digests.items() if digest != common)
 
 
-def check_regions(coordinators: list[str], region_id: int, tls: Tls | None = None) -> Check:
-    """Check one region, or all if `region_id` is 0. The result's `ok` is True if all were compared and are equal."""
+def check_regions(
+    coordinators: list[str],
+    region_id: int,
+    tls: Tls | None = None,
+    show: Callable[[str, int, int], None] = lambda _label, _done, _total: None,
+) -> Check:
+    """Check one region, or all if `region_id` is 0. The result's `ok` is True if all were compared and are equal.
+
+    `show` receives a label, the bytes that are checked, and their total.
+    """
     facts = gather(coordinators, tls=tls)
     regions = [region for region in facts.regions if region_id in (0, region.region_id)]
     if not regions:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
-    found = [_check(facts, region, tls) for region in regions]
+    sizes = [facts.sizes.get(region.region_id, (0, 0))[0] for region in regions]
+    found, done, total = [], 0, sum(sizes)
+    for region, size in zip(regions, sizes, strict=True):
+        show("checked", done, total)
+        found.append(_check(facts, region, tls))
+        done += size
     return {"ok": all(one["state"] == "equal" for one in found), "regions": found}
 
 

@@ -10,11 +10,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import pack_pairs_for_digest
+from nokv.mvcc.walks import walks
 
 if TYPE_CHECKING:
+    from nokv.engine.db import DB
     from nokv.transfer.bulk import BulkRows
 
-__all__ = ["ContentDigest", "lasting_digest"]
+__all__ = ["ALL_EXPIRED_MS", "ContentDigest", "lasting_digest"]
+
+ALL_EXPIRED_MS = (1 << 64) - 1
+"""A time by which every value with a time to live has expired."""
 
 
 class ContentDigest:
@@ -37,6 +42,21 @@ class ContentDigest:
             self._families.setdefault(family, ContentDigest()).add(entries)
         self.keys += len(entries)
         self.bytes += sum([len(key) + len(value) for key, value in entries])
+
+    def add_directory(self, db: DB, families: Iterable[str], expired_ms: int) -> Iterator[int]:
+        """Add these families of a directory that is not written, without the values that expire by `expired_ms`.
+
+        The work is done as the caller iterates. Each step reads one page, and yields the number of keys so far.
+        """
+        for name in families:
+            for walk in walks(db, db.sequence, db.family(name).id, expired_ms=expired_ms):
+                packed, count = walk.packed()
+                if count:
+                    family = self if name == "plain" else self._families.setdefault(name, ContentDigest())
+                    family._state.update(packed)
+                self.keys += count
+                self.bytes += len(packed) - 8 * count
+                yield self.keys
 
     def through(self, entries: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         """Yield the entries unchanged, and add each one to the digest."""

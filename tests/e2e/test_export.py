@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.local.migration import MigrationRun
+from nokv.local.migration import MigrationGoal, MigrationRun
 from nokv.local.summary import Summary
-from nokv.operator.leader import Waiter
 from tests.e2e.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
@@ -22,12 +21,11 @@ def test_a_cluster_exports_when_values_expire(tmp_path: Path) -> None:
     with nokv.open(tmp_path / "data") as db, db.write_batch() as batch:
         batch.put(b"otp", b"123456", expires_at_ms=late)
         batch.put(b"plain", b"1")
-    run = MigrationRun(tmp_path / "data", tmp_path / "cluster", Summary("test"), waiter=Waiter(60.0, 0.05))
+    run = MigrationRun(
+        tmp_path / "data", tmp_path / "cluster", Summary("test"), MigrationGoal(replicas=1, meta_roots=1)
+    )
     try:
-        run.plan()
-        run.init()
-        run.control(meta_roots=1)
-        run.serve()
+        run.run()
         at = ["--coordinator", run.running.coordinator_addresses[0]]
         ok("put", "later", "2", *at)
         ok("export", tmp_path / "all.jsonl", *at)

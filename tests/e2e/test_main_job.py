@@ -15,9 +15,9 @@ import nokv
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from nokv.local.demo import Ledger, Writer, verify_entries
-from nokv.local.migration import MigrationRun, leader_soon
+from nokv.local.migration import MigrationGoal, MigrationRun
 from nokv.local.summary import Summary
-from nokv.operator.leader import Waiter
+from nokv.operator.leader import leader_soon
 from tests.e2e.commands import ok
 from tests.support.waiting import until
 
@@ -41,15 +41,11 @@ def job(tmp_path: Path, source: Path) -> Iterator[tuple[MigrationRun, Ledger]]:
 
     ledger = Ledger()
     summary = Summary("test")
-    found = MigrationRun(tmp_path / "data", tmp_path / "cluster", summary, waiter=Waiter(60.0, 0.05))
+    found = MigrationRun(tmp_path / "data", tmp_path / "cluster", summary, MigrationGoal())
     load(source, found.workdir, ledger)
     try:
-        found.plan()
-        found.init()
-        found.control(meta_roots=3)
-        found.serve()
-        found.stores(2)
-        yield found, ledger
+        with found.serving():
+            yield found, ledger
     finally:
         if found.cluster is not None:
             found.cluster.stop_all()
@@ -80,8 +76,8 @@ def test_no_acknowledged_write_is_lost_whoever_dies(job: tuple[MigrationRun, Led
     finally:
         writer.halt()
     writer.stop()
-    digests = migration.replica_digests()
-    assert len(digests) == 3
+    migration.verify()
+    assert len(migration.summary.facts["digests"]) == 3
     client = nokv.connect(migration.running.coordinator_addresses, timeout_s=30.0)
     try:
         keys, _ = verify_entries(ledger, client.scan())
@@ -108,7 +104,7 @@ def test_a_target_that_dies_during_import_costs_nothing(job: tuple[MigrationRun,
         writer.halt()
     writer.stop()
     assert len(migration.summary.facts["membership_after"]) == 3
-    migration.replica_digests()
+    migration.verify()
 
 
 @pytest.mark.long(ci=True)
@@ -116,10 +112,10 @@ def test_membership_needs_no_coordinator(job: tuple[MigrationRun, Ledger], capsy
     """Expand, remove and expand again while the coordinator is dead. The replicas must be equal in the end."""
     migration, ledger = job
     migration.running.kill("coordinator-1")
-    migration.expand()
-    seed, third = (migration.running.get(name).address for name in ("store-1", "store-3"))
+    seed, second, third = (store.address for store in migration.running.role("store"))
+    ok("migrate", "expand", "--addr", seed, "--target", f"2:201@{second}", "--target", f"3:301@{third}")
     common = ["--addr", seed, "--region", "1", "--workdir", str(migration.workdir), "--json"]
-    migration.transfer(1)  # A slow sync may cause an election at any time.
+    ok("migrate", "transfer-leader", "--addr", seed, "--peer", 101)  # A slow sync may cause an election at any time.
     assert run(["migrate", "remove-peer", *common, "--peer", "301", "--target-addr", third]) == 0
     removed = json.loads(capsys.readouterr().out)
     assert [member["peer_id"] for member in removed["membership_after"]] == [101, 201]
@@ -139,7 +135,7 @@ def test_membership_needs_no_coordinator(job: tuple[MigrationRun, Ledger], capsy
     assert shown["cluster"]["leader_peer"] == 101
     assert shown["cluster"]["membership_size"] == 3
     migration.running.start("coordinator-1")
-    migration.replica_digests()
+    migration.verify()
     client = nokv.connect(migration.running.coordinator_addresses, timeout_s=30.0)
     try:
         verify_entries(ledger, client.scan())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from pathlib import Path
 
@@ -9,10 +10,10 @@ import pytest
 
 import nokv
 from nokv.admin.blocking import AdminClient
-from nokv.local.migration import MigrationRun
+from nokv.local.migration import MigrationGoal, MigrationRun
 from nokv.local.summary import Summary
-from nokv.operator.leader import Waiter
 from nokv.region import PeerRole
+from tests.e2e.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -35,25 +36,34 @@ def test_a_killed_leader_or_command_repeats_no_finished_part(tmp_path: Path) -> 
             elif len(reports) == 3:
                 raise KeyboardInterrupt
 
-    job = MigrationRun(tmp_path / "data", tmp_path / "cluster", Summary("test", said), waiter=Waiter(60.0, 0.02))
+    job = MigrationRun(tmp_path / "data", tmp_path / "cluster", Summary("test", said), MigrationGoal(meta_roots=1))
     job.part_bytes = 2 << 20
     try:
-        job.promote()
-        job.control(meta_roots=1)
-        job.serve()
-        job.stores(2)
-        with pytest.raises(KeyboardInterrupt):
+        with job.serving():
+            with pytest.raises(KeyboardInterrupt):
+                job.expand()
             job.expand()
-        job.expand()
+            job.verify()
         with AdminClient(job.running.get("store-3").address) as store:
             regions = store.hosted_regions()
         assert len(regions) == len(reports) >= 4
         assert all([peer.role for peer in region.peers] == [PeerRole.VOTER] * 3 for region in regions)
         assert "min left" in reports[0] and "min left" not in reports[-1]
-        assert len(job.replica_digests()) == 3
-        assert job.compare_with_seed().keys == 5999
+        assert len(job.summary.facts["digests"]) == 3
+        assert job.summary.stages[-1]["details"]["keys"] == 5999
         job.expand()
         assert len(regions) == len(reports)
         assert not (tmp_path / "data" / "seed-snapshot").exists()
+        _the_single_steps_name_the_other_parts(job, len(regions))
     finally:
         job.stop()
+
+
+def _the_single_steps_name_the_other_parts(job: MigrationRun, parts: int) -> None:
+    at = ("--workdir", job.workdir, "--addr", job.running.get("store-1").address)
+    ok("migrate", "transfer-leader", *at, "--peer", 201)
+    drain = f"nokv store drain 1 --db {job.running.coordinator_addresses[0]}"
+    removed = ok("migrate", "remove-peer", *at, "--peer", 101, "--confirm", "peer-101", "--target-addr", at[-1])
+    assert f"{parts - 1} other regions" in removed and drain in removed
+    report = json.loads(ok("migrate", "report", *at, "--json"))
+    assert len(report["cluster"]["regions"]) == parts - 1 and drain in report["next_steps"][0]

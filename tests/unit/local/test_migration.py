@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from nokv.cli.summary import write_summary
-from nokv.local.migration import ContentDigest
 from nokv.local.summary import Summary
+from nokv.transfer.digest import ContentDigest
 
 
 def test_summary(tmp_path: Path) -> None:

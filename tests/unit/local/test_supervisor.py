@@ -25,11 +25,13 @@ class FakeCluster(LocalCluster):
         self.started.append(name)
         record = self.get(name)
         record.pid, record.identity = 1, processes.identify(1)
+        self.save()
         return record
 
     def die(self, name: str) -> None:
         record = self.get(name)
         record.pid, record.identity = 1, "somebody else"
+        self.save()
 
 
 def test_a_dead_process_is_started_again_and_the_verb_resumes(tmp_path: Path) -> None:

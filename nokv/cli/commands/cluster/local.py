@@ -6,6 +6,7 @@ import functools
 import importlib
 import signal
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -21,7 +22,7 @@ from nokv.local.cluster import DASHBOARD, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 
 if TYPE_CHECKING:
-    from nokv.local.reports import ClusterStatus, EtcdStatus
+    from nokv.local.reports import ClusterStatus, EtcdStatus, ProcessRow
 
 __all__ = ["cluster", "status_text"]
 
@@ -37,6 +38,8 @@ COMMANDS = {
     "down": ("nokv.cli.commands.cluster.local:down", "Stop every process in order."),
 }
 DESCRIPTION = "cluster.json"
+LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed"})
+"""The options of `up` that --host excludes."""
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -95,9 +98,13 @@ def cluster() -> None:
     help="Take addresses, directories and the replicas of region 1 from this topology file.",
 )
 @click.option(
+    "--host", help="Run only the processes that --config places on this host, as one machine of a cluster without data."
+)
+@click.option("--insecure-listen", is_flag=True, help="With --host: allow a non-loopback address without TLS.")
+@click.option(
     "--tls-dir",
     type=click.Path(),
-    help="Use mutual TLS on all connections, with the certificate authority in this directory.",
+    help="Use mutual TLS with the authority in this directory. With --host, it holds this machine's certificate.",
 )
 @click.option("--dashboard", is_flag=True, help="Also serve the dashboard, a live web page about the cluster.")
 @click.option("--drills", is_flag=True, help="Serve the dashboard, and let it kill, pause and partition processes.")
@@ -113,12 +120,17 @@ def up(
 
     A larger --stores adds stores to an existing cluster. Without --seed, store-1 starts with one empty region that
     covers all keys, and the region is expanded to --replicas. The authority and the certificates in --tls-dir are
-    created if they are missing. Without --detach, the cluster runs until Ctrl-C.
+    created if they are missing. Without --detach, the cluster runs until Ctrl-C, and with --host its processes are
+    restarted if they die.
     """
     sigterm_is_interrupt()
     if dashboard or drills:
         importlib.import_module("nokv.dashboard.server")  # a missing extra is reported before anything starts
     given = {name for name in options if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
+    if (machine := _machine(directory, given, options, dashboard=dashboard or drills)) is not None:
+        _run_machine(machine, output, detach=detach)
+        return
+    del options["host"], options["insecure_listen"]
     etcd = int(options.pop("etcd") or 0)
     from nokv.local.status import settled_status
 
@@ -135,7 +147,10 @@ def up(
         found, members = plan_cluster(directory, given=given, **options)
     was_running = any(record.state == "running" for record in found.records)
     try:
-        if members is None:
+        if found.promotion is not None and not found.promotion.finished:
+            _promote(found, found.promotion.workdir, detach=detach)
+            _start_missing(found, given & {"stores", "etcd"}, options["stores"], etcd)
+        elif members is None:
             _start_missing(found, given, options["stores"], etcd)
         else:
             _start_new(found, members, etcd, seeded=options["seed"] is not None)
@@ -154,6 +169,58 @@ def up(
             _stop(found)
         raise
     _stop(found)
+
+
+def _promote(found: LocalCluster, seed: str, *, detach: bool) -> None:
+    """Replicate and verify the seed, or finish that."""
+    from nokv.cli.progress import ProgressLine
+    from nokv.local.migration import MigrationGoal, MigrationRun
+    from nokv.local.summary import Summary
+
+    command = f"nokv cluster up --db {quoted(found.directory)}" + " --detach" * detach
+    with ProgressLine() as line:
+        summary = Summary("nokv cluster up", line.say, line.update, brief=True)
+        MigrationRun(Path(seed), found.directory, summary, MigrationGoal(), command=command).run()
+
+
+def _machine(directory: str, given: set[str], options: dict[str, Any], *, dashboard: bool) -> LocalCluster | None:
+    """Return this machine's part of a larger cluster, or None if the command is about a local cluster."""
+    found = LocalCluster.load(directory) if (Path(directory) / DESCRIPTION).exists() else None
+    if options["host"] is None and (found is None or found.outside is None):
+        if options["insecure_listen"]:
+            raise UsageError("--insecure-listen needs --host")
+        return None
+    if wrong := sorted(given & LOCAL_ONLY) or ["dashboard"] * dashboard:
+        raise UsageError(f"--{wrong[0].replace('_', '-')} is for a whole cluster on this machine")
+    if found is not None and found.outside is None:
+        raise UsageError(f"{directory} holds a whole cluster", hint="leave out --host, or name a new directory")
+    if found is None and options["topology"] is None:
+        raise UsageError("--host needs the topology file", hint="--config FILE")
+    from nokv.local.plan import plan_machine
+
+    return found or plan_machine(directory, **{name: options[name] for name in options.keys() - LOCAL_ONLY})
+
+
+def _run_machine(found: LocalCluster, output: str, *, detach: bool) -> None:
+    """Start the processes without waiting for other machines. Unless `detach`, keep them running until a signal."""
+    from nokv.local.supervisor import POLL_S, Supervisor
+
+    try:
+        with found.locked():
+            found.start_all()
+        payload = {"directory": str(found.directory), "processes": found.describe()}
+        emit("cluster-machine", payload, output, lambda _: _processes_text(found.describe()))
+        if detach:
+            return
+        note("Ctrl-C stops this machine's processes")
+        supervisor = Supervisor(found, say=note)
+        while any(record.pid for record in found.records):  # `nokv cluster down` clears them.
+            time.sleep(POLL_S)
+            supervisor.check()
+    except KeyboardInterrupt:
+        if detach:
+            raise
+        _stop(found)
 
 
 def _start_new(found: LocalCluster, members: list[tuple[int, int]], etcd: int, *, seeded: bool) -> None:
@@ -184,7 +251,8 @@ def _start_missing(found: LocalCluster, given: set[str], stores: int, etcd: int)
         added += found.add_etcd(etcd) if etcd and not found.role("etcd") else []
         if added:
             note(f"adding {', '.join(added)}")
-        note(f"starting the stopped processes of the cluster in {found.directory}")
+        if any(record.state != "running" for record in found.records):
+            note(f"starting the stopped processes of the cluster in {found.directory}")
         found.start_all()
 
 
@@ -225,6 +293,11 @@ def _etcd_text(etcd: EtcdStatus, tls_dir: str | None) -> str:
     return f"\n\netcd leader   {etcd['leader'] or '-'}\n\nuse it:   {command}"
 
 
+def _processes_text(processes: list[ProcessRow]) -> str:
+    rows = [(p["name"], p["state"], p["pid"] or "-", p["address"], p["metrics_address"]) for p in processes]
+    return table(["name", "state", "pid", "address", "metrics"], rows)
+
+
 def status_text(payload: ClusterStatus) -> str:
     """Format a cluster's status, problems first."""
     from nokv.cli.commands.cluster.routes import peer_text
@@ -235,10 +308,7 @@ def status_text(payload: ClusterStatus) -> str:
     text += "".join(f"\n  next   {command}" for command in payload["next"])
     text += "".join(f"\nwarning  {risk}" for risk in risks(payload)) + "\n\n"
     if "processes" in payload:
-        rows = [
-            (p["name"], p["state"], p["pid"] or "-", p["address"], p["metrics_address"]) for p in payload["processes"]
-        ]
-        text += table(["name", "state", "pid", "address", "metrics"], rows)
+        text += _processes_text(payload["processes"])
     else:
         stores = [(s["id"], s["state"], s["address"], s["regions"], s["leaders"]) for s in payload["stores"]]
         text += table(["store", "state", "address", "regions", "leads"], stores)

@@ -11,6 +11,7 @@ from nokv.cli.confirm import ask_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.notation import typed_option
 from nokv.cli.output import bound, counted, emit, note, output_option
+from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import locate
 from nokv.cli.target import (
     POSITIVE,
@@ -209,7 +210,8 @@ def check(coordinators: list[str], region_id: int | None, output: str) -> None:
     """
     from nokv.operator.check import check_regions
 
-    payload = check_regions(coordinators, region_id or 0, current_tls())
+    with ProgressLine() as line:
+        payload = check_regions(coordinators, region_id or 0, current_tls(), line.update)
     emit("region-check", payload, output, _check_text)
     if not payload["ok"]:
         click.get_current_context().exit(1)

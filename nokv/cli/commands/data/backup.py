@@ -275,16 +275,9 @@ def restore(
     payload = {**_row(restored), "workdir": first}
     text = f"{workdir or directory} holds backup {payload['id']}"
     if directory:
-        from nokv.local.migration import grow
+        from nokv.cli.commands.directory.migrate_guide import grow
 
-        grown = grow(
-            first,
-            directory,
-            stores=stores or 3,
-            replicas=min(stores or 3, 3),
-            meta_roots=int(meta_roots or 3),
-            say=note,
-        )
+        grown = grow(first, directory, stores=stores or 3, meta_roots=int(meta_roots or 3))
         payload |= {"directory": directory, "coordinators": grown.coordinator_addresses}
         text += f"\nstop it:  nokv cluster down --db {quoted(directory)}"
     emit("backup-restore", payload, output, lambda _: text)

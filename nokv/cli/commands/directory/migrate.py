@@ -6,7 +6,7 @@ import functools
 import os
 import shlex
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
@@ -14,6 +14,7 @@ import click
 from nokv.cli.confirm import ask_name, confirm_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, note, output_option, table
+from nokv.cli.progress import ProgressLine
 from nokv.cli.target import (
     POSITIVE,
     coordinators_of,
@@ -23,7 +24,7 @@ from nokv.cli.target import (
     tls_option,
     workdir_option,
 )
-from nokv.errors import NotFound, Unavailable, UsageError
+from nokv.errors import NoKVError, NotFound, Unavailable, UsageError
 
 if TYPE_CHECKING:
     from nokv.migrate.failpoints import Failpoints
@@ -59,7 +60,7 @@ COMMANDS = {
     ),
     "run": (
         "nokv.cli.commands.directory.migrate_run:run",
-        "Run all steps on this machine, and write a summary.",
+        "Run all steps, here or into a running cluster.",
     ),
 }
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -107,7 +108,9 @@ def plan(workdir: str, leave_behind: tuple[str, ...], output: str) -> int:
     """Check whether a directory can be promoted. If not, list the blockers and exit with code 4. Changes nothing."""
     from nokv.migrate.plan import plan as make_plan
 
-    found = make_plan(workdir, leave_behind=leave_behind)
+    with ProgressLine() as line:
+        line.update("plan")
+        found = make_plan(workdir, leave_behind=leave_behind)
     emit("migrate-plan", found.as_dict(), output, lambda _: _plan_text(found))
     return 0 if found.eligible else 4
 
@@ -164,15 +167,17 @@ def init(
         found = make_plan(workdir, leave_behind=leave_behind)
         emit("migrate-plan", found.as_dict(), output, lambda _: _plan_text(found))
         return 0 if found.eligible else 4
-    result = promote(
-        workdir,
-        store_id=store_id,
-        region_id=region_id,
-        peer_id=peer_id,
-        leave_behind=leave_behind,
-        failpoints=failpoints(),
-        say=note,
-    )
+    with ProgressLine() as line:
+        line.update("init")
+        result = promote(
+            workdir,
+            store_id=store_id,
+            region_id=region_id,
+            peer_id=peer_id,
+            leave_behind=leave_behind,
+            failpoints=failpoints(),
+            say=line.say,
+        )
     emit(
         "migrate-init",
         result.as_dict(),
@@ -192,14 +197,27 @@ def runtime_options(function: _F) -> _F:
     )(function)
 
 
-def _view(addr: str | None, region_id: int) -> ClusterView | None:
+def _view(addr: str | None, region_id: int | None, now: Status) -> ClusterView | None:
     if addr is None:
         return None
     from nokv.admin.blocking import AdminClient
     from nokv.migrate.status import cluster_view
 
     with AdminClient(addr, tls=current_tls()) as store:
-        return cluster_view(store, region_id)
+        stage = now.rollout["stage"] if now.rollout else ""
+        return cluster_view(store, region_id or now.region_id or 1, stage, _cluster_of(now.workdir))
+
+
+def _cluster_of(workdir: str | None) -> str:
+    """Return the coordinators that a store's directory records, or a placeholder, for a command in a hint."""
+    from nokv.raftstore.localmeta import LocalMeta
+    from nokv.transfer.directory import open_directory
+
+    if workdir is not None:
+        with suppress(NoKVError), open_directory(workdir, write=False) as db:
+            if (meta := LocalMeta.find(db)) is not None and meta.coordinators():
+                return ",".join(meta.coordinators())
+    return "COORDINATOR"
 
 
 def _view_text(view: ClusterView | None) -> str:
@@ -214,6 +232,7 @@ def _view_text(view: ClusterView | None) -> str:
         f"\nlocal hosted  {view.local_hosted}"
         f"\nmembership    {view.membership_size}: {members}"
         f"\napplied       index {view.applied_index}, term {view.applied_term}"
+        f"\nregions       {len(view.regions)} on this store, which leads {sum(one['leads'] for one in view.regions)}"
     )
 
 
@@ -230,7 +249,7 @@ def status(workdir: str, addr: str | None, region_id: int | None, output: str) -
     from nokv.migrate.status import with_view
 
     now = make_status(workdir)
-    found = with_view(now, _view(addr, region_id or now.region_id or 1))
+    found = with_view(now, _view(addr, region_id, now))
 
     def human(p: Status) -> str:
         text = lines(p.as_dict(), "workdir", "mode", "milestone", "store_id", "region_id", "peer_id")
@@ -253,8 +272,7 @@ def report(workdir: str, addr: str | None, region_id: int | None, output: str) -
     from nokv.migrate.status import report as make_report
     from nokv.migrate.status import status as make_status
 
-    region = region_id or make_status(workdir).region_id or 1
-    found = make_report(workdir, cluster=_view(addr, region))
+    found = make_report(workdir, cluster=_view(addr, region_id, make_status(workdir)))
 
     def human(p: Report) -> str:
         text = lines(p.as_dict(), "workdir", "mode", "stage", "summary", "ready_for_init", "ready_for_serve")
@@ -287,7 +305,7 @@ def rollout_options(function: _F) -> _F:
             type=click.FloatRange(0),
             default=30.0,
             show_default=True,
-            help="Seconds to wait for the change to take effect; 0 does not wait.",
+            help="Seconds to wait for the change while it does not advance; 0 does not wait.",
         ),
         click.option("--workdir", type=click.Path(), help="Record progress in this promoted directory's checkpoint."),
         click.option(
@@ -366,7 +384,7 @@ def expand(
     """Add replicas to a region, one at a time. If the command is interrupted, run it again.
 
     Each new replica joins as a learner, receives a snapshot, and votes only once its store hosts the region. A large
-    promoted directory goes to all targets in parts, and --wait applies to each part.
+    promoted directory goes to all targets in parts.
     """
     from nokv.migrate.expand import expand as run_expand
     from nokv.migrate.parts import PART_BYTES
@@ -390,7 +408,7 @@ def expand(
 
         return str(first_answer(coordinators, ask))
 
-    with _resumable(command):
+    with _resumable(command), ProgressLine() as line:
         result = run_expand(
             addr,
             region_id,
@@ -399,7 +417,8 @@ def expand(
             resolve=resolve if coordinators else None,
             dry_run=dry_run,
             part_bytes=part_mib << 20,
-            **_tools(workdir, wait_s, poll_s),
+            show=line.update,
+            **_tools(workdir, wait_s, poll_s) | {"say": line.say},
         )
     if dry_run:
         effect = "; ".join(f"{t['store_id']}:{t['peer_id']} {t['outcome']}" for t in result.targets)
@@ -463,14 +482,14 @@ def _change_peer(
     output: str,
     peer_id: int,
     target_addr: str,
-    **_: Any,
+    coordinators: list[str],
 ) -> None:
     extra = [*(("--workdir", workdir) if workdir else ()), *(("--target-addr", target_addr) if target_addr else ())]
     command = _rerun(subcommand, "--addr", addr, "--region", str(region_id), "--peer", str(peer_id), *extra)
-    tools = _tools(workdir, wait_s, poll_s)
+    tools = _tools(workdir, wait_s, poll_s) | {"cluster": ",".join(coordinators) or _cluster_of(workdir)}
     with _resumable(command):
         payload = act(addr, region_id, peer_id, command=command, target_address=target_addr, dry_run=dry_run, **tools)
-    emit(f"migrate-{subcommand}", payload, output, _dry if dry_run else lambda p: lines(p, *shown))
+    emit(f"migrate-{subcommand}", payload, output, _dry if dry_run else lambda p: lines(p, *shown, "remaining"))
 
 
 @click.command("transfer-leader")

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from nokv.cli.commands.directory.migrate import leave_option
 from nokv.cli.confirm import ask_name, at_terminal, confirm_option, dry_run_option, name_of
 from nokv.cli.output import counted, emit, note, output_option, quoted
+from nokv.cli.progress import ProgressLine
 from nokv.cli.summary import artifacts_option, check_artifacts, write_summary
 from nokv.cli.target import workdir_option
 from nokv.errors import PreconditionFailed, UsageError
+from nokv.local.processes import sigterm_is_interrupt
 from nokv.local.summary import Summary
 
-__all__ = ["cluster_beside", "guide"]
+if TYPE_CHECKING:
+    from nokv.local.cluster import LocalCluster
+    from nokv.migrate.plan import Plan
+
+__all__ = ["cluster_beside", "grow", "guide"]
 
 REPLICAS = click.IntRange(1, 9)
 
@@ -64,19 +72,19 @@ def guide(
 
     The cluster keeps running afterwards. If the command is interrupted, run it again to resume.
     """
-    from nokv.local.migration import begun_cluster, grow
+    from nokv.local.migration import MigrationGoal, MigrationRun, begun_cluster, replicas_of
 
     directory = directory or cluster_beside(workdir)
     begun = begun_cluster(workdir, directory)
-    standalone = _plan(workdir, leave_behind)
+    planned = _plan(workdir, leave_behind)
     asks = at_terminal() and not (confirm or dry_run)
     if begun is not None:
-        replicas = len(begun.role("store"))
+        replicas = replicas or replicas_of(begun)
     elif replicas is None and asks:
         note("With 3 replicas the cluster survives the loss of a store.")
         replicas = click.prompt("How many replicas?", default=3, type=REPLICAS, err=True)
     replicas = replicas or 3
-    if standalone and place is None and asks:
+    if planned is not None and place is None and asks:
         beside = cluster_beside(workdir).removesuffix(".cluster") + ".backups"
         place = beside if click.confirm(f"Make a backup in {beside} first?", default=True, err=True) else None
     effect = (
@@ -88,30 +96,46 @@ def guide(
         emit("migrate-guide", {**payload, "effect": effect}, output, lambda p: f"would do: {effect}")
         return
     ask_name(name_of(workdir), confirm, effect)
+    goal = MigrationGoal(
+        replicas=replicas, meta_roots=int(meta_roots), leave_behind=leave_behind, automatic_placement=True
+    )
+    words = ["nokv", "migrate", "guide", "--db", workdir, "--dir", directory]
+    command = shlex.join(words + [word for name in leave_behind for word in ("--leave-behind", name)])
+    sigterm_is_interrupt()
     with _summarized(Path(artifacts)) as summary:
-        if standalone and place is not None:
-            _save(workdir, place)
-        grown = grow(
-            workdir,
-            directory,
-            stores=replicas,
-            replicas=replicas,
-            meta_roots=int(meta_roots),
-            leave_behind=leave_behind,
-            say=note,
-            summary=summary,
-        )
-    addresses = grown.coordinator_addresses
+        if planned is not None and place is not None:
+            summary.progress("backup", 0, 0)
+            summary.say(f"backup   {_save(workdir, place)} in {place}")
+        job = MigrationRun(Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command)
+        job.plan = planned
+        job.run()
+    addresses = job.running.coordinator_addresses
     text = f'\nfrom Python:  nokv.connect("{addresses[0]}")\nstop it:      nokv cluster down --db {quoted(directory)}'
     emit("migrate-guide", {**payload, "coordinators": addresses}, output, lambda _: text)
+
+
+def grow(workdir: str, directory: str, *, stores: int, meta_roots: int) -> LocalCluster:
+    """Promote a restored directory without questions or a summary, and return its running cluster."""
+    from nokv.local.migration import MigrationGoal, MigrationRun
+
+    goal = MigrationGoal(replicas=min(stores, 3), stores=stores, meta_roots=meta_roots, automatic_placement=True)
+    command = shlex.join(["nokv", "migrate", "guide", "--db", workdir, "--dir", directory])
+    command += f" --replicas {goal.replicas} --meta-roots {meta_roots}"
+    sigterm_is_interrupt()
+    with ProgressLine() as line:
+        summary = Summary(command, line.say, line.update, brief=True)
+        job = MigrationRun(Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command)
+        job.run()
+    return job.running
 
 
 @contextmanager
 def _summarized(artifacts: Path) -> Iterator[Summary]:
     """Write the summary however the body ends. A summary that cannot be written does not fail the promotion."""
-    summary = Summary("nokv migrate guide")
+    line = ProgressLine()
+    summary = Summary("nokv migrate guide", line.say, line.update, brief=True)
     try:
-        with summary.recording_errors():
+        with line, summary.recording_errors():
             yield summary
     finally:
         try:
@@ -123,16 +147,18 @@ def _summarized(artifacts: Path) -> Iterator[Summary]:
             note(f"summary  {artifacts / 'summary.json'} and summary.txt")
 
 
-def _plan(workdir: str, leave_behind: tuple[str, ...]) -> bool:
-    """Return True if the directory is still standalone. Raise PreconditionFailed if it cannot be promoted."""
+def _plan(workdir: str, leave_behind: tuple[str, ...]) -> Plan | None:
+    """Return the plan if the directory is still standalone. Raise PreconditionFailed if it cannot be promoted."""
     from nokv.migrate.plan import plan
     from nokv.migrate.status import status
 
     mode = status(workdir).mode
     if mode != "standalone":
         note(f"plan     {workdir} is in mode {mode}: resuming its promotion")
-        return False
-    found = plan(workdir, leave_behind=leave_behind)
+        return None
+    with ProgressLine() as line:
+        line.update("plan")
+        found = plan(workdir, leave_behind=leave_behind)
     for blocker in found.blockers[1:]:
         note(f"blocker  {blocker.detail}")
     if found.blockers:
@@ -141,12 +167,13 @@ def _plan(workdir: str, leave_behind: tuple[str, ...]) -> bool:
     note(f"plan     {workdir} can be promoted; no data is rewritten")
     for warning in found.warnings:
         note(f"warning  {warning}")
-    return True
+    return found
 
 
-def _save(workdir: str, place: str) -> None:
+def _save(workdir: str, place: str) -> str:
+    """Make a backup, and return its id."""
     from nokv.backup.create import create_from_database
     from nokv.transfer.directory import open_directory
 
     with open_directory(workdir, write=True) as db:
-        note(f"backup   {create_from_database(db, place).backup.id} in {place}")
+        return create_from_database(db, place).backup.id

@@ -1,99 +1,207 @@
-"""`nokv migrate run`: a whole promotion on this machine, with a summary."""
+"""`nokv migrate run`: a whole promotion, on this machine or into a running cluster, with a summary."""
 
 from __future__ import annotations
 
-import sys
+import os
+import shlex
 from pathlib import Path
+from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from nokv.cli.commands.cluster.local import wait_for_signal
-from nokv.cli.commands.directory.migrate import leave_option
-from nokv.cli.output import emit, note, output_option, quoted
+from nokv.cli.commands.directory.migrate import failpoints, leave_option
+from nokv.cli.output import counted, emit, note, output_option, quoted
+from nokv.cli.progress import ProgressLine
 from nokv.cli.summary import KIND, artifacts_option, check_artifacts, summary_text, write_summary
-from nokv.cli.target import workdir_option
+from nokv.cli.target import current_tls_dir, load_cluster, tls_option, workdir_option
+from nokv.client.description import is_local_cluster
+from nokv.errors import UsageError
 from nokv.literal import printable
-from nokv.local.migration import PEER, REGION, STORE, MigrationRun
+from nokv.local.joining import check_destination
+from nokv.local.migration import MigrationGoal, MigrationRun
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.local.summary import Summary
-from nokv.operator.leader import Waiter
+from nokv.migrate.destination import Destination
+from nokv.migrate.plan import plan
 
 __all__ = ["run"]
+
+WITH_TO = ("leave", "addr", "advertise_addr", "insecure_listen")
+WITHOUT_TO = ("meta_roots", "foreground")
 
 
 @click.command()
 @workdir_option
 @click.option(
+    "--to", metavar="HOST:PORT", help="Join the running cluster of these coordinators, which must have no data yet."
+)
+@click.option("--leave", is_flag=True, help="With --to: remove this machine's store after the verification.")
+@click.option(
+    "--addr",
+    metavar="HOST:PORT",
+    help="With --to: serve the directory on this address.  [default: the interface that leads to the cluster]",
+)
+@click.option("--advertise-addr", metavar="HOST:PORT", help="With --to: the address at which others reach --addr.")
+@click.option("--insecure-listen", is_flag=True, help="With --to: allow a non-loopback address without TLS.")
+@tls_option
+@click.option(
     "--dir",
     "directory",
     type=click.Path(),
-    help="Directory for the new cluster's files.  [default: the database's path plus .cluster]",
+    help="Directory for the files of this machine's processes.  [default: the database's path plus .cluster]",
 )
-@click.option(
-    "--replicas", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of stores, each with a replica."
-)
+@click.option("--replicas", type=click.IntRange(1, 9), help="Number of replicas.  [default: 3, or that of the cluster]")
 @click.option("--meta-roots", type=int, default=3, show_default=True, help="Number of meta-roots: 1, 3 or 5.")
 @artifacts_option
 @click.option(
-    "--wait", "wait_s", type=click.FloatRange(1), default=60.0, show_default=True, help="Seconds to wait for each step."
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(1),
+    default=60.0,
+    show_default=True,
+    help="Give up after this many seconds without progress.",
 )
-@click.option("--keep/--stop", default=False, help="Leave the cluster running at the end, or stop it.  [default: stop]")
+@click.option(
+    "--keep/--stop", default=False, help="Leave a new local cluster running at the end, or stop it.  [default: stop]"
+)
 @click.option("--foreground", is_flag=True, help="Keep the cluster running until Ctrl-C.")
 @leave_option
-@click.option("--dry-run", is_flag=True, help="Check the directory and list the stages without changing anything.")
+@click.option("--dry-run", is_flag=True, help="Run the checks and list the stages without changing anything.")
 @output_option
-def run(
-    workdir: str,
-    directory: str | None,
-    replicas: int,
-    meta_roots: int,
-    artifacts: str,
-    wait_s: float,
-    keep: bool,
-    foreground: bool,
-    leave_behind: tuple[str, ...],
-    dry_run: bool,
-    output: str,
-) -> int:
-    """Promote a directory to a replicated local cluster without prompting, and print and write a summary."""
+@click.pass_context
+def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: bool, output: str, **options: Any) -> int:
+    """Promote a directory to a replicated cluster without prompting, and print and write a summary.
+
+    The cluster is a new one on this machine, or the running one that --to names. If the command is interrupted, run it
+    again.
+    """
     sigterm_is_interrupt()
-    path = Path(workdir).absolute()
+    path, folder = Path(os.path.abspath(workdir)), Path(options["artifacts"])
     cluster_dir = Path(directory).absolute() if directory else path.with_name(path.name + ".cluster")
-    summary, folder = Summary("nokv migrate run", note), Path(artifacts)
-    job = MigrationRun(path, cluster_dir, summary, waiter=Waiter(wait_s, 0.05), leave_behind=leave_behind)
+    line = ProgressLine()
+    summary = Summary("nokv migrate run", line.say, line.update)
+    command = _command(ctx, workdir)
+    job = MigrationRun(path, cluster_dir, summary, _goal(ctx, options), command=command, wait_s=options["wait_s"])
+    job.failpoints = failpoints()
     if dry_run:
-        return _dry_run(job, replicas, meta_roots)
+        return _dry_run(job, line, output)
     check_artifacts(folder)
-    keep = keep or foreground
     try:
         with summary.recording_errors():
-            job.run(meta_roots=meta_roots, replicas=replicas)
-        if foreground:
-            wait_for_signal(f"attach: nokv scan --db {quoted(cluster_dir)}   Ctrl-C stops it")
-    finally:
-        failed = sys.exc_info()[0] is not None
-        with uninterrupted():
-            try:
-                if not keep or failed or foreground:
-                    with summary.recording_errors():
-                        job.stop()
-            finally:
+            with line:
+                _promote(job, keep=options["keep"] or options["foreground"] or bool(options["to"]))
+            if options["foreground"]:
                 write_summary(summary, folder)
+                wait_for_signal(f"attach: nokv scan --db {quoted(cluster_dir)}   Ctrl-C stops it")
+                job.stop()
+    finally:
+        with uninterrupted():
+            written = write_summary(summary, folder)
             emit(KIND, summary.as_dict(), output, lambda _: "\n" + summary_text(summary))
-            note(f"\nwritten: {folder}/summary.json and summary.txt")
-    if keep and not foreground:
-        note(f"\nattach: nokv scan --db {quoted(cluster_dir)}\nstop:   nokv cluster down --db {quoted(cluster_dir)}")
-    return 0 if summary.ok else 1
+            note(f"\n{'written' if written else 'kept from before'}: {folder}/summary.json and summary.txt")
+    note(_next_steps(job))
+    return 0
 
 
-def _dry_run(job: MigrationRun, replicas: int, meta_roots: int) -> int:
-    from nokv.migrate.plan import plan
+def _promote(job: MigrationRun, *, keep: bool) -> None:
+    if not keep and job.recall_finished():
+        return
+    # A running cluster that no unfinished promotion has left behind is in use.
+    earlier = None if job.cluster is None else job.cluster.promotion
+    is_in_use = job.was_running and (earlier is None or earlier.finished)
+    job.run()
+    if not keep and not is_in_use:
+        with uninterrupted():
+            job.stop()
 
-    found = plan(str(job.workdir), leave_behind=job.leave_behind)
-    click.echo(f"{job.workdir}: {found.mode}, {'eligible' if found.eligible else 'not eligible'}")
-    for blocker in found.blockers:
-        click.echo(printable(f"blocker {blocker.name}: {blocker.detail}"))
-    click.echo(f"would promote it as store {STORE}, region {REGION}, peer {PEER}")
-    click.echo(f"would start {meta_roots} meta-roots and a coordinator in {job.directory}")
-    click.echo(f"would serve it, start {replicas - 1} empty stores, expand to {replicas} replicas, verify, stop")
-    return 0 if found.eligible else 4
+
+def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
+    to, destination = options["to"], None
+    for name in WITHOUT_TO if to is not None else (*WITH_TO, "tls_dir"):
+        if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise UsageError(f"--{name.replace('_', '-')} {'needs' if to is None else 'cannot be combined with'} --to")
+    if to is not None:
+        listed = [part.strip() for part in to.removeprefix("nokv://").split(",")]
+        destination = Destination(
+            coordinators=load_cluster(to).coordinator_addresses if to and is_local_cluster(to) else listed,
+            tls_dir=current_tls_dir(),
+            address=options["addr"],
+            advertise_address=options["advertise_addr"],
+            insecure_listen=options["insecure_listen"],
+        )
+    return MigrationGoal(
+        replicas=options["replicas"] or 0,
+        leave_behind=options["leave_behind"],
+        meta_roots=options["meta_roots"],
+        moves_leader=destination is None,
+        destination=destination,
+        leave=options["leave"],
+    )
+
+
+def _command(ctx: click.Context, workdir: str) -> str:
+    """Return the command line that repeats this call."""
+    words = ["nokv", "migrate", "run", "--db", workdir]
+    values = {**ctx.params, "tls_dir": current_tls_dir()}
+    for option in ctx.command.params:
+        name, flag = option.name or "", option.opts[0]
+        if flag in ("--db", "--workdir") or ctx.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
+            continue
+        value = values.get(name, False)
+        if isinstance(value, bool):
+            words += [flag] * value
+        else:
+            words += [word for one in (value if isinstance(value, tuple) else [value]) for word in (flag, str(one))]
+    return shlex.join(words)
+
+
+def _next_steps(job: MigrationRun) -> str:
+    cluster, directory = job.running, quoted(job.directory)
+    if cluster.outside is None:
+        if any(record.state == "running" for record in cluster.records):
+            return f"\nattach: nokv scan --db {directory}\nstop:   nokv cluster down --db {directory}"
+        return f"\nstart:  nokv cluster up --db {directory} --detach"
+    if not cluster.records:
+        return f"\nThis machine has left the cluster, which no longer needs {job.workdir} or {job.directory}."
+    (store,) = cluster.records
+    return (
+        f"\n{store.name} on this machine holds a replica. It runs in the background, and nothing restarts it.\n"
+        f"keep it running:  nokv cluster up --db {directory}   (run this at boot, for example as a service)\n"
+        f"or remove it:     {job.command} --leave"
+    )
+
+
+def _dry_run(job: MigrationRun, line: ProgressLine, output: str) -> int:
+    with line:
+        line.update("checking")
+        steps = _planned_steps(job)
+        found = plan(str(job.workdir), leave_behind=job.goal.leave_behind)
+    blockers = [blocker for blocker in found.blockers if not blocker.name.startswith("mode-")]  # A run resumes those.
+    lines = [f"{job.workdir}: {found.mode}, {'not eligible' if blockers else 'eligible'}"]
+    lines += [printable(f"blocker {blocker.name}: {blocker.detail}") for blocker in blockers]
+    payload = {"dry_run": True, "eligible": not blockers, "plan": found.as_dict(), "steps": steps}
+    emit("migrate-run", payload, output, lambda _: "\n".join([*lines, *(f"would {step}" for step in steps)]))
+    return 4 if blockers else 0
+
+
+def _planned_steps(job: MigrationRun) -> list[str]:
+    goal = job.goal
+    if job.recall_finished():
+        return []
+    if job.cluster is not None:
+        return [f"resume the promotion that {job.directory} describes"]
+    if goal.destination is None:
+        return [
+            "promote it as store 1",
+            f"start {counted(goal.meta_roots, 'meta-root')} and a coordinator in {job.directory}",
+            f"serve it, expand it to {counted(goal.replicas or 3, 'replica')}, and verify them",
+        ]
+    source = check_destination(goal.destination, str(job.workdir), goal.replicas, leave=goal.leave)
+    return [
+        f"promote it as store {source.store_id}, and serve it on {source.advertised}",
+        *(f"copy it to store {number}, which has room and can call this machine" for number in source.targets),
+        "verify every replica",
+        *[f"drain and remove store {source.store_id}"] * goal.leave,
+    ]

@@ -1,0 +1,141 @@
+"""The manual's move to other machines, with TLS on four loopback hosts, while the command and a target are killed."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.local.cluster import LocalCluster, free_ports
+from nokv.local.demo import Ledger, Writer, verify_entries
+from tests.e2e.commands import ROOT, call, ok
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True), pytest.mark.timeout(900)]
+
+NOKV = [sys.executable, "-m", "nokv.cli"]
+HOSTS = {"10.0.0.1": "127.0.0.11", "10.0.0.2": "127.0.0.12", "10.0.0.3": "127.0.0.13", "10.0.0.9": "127.0.0.1"}
+SESSIONS = {b"session %d" % number: b"%d" % number for number in range(500)}
+
+
+@pytest.fixture
+def move(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """Set the three machines up as the manual says, and yield its command that moves the directory."""
+    monkeypatch.chdir(tmp_path)
+    text = (ROOT / "docs/guide/migration.md").read_text().split("\n## On several machines\n")[1].split("\n## ")[0]
+    ports = dict(zip(("2379", "2380", "20160"), free_ports(3), strict=True))
+    text = re.sub(r"10\.0\.0\.\d", lambda found: HOSTS[found[0]], text)
+    text = re.sub(r":(2379|2380|20160)\b", lambda found: f":{ports[found[1]]}", text)
+    topology, certificates, start, command = re.findall(r"```\w+\n(.*?)```", text.replace("\\\n", ""), re.DOTALL)
+    Path("topology.json").write_text(topology)
+    for line in certificates.splitlines():
+        ok(*shlex.split(line, comments=True)[1:])
+    with ExitStack() as stack:
+        stack.callback(_stop, "data.cluster")
+        for number in (1, 2, 3):
+            line = start.replace("node-1", f"node-{number}").replace(HOSTS["10.0.0.1"], HOSTS[f"10.0.0.{number}"])
+            stack.callback(_stop, f"node-{number}")
+            machine = stack.enter_context(subprocess.Popen([*NOKV, *shlex.split(line)[1:]]))
+            stack.callback(machine.terminate)
+        yield shlex.split(command)[1:]
+
+
+def _stop(directory: str) -> None:
+    with suppress(nokv.NotFound):
+        LocalCluster.load(directory).stop_all()
+
+
+def _fill() -> Ledger:
+    ledger, rng = Ledger(), random.Random(1)
+    with nokv.open("data") as db:
+        for number in range(3000):
+            key, value = b"key %d" % number, rng.randbytes(1000)
+            db.put(key, value)
+            ledger.acknowledged(key, value)
+        db.family("sessions", create=True).put_many(SESSIONS, ttl=timedelta(days=1))
+    return ledger
+
+
+def _killed_at(failpoint: str, command: list[str]) -> str:
+    environment = {**os.environ, "NOKV_FAILPOINT": f"{failpoint}:kill"}
+    done = subprocess.run([*NOKV, *command], env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == -signal.SIGKILL, (failpoint, done.stderr)
+    return done.stderr
+
+
+def _kill_a_target_and_the_copy(command: list[str]) -> None:
+    with subprocess.Popen([*NOKV, *command], stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr is not None
+        try:
+            assert any("adds a learner" in line for line in process.stderr)
+            LocalCluster.load("node-2").kill("store-2")  # Its machine's command restarts it.
+            assert any("promoting to voter" in line for line in process.stderr)
+        finally:
+            process.kill()
+
+
+def _mistakes_change_nothing(command: list[str]) -> None:
+    before = {path: path.stat().st_mtime_ns for path in Path("data").rglob("*")}
+    ok("cert", "issue", "ca", "reader", "--role", "reader")
+    for options, expected in (
+        (("--replicas", 4), "only 3 of the 4 stores"),
+        (("--advertise-addr", f"127.0.0.1:{free_ports(1)[0]}"), "cannot call"),
+        (("--addr", f"127.0.0.14:{free_ports(1)[0]}"), "certificate"),
+        (("--tls-dir", "ca/reader"), "cannot use the certificate"),
+    ):
+        refused = call(*command, *options)
+        assert refused.returncode == 4 and expected in refused.stderr, refused.stderr
+    assert before == {path: path.stat().st_mtime_ns for path in Path("data").rglob("*")}
+    assert not Path("data.cluster").exists()
+
+
+def test_a_move_survives_a_kill_in_every_stage(move: list[str]) -> None:
+    ledger, to = _fill(), move[move.index("--to") + 1]
+    cluster = ("--db", to, "--tls-dir", "ca/app")
+    digest = ok("digest", "--db", "data", "--family", "plain").split()[0]
+    until(lambda: call(*move, "--dry-run").returncode == 0, "the machines run", limit_s=180)
+    _mistakes_change_nothing(move)
+
+    for failpoint in ("check", "plan", "local-catalog-persisted"):
+        _killed_at(failpoint, move)
+    assert "programs may connect now" in _killed_at("serve", move)
+    writer = Writer(to.split(","), ledger, sorted(ledger.expected), tls_dir="ca/app")
+    writer.start()
+    try:
+        writer.wait_for(30, 120.0)
+        _kill_a_target_and_the_copy(move)
+        for failpoint in ("verify", "drained", "leave"):
+            _killed_at(failpoint, move)
+            writer.wait_for(10, 120.0)
+        ok(*move)
+    finally:
+        writer.halt()
+    writer.stop()
+
+    summary = Path("artifacts/migration/summary.json").read_text()
+    assert json.loads(summary)["ok"] and json.loads(summary)["digest_before"] == digest
+    assert [store["id"] for store in json.loads(ok("stores", *cluster, "--json"))["stores"]] == [1, 2, 3]
+    assert not LocalCluster.load("data.cluster").records and not list(Path("data").glob("*original"))
+    with nokv.connect(to, tls_dir="ca/app", timeout_s=60) as db:
+        verify_entries(ledger, db.scan())
+        assert dict(db.family("sessions").scan()) == SESSIONS
+    assert "3 equal replicas" in ok("region", "check", *cluster)
+    assert "finished already" in call(*move).stderr
+    assert Path("artifacts/migration/summary.json").read_text() == summary
+
+    nokv.open("other").close()
+    refused = call(*[{"data": "other"}.get(word, word) for word in move])
+    assert refused.returncode == 4 and "has data" in refused.stderr
+    ok(*shlex.split(refused.stderr.rpartition("instead: nokv ")[2]), "--prefix", "other", "--dry-run")

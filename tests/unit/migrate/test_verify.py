@@ -1,0 +1,78 @@
+"""The judgement of a verification, the digest of an original, and waits that depend on progress."""
+
+from __future__ import annotations
+
+import itertools
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.errors import DeadlineExceeded
+from nokv.migrate import oversize
+from nokv.migrate.init import init
+from nokv.migrate.original import keep_original, open_original
+from nokv.migrate.plan import plan
+from nokv.migrate.rollback import rollback
+from nokv.migrate.verify import Reading, difference
+from nokv.mvcc import walks
+from nokv.operator.leader import Waiter
+from nokv.raftstore.kv.checksum import Checksum
+from nokv.transfer.digest import ContentDigest
+
+ALL, FEWER, CHANGED = Checksum(1, 10, 100), Checksum(2, 9, 90), Checksum(3, 10, 100)
+
+
+@pytest.mark.parametrize(
+    ("second", "expected"),
+    [
+        (Reading(ALL, FEWER), ""),
+        (Reading(FEWER, FEWER, collected_ts=5), ""),
+        (Reading(FEWER, FEWER), "the 9 promoted keys on store 2 differ"),
+        (Reading(CHANGED, FEWER, collected_ts=5), "the 10 promoted keys on store 2 differ"),
+        (Reading(ALL, ALL), "the replicas differ"),
+    ],
+)
+def test_only_garbage_collection_excuses_missing_records(second: Reading, expected: str) -> None:
+    found = difference({1: Reading(ALL, FEWER), 2: second}, Reading(ALL, ALL))
+    assert found.startswith(expected) and bool(found) == bool(expected)
+
+
+def test_the_original_has_the_directorys_digest_until_a_rollback(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(walks, "PAGE_BYTES", 20)
+    pairs = [(b"%02d" % number, b"v" * number**3) for number in range(50)]
+    with nokv.open(tmp_path) as db:
+        db.put_many(pairs)
+        db.family("orders", create=True).put_many(pairs[:5])
+        db.family("empty", create=True)
+    init(str(tmp_path))
+    keep_original(str(tmp_path))
+    keep_original(str(tmp_path))
+    found, expected = ContentDigest(), ContentDigest().add_all(pairs).add_all(pairs[:5], "orders")
+    with open_original(str(tmp_path)) as db:
+        assert list(found.add_directory(db, ["plain", "orders", "empty"], 0))[-1] == 55
+    assert (found.digest, found.bytes) == (expected.digest, expected.bytes)
+    rollback(str(tmp_path))
+    assert not list(tmp_path.glob("*original"))
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_the_data_is_read_once_unless_it_changes(tmp_path: Path, monkeypatch, is_written: bool) -> None:
+    passes = []
+    monkeypatch.setattr(oversize, "walks", lambda *given: passes.append(given) or walks.walks(*given))
+    nokv.open(tmp_path).close()
+    planned = plan(str(tmp_path))
+    if is_written:
+        with nokv.open(tmp_path) as db:
+            db.put(b"late", b"")
+    init(str(tmp_path), planned=planned)
+    assert len(passes) == 1 + is_written
+
+
+def test_a_wait_ends_only_when_progress_stops() -> None:
+    pauses: list[float] = []
+    arrived = itertools.chain(range(101), itertools.repeat(100))
+    waiter = Waiter(5, 1, pauses.append, lambda: sum(pauses), lambda: next(arrived))
+    with pytest.raises(DeadlineExceeded, match="copying"):
+        waiter.until(lambda: "copying")
+    assert sum(pauses) == 104
