@@ -117,7 +117,7 @@ def test_the_records_of_it(sim: Sim) -> None:
     store = sim.seed({b"a": b"1"})
     sim.loop.run_for(1.0)
     store.store.snapshots.start_export(store.peer())
-    sim.loop.run_for(1.0)
+    sim.loop.run_until(lambda: store.store.snapshots.exports > 0)
     manifest = store.store.snapshots._ready[1].manifest
     assert b"collected_ts" not in encode_manifest(manifest)  # as the first release wrote it
     from dataclasses import replace
