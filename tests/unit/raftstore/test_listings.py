@@ -1,5 +1,7 @@
 """The lists that a store makes of a region's changes, expiry times and locks, and the region's digest."""
 
+import random
+
 import pytest
 
 import nokv
@@ -154,3 +156,23 @@ def test_local_records_are_absent_at_first_and_refused_if_malformed(db):
         collected.decode_collected(encode_record(16, bytes(7)))
     with pytest.raises(Corruption, match="malformed"):
         views.decode_promoted(encode_record(18, b"\xff"))
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_scan_of_keys_reads_no_promoted_value(reverse):
+    files, options = CrashFiles(), {"executor": StepExecutor(inline=True), "value_file_threshold": 1000}
+    with nokv.open("db", files=files, **options) as db:
+        for name in (*MVCC_FAMILIES, FAMILY_LOCAL, "users"):
+            db.family(name, create=True)
+        db.family(FAMILY_LOCAL).put(*views.promoted_record(["users"]))
+        for name in ("plain", "users"):
+            db.family(name).put(b"a", noise := random.Random(1).randbytes(5000))
+        db.flush()
+        (path,) = (file.path for file in db.view.version.values.values())
+    files.rot(path, files.read_file(path).replace(noise[100:110], bytes(10)))
+    with nokv.open("db", files=files, read_only=True) as db:
+        reader = MvccReader(views.region_view(db, Region(1)))
+        for end, keys in ((b"b", 1), (b"", 2)):
+            assert len(reader.scan(b"", end, reverse=reverse, families=True, keys_only=True)[0]) == keys
+            with pytest.raises(Corruption):
+                reader.scan(b"", end, reverse=reverse, families=True)

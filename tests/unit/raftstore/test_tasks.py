@@ -1,0 +1,24 @@
+"""A client's call never queues behind a store's maintenance."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from nokv.raftstore.context import Lane
+from nokv.raftstore.tasks import StoreTasks
+
+
+@pytest.mark.parametrize("lane", Lane)
+async def test_a_lane_works_while_all_others_are_busy(lane: Lane) -> None:
+    tasks, released = StoreTasks("test", pytest.fail), threading.Event()
+    try:
+        for other in set(Lane) - {lane}:
+            tasks.background(released.wait, lambda *_: None, other)
+        assert await asyncio.wait_for(tasks.in_thread(lambda: "done", lane), 60) == "done"
+    finally:
+        await tasks.stop()
+        released.set()
+        await tasks.join_thread()
