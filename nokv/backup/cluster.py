@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 __all__ = ["ClusterReader"]
 
 REGIONS_AT_ONCE = 2  # the one that is being read, and the next
-PAGES_AHEAD_MAX = 4  # per region, of at most about 1 MiB each; at this limit the region's scan waits
+PAGES_AHEAD_MAX = 4  # per region, of at most about 2 MiB each; at this limit the region's scan waits
 EARLIEST_MS = 1_577_836_800_000  # 2020: no cluster is older
 
 _Page = tuple[str, "Sequence[Row]"]
@@ -86,24 +86,25 @@ class ClusterReader:
             return EARLIEST_MS
 
     def estimate_bytes(self) -> int:
-        """Learn the regions, and return their size. They only divide the work, so they may be stale or unknown."""
+        """Estimate the size of all keys and values. Return 0 if that is not possible."""
+        return sum(self._run(self._store.family(name)).estimate_bytes() for name in self.families)
 
-        def ask(address: str) -> dict[bytes, int]:
-            sizes: dict[bytes, int] = {}
+    def _find_regions(self) -> None:
+        """Learn where the regions begin. That only divides the work, so it may be stale or unknown."""
+
+        def ask(address: str) -> set[bytes]:
+            starts: set[bytes] = set()
             with CoordinatorAdmin(address, tls=self._tls) as coordinator:
                 start = b""
                 while routes := coordinator.routes(start).routes:
-                    sizes |= {route.region.start_key: route.used_bytes for route in routes}
+                    starts.update(route.region.start_key for route in routes)
                     if routes[-1].region.end_key <= start:
                         break
                     start = routes[-1].region.end_key
-            return sizes
+            return starts
 
         with contextlib.suppress(NoKVError):
-            sizes = first_answer(list(self._store.client.coordinators), ask)
-            self._starts = sorted(sizes)
-            return sum(sizes.values())
-        return 0
+            self._starts = sorted(first_answer(list(self._store.client.coordinators), ask))
 
     def pages(self) -> Iterator[tuple[int, Sequence[Row]]]:
         """Yield family ids with some of their rows, in order. A second call starts again, at the same timestamp."""
@@ -117,6 +118,7 @@ class ClusterReader:
                 return page
             return None
 
+        self._find_regions()
         self._run(restart())
         self.seen = ContentDigest()
         while (page := self._run(following())) is not None:

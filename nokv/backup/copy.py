@@ -7,6 +7,7 @@ needs no record of its progress. A first pass finds out whether anything in the 
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING
 from nokv.errors import NotFound, NotSupported, PreconditionFailed, UsageError
 from nokv.keyspace import PLAIN_NAME
 from nokv.literal import format_literal
-from nokv.transfer.bulk import BulkRows, Pair, is_full
+from nokv.transfer.bulk import BulkRows, Pair, StageProgress, is_full
 from nokv.transfer.digest import ContentDigest
 
 if TYPE_CHECKING:
@@ -73,9 +74,12 @@ class Copy:
         drop_ttl: bool,
         say: Callable[[str], None],
         families: Sequence[str] = (),
+        progress: StageProgress | None = None,
     ) -> None:
         stores = {PLAIN_NAME: source, **{name: source.family(name) for name in families}}
-        self._families = {name: _FamilyCopy(store, prefix, drop_ttl, say) for name, store in stores.items()}
+        total = 0 if progress is None else sum(store.estimate_bytes(prefix=prefix) for store in stores.values())
+        meter = _Meter(say, progress, total)
+        self._families = {name: _FamilyCopy(store, prefix, drop_ttl, meter) for name, store in stores.items()}
 
     def losses(self, target: BulkRows) -> Changes:
         """Count what `run` would overwrite and delete. This reads only up to the last key of the target."""
@@ -114,11 +118,11 @@ def _existing(target: BulkRows, name: str) -> BulkRows | None:
 class _FamilyCopy:
     """The work of `Copy` for one family. Each method adds to the `changes` that it is given."""
 
-    def __init__(self, source: BulkRows, prefix: bytes | None, drop_ttl: bool, say: Callable[[str], None]) -> None:
+    def __init__(self, source: BulkRows, prefix: bytes | None, drop_ttl: bool, meter: _Meter) -> None:
         self._source = source
         self._prefix = prefix
         self._drop_ttl = drop_ttl
-        self._say = say
+        self._with_progress = meter.watch
 
     def losses(self, target: BulkRows, changes: Changes) -> None:
         there = self._with_progress("compared", target.rows(prefix=self._prefix))
@@ -173,17 +177,30 @@ class _FamilyCopy:
         rows = self._source.rows(prefix=self._prefix)
         return ((key, value, None) for key, value, _ in rows) if self._drop_ttl else rows
 
-    def _with_progress(self, action: str, rows: Iterable[Row]) -> Iterator[Row]:
+
+class _Meter:
+    """Reports the rows of each pass over all families: to `progress` if there is one, and otherwise in lines."""
+
+    def __init__(self, say: Callable[[str], None], progress: StageProgress | None, total: int) -> None:
+        self._say = say
+        self._progress = progress
+        self._total = total
+        self._earlier: Counter[str] = Counter()  # the bytes of the finished families, by action
+
+    def watch(self, action: str, rows: Iterable[Row]) -> Iterator[Row]:
         """Yield the same rows, and report progress from time to time."""
         began = said = time.monotonic()
         size = 0
         for count, row in enumerate(rows, 1):
             yield row
             size += len(row[0]) + len(row[1])
-            if (now := time.monotonic()) - said > SAY_EVERY_S:
+            if self._progress is not None:
+                self._progress(action, self._earlier[action] + size, self._total)
+            elif (now := time.monotonic()) - said > SAY_EVERY_S:
                 said = now
                 rate, where = count / (now - began), format_literal(row[0], limit=40)
                 self._say(f"{action} {count:,} keys, {size / 2**20:,.1f} MiB, {rate:,.0f} keys a second, at {where}")
+        self._earlier[action] += size
 
 
 def _matches(source: Iterable[Row], target: Iterable[Row], *, whole_source: bool = True) -> Iterator[Match]:

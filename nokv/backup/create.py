@@ -124,7 +124,7 @@ def create_from_cluster(
         with Upload(storage, source or cluster.name, private=True, full=full, say=say, progress=progress) as upload:
             now = cluster.now()
             rows = Source(cluster.pages, cluster.row, CLUSTER_LOOKUPS)
-            upload.add_rows(cluster.families, rows, cluster.estimate_bytes())
+            upload.add_rows(cluster.families, rows, cluster.estimate_bytes)
             for sentence in cluster.left_out():
                 say(sentence)
             digest, keys = cluster.seen.digest, cluster.seen.keys
@@ -177,7 +177,10 @@ def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Co
         found = list(DirectoryRows(db, names[0]).rows(key, key + b"\0")) if names else []
         return found[0] if found else None
 
-    return upload.add_rows(families, Source(pages, row), db.table_bytes())
+    def estimate() -> int:
+        return sum(DirectoryRows(db, name).estimate_bytes() for name in db.families() if name in families)
+
+    return upload.add_rows(families, Source(pages, row), estimate)
 
 
 def _open(place: Repository, *, must_exist: bool) -> Storage:

@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 import nokv
 from nokv._ext.base.crc32c import crc32c
@@ -21,6 +22,7 @@ from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, read_checked, write_new
 from nokv.backup.upload import Progress, Say
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
+from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import MODE_FILE, read_mode
 from nokv.engine.keyversions import MARKER, VERSIONS_FAMILY, write_origin
@@ -29,9 +31,11 @@ from nokv.engine.manifest.log import CURRENT, manifest_number, read_manifest
 from nokv.engine.sst.table import open_table, table_name
 from nokv.engine.sst.writing import WrittenTable
 from nokv.engine.tree.values import value_name
+from nokv.engine.tree.verify import verify as verify_tables
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, UsageError
+from nokv.transfer.bulk import StageProgress
 
 __all__ = ["Verified", "check_backup", "restore", "verify"]
 
@@ -52,7 +56,7 @@ class Verified:
     archived: dict[str, str] = field(default_factory=dict)
 
 
-def verify(place: Repository, backup_id: str | None = None) -> Verified:
+def verify(place: Repository, backup_id: str | None = None, *, progress: Progress | None = None) -> Verified:
     """Check all backups, or one. A shared file is read once. Raises NotFound if there is no backup at all."""
     storage = open_storage(place)
     catalog = read_catalog(storage)
@@ -62,9 +66,17 @@ def verify(place: Repository, backup_id: str | None = None) -> Verified:
     if not backups and not verified.damaged and not verified.archived:
         raise NotFound(f"{storage.name} holds no complete backup", hint="check the path; is it mounted?")
     intact: set[BackupFile] = set()
+    done, total = 0, sum(file.size for file in {file for backup in backups for file in backup.files})
+
+    def checked(file: BackupFile) -> None:
+        nonlocal done
+        done += file.size
+        if progress is not None:
+            progress(done, total)
+
     for backup in backups:
         try:
-            check_backup(storage, backup, intact)
+            check_backup(storage, backup, intact, checked)
             verified.whole.append(backup.id)
         except Archived as error:
             verified.archived[backup.id] = str(error)
@@ -75,7 +87,12 @@ def verify(place: Repository, backup_id: str | None = None) -> Verified:
     return verified
 
 
-def check_backup(storage: Storage, backup: Backup, intact: set[BackupFile]) -> None:
+def check_backup(
+    storage: Storage,
+    backup: Backup,
+    intact: set[BackupFile],
+    checked: Callable[[BackupFile], None] = lambda _file: None,
+) -> None:
     """Raise Corruption unless every file of the backup has its checksum, and every block of its tables is intact. One
     file is in memory at a time. Files in `intact` are not read again, and checked ones are added to it."""
     if backup.format < 3:
@@ -88,6 +105,7 @@ def check_backup(storage: Storage, backup: Backup, intact: set[BackupFile]) -> N
         else:
             deque(read_checked(storage, file), 0)
         intact.add(file)
+        checked(file)
 
 
 def _load(storage: Storage, file: BackupFile) -> bytearray:
@@ -135,12 +153,13 @@ def restore(
     at: int | None = None,
     progress: Progress | None = None,
     bump_revision: int = 0,
+    stages: StageProgress = lambda _stage, _done, _total: None,
 ) -> Backup:
     """Restore into `workdir` the backup with this id, or the one with the newest data up to the timestamp `at`.
 
     The directory must be missing or empty. For a backup of `nokv etcd`, `bump_revision` raises the revision by this
     amount, and marks all earlier ones as compacted. Raises NotFound, Corruption, PreconditionFailed, and UsageError if
-    `source` is needed."""
+    `source` is needed. `progress` follows the download, and `stages` the work after it."""
     storage, files, done = open_storage(place), OsFiles(), 0
     catalog = read_catalog(storage)
     backup = choose(catalog, storage.name, backup_id, source, at)
@@ -167,7 +186,7 @@ def restore(
         if not any(file.name.startswith(f"{WAL_DIRECTORY}/") for file in backup.files):  # only format 1 has a log
             new_log(files, f"{first}/{WAL_DIRECTORY}")
         if backup.format >= 3:
-            _merge_runs(backup, first, download)
+            _merge_runs(backup, first, download, stages)
         for file in backup.files:
             if file.run is None:
                 download(file, f"{first}/{file.name}")
@@ -178,12 +197,16 @@ def restore(
         elif backup.format < 3 and not files.exists(f"{target}/{MODE_FILE}"):
             _forget_seed(target)
         write_origin(files, target, time.time_ns() // 1000)
-        with nokv.open(target, read_only=True, mode=read_mode(target, files).mode) as db:
-            db.check()
+        with (
+            nokv.open(target, read_only=True, mode=read_mode(target, files).mode) as db,
+            typed_os_errors(target, "read"),
+        ):
+            if damaged := verify_tables(db._versions, partial(stages, "checking")).damaged:
+                raise damaged[0]
     return backup
 
 
-def _merge_runs(backup: Backup, target: str, download: _Download) -> None:
+def _merge_runs(backup: Backup, target: str, download: _Download, stages: StageProgress) -> None:
     """Make a database with the base in a deep level and the later runs in level 0, and let the engine compact it. That
     gives it the table format and the value files of any other database."""
     files, level = OsFiles(), level_for(backup.table_bytes)
@@ -198,7 +221,7 @@ def _merge_runs(backup: Backup, target: str, download: _Download) -> None:
     with nokv.open(target, create=False) as db:
         if VERSIONS_FAMILY in backup.families:  # versions count from the marker, and must not include the jump
             db.family(VERSIONS_FAMILY).put(MARKER, b"")
-        db.compact()
+        db._compact_reporting(partial(stages, "compacting"))
 
 
 def _forget_seed(target: str) -> None:

@@ -101,11 +101,11 @@ class Upload:
         if not has_ended(marking, CLEANUP_S) or marking.exception() is not None:
             error.add_note(f"a prune removes the unfinished backup {self.id} when this process has ended")
 
-    def add_rows(self, families: Mapping[str, int], source: Source, expected: int) -> Counter[int]:
+    def add_rows(self, families: Mapping[str, int], source: Source, estimate: Callable[[], int]) -> Counter[int]:
         """Store the rows, as changes to an earlier backup if that pays, and return how many each family has.
-        `expected` estimates their size."""
+        `estimate` returns their size, and is called only if the progress is reported."""
         chain, runs = self._choose_chain(source)
-        expected = chain[-1].live_bytes if chain else expected
+        expected = 0 if self._progress is None else estimate()
 
         def progress(done: int) -> None:
             if self._progress is not None:

@@ -5,11 +5,15 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from nokv.cli.layout import columns, cut
-from nokv.cli.output import harmless, note, size_text
+from nokv.cli.output import counted, harmless, note, size_text
+
+if TYPE_CHECKING:
+    from nokv.api.types import Row
 
 __all__ = ["ProgressLine", "Stage"]
 
@@ -28,6 +32,8 @@ class Stage:
     """The amount that was done at `began_s`. It does not count towards the rate."""
     done: int = 0
     total: int = 0
+    rows: int = 0
+    """Shown after the label, unless it is 0."""
 
     def text(self, now_s: float) -> str:
         elapsed_s, bar = now_s - self.began_s, ""
@@ -46,7 +52,8 @@ class Stage:
             parts.append(f"{_time_text(elapsed_s)} so far")
         if rate >= 1:
             parts.append(f"{self._amount(rate)}/s")
-        return f"{bar}{self.label}: {', '.join(parts)}"
+        rows = f" {counted(self.rows, 'row')}" if self.rows else ""
+        return f"{bar}{self.label}{rows}: {', '.join(parts)}"
 
     def _amount(self, amount: float) -> str:
         return size_text(amount) if self.unit == "bytes" else f"{amount:,.0f}"
@@ -64,14 +71,22 @@ class ProgressLine:
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._redraw, name="nokv-progress", daemon=True)
 
-    def update(self, label: str, done: int = 0, total: int = 0, unit: str = "bytes") -> None:
+    def update(self, label: str, done: int = 0, total: int = 0, unit: str = "bytes", *, rows: int = 0) -> None:
         """Record the progress. Another label or unit begins a new stage, with a new estimate of the time left."""
         stage = self._stage
         if stage is not None and (stage.label, stage.unit) == (label, unit):
-            stage.done, stage.total, stage.first = done, total, min(stage.first, done)
+            stage.done, stage.total, stage.rows, stage.first = done, total, rows, min(stage.first, done)
         else:
-            self._stage = Stage(label, unit, time.monotonic(), done, done, total)
+            self._stage = Stage(label, unit, time.monotonic(), done, done, total, rows)
             self._draw()
+
+    def follow(self, label: str, rows: Iterable[Row], total: int) -> Iterator[Row]:
+        """Yield the rows as one stage. `total` estimates the bytes of their keys and values."""
+        done = 0
+        for count, row in enumerate(rows, 1):
+            done += len(row[0]) + len(row[1])
+            self.update(label, done, total, rows=count)
+            yield row
 
     def say(self, text: str) -> None:
         """Print an ordinary line to stderr, above the progress."""

@@ -230,6 +230,28 @@ class DB(Core, DirectoryMapping):
         else:
             self._compact_family(0, start, end)
 
+    def _compact_reporting(self, progress: Callable[[int, int], None]) -> None:
+        """Like `compact()`. After each step, `progress` gets the bytes of the replaced tables, and those of all."""
+
+        def sizes() -> dict[int, int]:
+            return {meta.number: meta.size for level in self._versions.current.files() for meta in level}
+
+        def report() -> None:
+            progress(sum(before[number] for number in before.keys() - sizes().keys()), sum(before.values()))
+
+        def merge(snapshots: Iterable[int], expired_ms: int, after_step: Callable[[], None]) -> bool:
+            def after() -> None:
+                after_step()
+                report()
+
+            return self._versions.compact_all(snapshots, expired_ms, after)
+
+        self.flush()
+        before = sizes()
+        report()
+        self._compact_with(merge)
+        report()
+
     def _compact_family(self, number: int, start: Buffer | None, end: Buffer | None) -> None:
         lower, upper = family_bounds(number, start, end)
         self._compact_with(partial(self._versions.compact_range, lower, upper))

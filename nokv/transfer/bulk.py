@@ -7,15 +7,17 @@ it for a directory, and `cluster.py` for a cluster, etcd and TiKV.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Self
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["BulkRows", "Pair", "is_full"]
+__all__ = ["BulkRows", "Pair", "StageProgress", "is_full"]
 
 Pair = tuple[bytes, bytes]
+StageProgress = Callable[[str, int, int], None]
+"""Receives the name of a stage, the bytes that are done, and their estimated total, which is 0 if it is unknown."""
 
 PAGE_ROWS = 1000
 PAGE_BYTES = 1 << 20
@@ -54,6 +56,12 @@ class BulkRows(ABC):
     @abstractmethod
     def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
         """Return True if a value of this range may expire."""
+
+    @abstractmethod
+    def estimate_bytes(
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+    ) -> int:
+        """Estimate the size of the keys and values in this range from a sample. Return 0 if that is not possible."""
 
     @abstractmethod
     def families(self) -> list[str]:

@@ -15,7 +15,7 @@ from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.timestamps import FOR_LONG
-from nokv.errors import Conflict
+from nokv.errors import Conflict, NoKVError
 from nokv.keyspace import PLAIN_NAME, Catalog, own_ranges
 from nokv.transfer.bulk import BulkRows, Pair, is_full
 
@@ -28,6 +28,7 @@ _T = TypeVar("_T")
 
 EXPIRING_AT_ONCE = 1024  # values that expire are written in transactions
 EXPIRING_BYTES = 1 << 20
+ESTIMATE_S = 5.0
 LISTING_S = 60.0  # for the expiry times of one part of a region, which a store may have to read from its disk
 
 
@@ -66,6 +67,11 @@ class ClusterRows(BulkRows):
 
     def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
         return self._run(self.inner.expiring(start, end, prefix=prefix))
+
+    def estimate_bytes(
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+    ) -> int:
+        return self.inner.estimate_bytes(start, end, prefix=prefix)
 
     def families(self) -> list[str]:
         return self._run(self.inner.families())
@@ -209,10 +215,12 @@ class AsyncClusterRows:
             return
         if not self._listed:
             self._unread = list((await self.catalog()).ids)
+        backend.keep(hold)
         # Ask for the expiry times before reading the values, so that no value expires unnoticed in between.
         async for low, high, expiries in self._expiries(start, end, prefix, hold.timestamp):
-            async for page in _pages(backend.scan(Scan(low, high), hold, None)):
-                yield [(unwrap(key), value, expiries.get(key)) for key, value in page]
+            async for page in backend.pages(Scan(low, high), hold, None):
+                if page:
+                    yield [(unwrap(key), value, expiries.get(key)) for key, value in page]
 
     async def expiring(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
@@ -224,6 +232,21 @@ class AsyncClusterRows:
             if expiries:
                 return True
         return False
+
+    def estimate_bytes(
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+    ) -> int:
+        """See `BulkRows.estimate_bytes`. This blocks, so do not call it on the event loop."""
+        from nokv.operator.usage import cluster_usage  # imported late, because it loads grpcio
+
+        backend, spans = self._backend, own_ranges(*self._space.bounds(*key_range(start, end, prefix)))
+        if isinstance(backend, EngineBackend):
+            return 0
+        try:
+            found = cluster_usage(list(self.client.coordinators), spans, 0, backend.tls, ESTIMATE_S)
+        except NoKVError:  # The work does not need the estimate, and reports a failure of the cluster by itself.
+            return 0
+        return round(sum(one.bytes for one in found))
 
     def left_out(self) -> list[str]:
         unread = f"not exported: the families {', '.join(self._unread)} (--family exports one)"

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import nokv
+from nokv.api.arguments import scan_range
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.holder import is_shared
 from nokv.engine.directory.mode import read_mode
@@ -117,6 +118,15 @@ class DirectoryRows(BulkRows):
     def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
         """Return True if any value of the directory may expire. The engine does not know that for a range."""
         return self._db._expiring
+
+    def estimate_bytes(
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+    ) -> int:
+        from nokv.engine.tree.live_sample import sample_live
+
+        bounds = "plain" if self._family is None else self._family.name, *scan_range(start, end, prefix)
+        samples = sample_live(self._db, [bounds], lambda _family, _key: None)
+        return round(sum(one.copies * (len(one.key) + one.value_bytes) for one in samples))
 
     def families(self) -> list[str]:
         """List the named families. Those that a store uses internally count only if a program has put data in them."""

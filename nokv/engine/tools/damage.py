@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from nokv._ext.base.batch import decode_batch
@@ -63,10 +63,10 @@ class Findings:
     broken: set[int] = field(default_factory=set)  # numbers of value files that are damaged or missing
 
 
-def find_damage(files: Files, path: str) -> Findings:
+def find_damage(files: Files, path: str, progress: Callable[[int, int], None] | None = None) -> Findings:
     """Read every byte of the directory."""
     found = Findings()
-    _inspect_manifest(files, path, found)
+    _inspect_manifest(files, path, found, progress or (lambda _done, _total: None))
     _inspect_log(files, path, found)
     if found.manifest is not None:
         _inspect_unnamed(files, path, found)
@@ -74,7 +74,7 @@ def find_damage(files: Files, path: str) -> Findings:
     return found
 
 
-def _inspect_manifest(files: Files, path: str, found: Findings) -> None:
+def _inspect_manifest(files: Files, path: str, found: Findings, progress: Callable[[int, int], None]) -> None:
     names = files.listdir(path)
     try:
         candidates = [read_current(files, f"{path}/{CURRENT}")]
@@ -100,10 +100,16 @@ def _inspect_manifest(files: Files, path: str, found: Findings) -> None:
         found.families, found.log_number = dict(versions.families), versions.log_number
         found.last_sequence = found.flushed = versions.last_sequence
         found.named, found.dropped = metas, {number for edit in edits for number in edit.removed} - metas.keys()
+        done, total = 0, sum(meta.size for meta in metas.values())
+        total += sum(value.size for value in versions.values.metas.values())
         for meta in metas.values():
             _inspect_table(files, f"{path}/{table_name(meta.number)}", cache, meta, found)
+            done += meta.size
+            progress(done, total)
         for value in versions.values.metas.values():
             _inspect_values(files, f"{path}/{value_name(value.number)}", value.number, value.size, found)
+            done += value.size
+            progress(done, total)
         return
     found.families = {"plain": 0}
     for name in names:

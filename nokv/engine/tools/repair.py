@@ -18,7 +18,7 @@ import os
 import stat
 import struct
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -123,14 +123,17 @@ class RepairReport:
     lost_elsewhere: bool = False
 
 
-def check(path: str | os.PathLike[str], *, files: Files | None = None) -> CheckReport:
+def check(
+    path: str | os.PathLike[str], *, files: Files | None = None, progress: Callable[[int, int], None] | None = None
+) -> CheckReport:
     """Read every byte of a closed directory and report its damage. Nothing is changed.
 
+    `progress` gets the bytes that have been read, and their total.
     Raises NotFound (there is no database), UsageError (`path` is a file), Locked, and NotSupported (a newer format)."""
     path = directory_name(path)
     files = files or OsFiles()
     with typed_os_errors(path), locked(files, path, shared=True):
-        found = find_damage(files, path)
+        found = find_damage(files, path, progress)
     return CheckReport(
         path,
         tables=len(found.healthy) + len(found.damaged),

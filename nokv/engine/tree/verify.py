@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from nokv._ext.base.crc32c import crc32c
@@ -24,11 +25,12 @@ class VerifyReport:
     values: int = 0
 
 
-def verify(versions: VersionSet) -> VerifyReport:
+def verify(versions: VersionSet, progress: Callable[[int, int], None] = lambda _done, _total: None) -> VerifyReport:
     """Check every byte of the live files. Damage is reported in the result instead of being raised."""
     entries = size = count = 0
     damaged: list[Corruption] = []
     version = versions.current
+    total = version.stored_bytes()
     for tables in version.levels:
         for table in tables:
             count += 1
@@ -42,6 +44,7 @@ def verify(versions: VersionSet) -> VerifyReport:
                     raise
             except Corruption as error:
                 damaged.append(error)
+            progress(size, total)
     values, value_bytes, found_bad = versions.values.verify(version)
     return VerifyReport(count, entries, size + value_bytes, (*damaged, *found_bad), values)
 

@@ -193,7 +193,7 @@ def test_the_order_of_a_clusters_backups(tmp_path):
     def back_up(timestamp, now):
         storage = open_storage(tmp_path / "place")
         with Upload(storage, "shop", private=True, full=True, say=print, progress=None) as upload:
-            upload.add_rows({"plain": 0}, Source(list, lambda *_: None), 0)
+            upload.add_rows({"plain": 0}, Source(list, lambda *_: None), lambda: 0)
             return upload.commit("cluster", 1, cluster_now=now, timestamp=timestamp).backup.id
 
     first, of_an_earlier_time = back_up(900, now=901), back_up(800, now=902)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING
 
 import click
@@ -9,7 +10,9 @@ import click
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, note, output_option, table
+from nokv.cli.progress import ProgressLine
 from nokv.cli.target import POSITIVE, cluster_options, current_processes, current_tls
+from nokv.errors import NotFound
 
 if TYPE_CHECKING:
     from nokv.operator.reports import Drain, OperationRow, Stores
@@ -25,6 +28,7 @@ __all__ = [
     "stores",
 ]
 
+FOLLOW_S = 1.0
 COMMANDS = {
     "list": ("nokv.cli.commands.cluster.stores:stores", "Alias of `nokv stores`."),
     "drain": ("nokv.cli.commands.cluster.stores:drain", "Move a store's replicas to other stores."),
@@ -81,17 +85,41 @@ def store() -> None:
 @click.argument("store_id", type=POSITIVE)
 @cluster_options
 @click.option("--undo", is_flag=True, help="Stop draining. The store keeps its replicas and may receive new ones.")
+@click.option(
+    "--follow", is_flag=True, help="Show the progress until the store is empty. Ctrl-C does not end the drain."
+)
 @output_option
-def drain(store_id: int, coordinators: list[str], undo: bool, output: str) -> None:
+def drain(store_id: int, coordinators: list[str], undo: bool, follow: bool, output: str) -> None:
     """Start moving a store's replicas to other stores, and print how much it still holds.
 
-    The store keeps serving in the meantime. Repeat the command to see the progress.
+    The store keeps serving in the meantime. With --follow, the exit code is 1 if the store cannot become empty.
     """
     from nokv.operator.retire import drain_store
     from nokv.operator.witness import with_witness
 
     payload = with_witness(coordinators, current_tls(), lambda witness: drain_store(witness, store_id, undo=undo))
+    if follow and not payload["obstacle"]:
+        _follow_drain(coordinators, payload)
     emit("store-drain", payload, output, _drain_text)
+    if follow and payload["regions"] and not undo:
+        click.get_current_context().exit(1)
+
+
+def _follow_drain(coordinators: list[str], drain: Drain) -> None:
+    """Keep `drain` up to date, until the store is empty or another command has undone the drain."""
+    from nokv.operator import views
+
+    total, confirmed = 0, False  # The coordinator learns of the drain with the store's next heartbeat.
+    with ProgressLine() as line:
+        while drain["drains"] and drain["regions"]:
+            total = max(total, drain["regions"])
+            line.update("draining", total - drain["regions"], total, "regions")
+            time.sleep(FOLLOW_S)
+            rows = {row["id"]: row for row in views.stores(coordinators, current_tls())["stores"]}
+            if (row := rows.get(drain["store_id"])) is None:
+                raise NotFound(f"store {drain['store_id']} has been removed")
+            if confirmed := confirmed or row["drains"]:
+                drain.update({"drains": row["drains"], "regions": row["regions"], "used_bytes": row["used_bytes"]})
 
 
 def _drain_text(payload: Drain) -> str:

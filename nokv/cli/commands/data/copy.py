@@ -13,6 +13,7 @@ from nokv.cli.confirm import ask_name, confirm_option
 from nokv.cli.connections import connection_of
 from nokv.cli.notation import key_text, key_word, typed_option
 from nokv.cli.output import counted, emit, note, output_option, table
+from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, common_prefix, every_family
 from nokv.cli.target import POSITIVE, current_tls_dir, given_tls_dir, tls_option
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
@@ -153,12 +154,16 @@ def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
         if options.family is not None and isinstance(source, ServerEnd) and isinstance(target, ServerEnd):
             rows = reading.family(options.family)
             writing = target.family(options.family, create=not options.dry_run)
-        job = Copy(rows, prefix=prefix, drop_ttl=options.drop_ttl, say=note, families=families)
+        line = opened.enter_context(ProgressLine())
+        progress = line.update if line.shown else None
+        job = Copy(rows, prefix=prefix, drop_ttl=options.drop_ttl, say=note, families=families, progress=progress)
         if options.dry_run or writing is None:
             changes = job.plan(writing, target.check_rows)
             _permit(changes, target, options)
             return {"dry_run": True, "timestamp": timestamp, **asdict(changes)}
-        replace = _permit(job.losses(writing), target, options)
+        losses = job.losses(writing)
+        line.clear()
+        replace = _permit(losses, target, options)
         try:
             if timestamp:
                 bookmark.write(timestamp)
@@ -167,7 +172,7 @@ def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
         try:
             changes, digest = job.run(writing, replace=replace)
         except (KeyboardInterrupt, Unavailable):
-            note(f"{target.name} may be incomplete; the same command resumes it")
+            line.say(f"{target.name} may be incomplete; the same command resumes it")
             raise
         except (NotSupported, UsageError):
             bookmark.remove()  # the target refuses a row of this snapshot, so the next copy must read a new one
@@ -175,7 +180,7 @@ def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
         bookmark.remove()
         if isinstance(source, ServerEnd):
             for sentence in reading.left_out():
-                note(sentence)
+                line.say(sentence)
     totals = {"keys": digest.keys, "bytes": digest.bytes, "digest": digest.digest}
     return {"timestamp": timestamp, **asdict(changes), **totals}
 

@@ -12,6 +12,7 @@ import click
 from nokv.cli.layout import columns, width_of
 from nokv.cli.notation import key_formatter, key_word, typed_option
 from nokv.cli.output import emit, note, output_option, size_text, table
+from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, common_prefix, every_family, families_of, select
 from nokv.cli.target import Target, target_options, timeout_option
 from nokv.cli.usage import FamilyUsage, estimate, refine, scan_usage
@@ -99,16 +100,16 @@ def _measure(
     if estimates and not exact:
         return refine(store, estimates, prefix)
     expected = round(sum(usage.size for usage in estimates))
-    hidden = not expected or not sys.stderr.isatty()
-    with click.progressbar(length=expected, label="reading", file=sys.stderr, hidden=hidden, width=BAR_WIDTH) as bar:
+    done = 0
+    with ProgressLine() as line:
 
         def advance(_keys: int, size: int) -> bool:
-            bar.update(size)
+            nonlocal done
+            done += size
+            line.update("reading", done, expected)
             return True
 
-        found = [scan_usage(store, name, prefix, largest, advance) for name in chosen]
-        bar.update(expected)  # The estimate may have been too high.
-    return found
+        return [scan_usage(store, name, prefix, largest, advance) for name in chosen]
 
 
 def _family_row(usage: FamilyUsage) -> Row:

@@ -22,6 +22,7 @@ import click
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
 from nokv.cli.notation import typed_option
 from nokv.cli.output import counted, emit, note, output_option, quoted
+from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import select
 from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
 from nokv.env.text import beginning, open_text, packed_errors
@@ -61,38 +62,13 @@ if TYPE_CHECKING:
     from nokv.api import Reader
     from nokv.transfer.bulk import BulkRows
 
-__all__ = ["FORMATS", "Progress", "export", "import_", "read_rows", "reading", "write_rows"]
+__all__ = ["FORMATS", "export", "import_", "read_rows", "reading", "write_rows"]
 
 BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
-PROGRESS_INTERVAL_S = 0.2
 KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV", "json": "JSON", "parquet": "Parquet"}
 SKIPPED_FILES_SHOWN = 5
 SEPARATOR_NAMES = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "pipe": "|"}
-
-
-# -- progress ---------------------------------------------------------------------------------------------------------
-class Progress:
-    """A progress line on stderr, shown only on a terminal. It includes a bar if the total `size` is known."""
-
-    def __init__(self, action: str, size: int | None) -> None:
-        self.action = action
-        self.size = size
-        self.shown = sys.stderr.isatty()
-        self.began = self.last = time.monotonic()
-
-    def update(self, rows: int, done: int | None, *, final: bool = False) -> None:
-        now = time.monotonic()
-        if not self.shown or (not final and now - self.last < PROGRESS_INTERVAL_S):
-            return
-        self.last = now
-        rate = rows / max(now - self.began, 1e-9)
-        bar = ""
-        if self.size and done is not None:
-            part = 1.0 if final else min(done / self.size, 1.0)
-            bar = f"[{'#' * int(part * 30):<30}] {part:4.0%} "
-        sys.stderr.write(f"\r{bar}{self.action} {rows:,} rows, {rate:,.0f}/s\x1b[K" + ("\n" if final else ""))
-        sys.stderr.flush()
 
 
 # -- import -----------------------------------------------------------------------------------------------------------
@@ -225,23 +201,28 @@ class _DryRun:
 class _Loader:
     """Stores batches of rows in order, and counts the rows stored."""
 
-    def __init__(self, db: BulkRows | _DryRun, progress: Progress, position: Any, repeats: RepeatedKeys) -> None:
+    def __init__(
+        self, db: BulkRows | _DryRun, repeats: RepeatedKeys, file: BinaryIO | None = None, size: int | None = None
+    ) -> None:
         self.rows = 0
         self.expired = 0
         self._db = db
-        self._progress = progress
-        self._position = position
+        self._file, self._size = file, size
         self._repeats = repeats
 
     def all(self, batches: Iterable[list[Row]]) -> None:
-        for batch in batches:
-            if batch:
+        label = "checked" if isinstance(self._db, _DryRun) else "imported"
+        with ProgressLine() as line:
+            for batch in filter(None, batches):
                 self._db.put_many(batch)
                 self.rows += len(batch)
                 now_ms = time.time_ns() // 1_000_000
                 self.expired += sum(expiry <= now_ms for expiry in filter(None, map(itemgetter(2), batch)))
                 self._repeats.add([row[0] for row in batch])
-                self._progress.update(self.rows, self._position())
+                if self._file is not None and self._size:
+                    line.update(label, self._file.tell(), self._size, rows=self.rows)
+                else:
+                    line.update(label, self.rows, unit="rows")
         self._repeats.finish()
 
     def so_far(self) -> str:
@@ -448,12 +429,7 @@ def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys)
     file, layout = source.path, source.layout
     is_folder = source.folder is not None
     with nullcontext((None, None)) if is_folder else reading(file) as (raw, size):
-        progress = Progress("checked" if isinstance(db, _DryRun) else "imported", size)
-
-        def position() -> int | None:
-            return None if raw is None or size is None else raw.tell()
-
-        store = _Loader(db, progress, position, repeats)
+        store = _Loader(db, repeats, raw, size)
         left_out: set[str] = set()
         odd = OddRows()
         try:
@@ -464,8 +440,6 @@ def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys)
             refusal = UsageError(f"{file}: there is not enough memory for the next rows", hint=MEMORY_HINT)
             refusal.add_note(store.so_far())
             raise refusal from None
-        finally:
-            progress.update(store.rows, position(), final=True)
     if not layout.key_column and layout.columns is None:
         for text in odd.header_notes():
             note(text)
@@ -518,13 +492,9 @@ def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
 
 def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]], repeats: RepeatedKeys) -> int:
     """Import the pairs, and return their number."""
-    progress = Progress("checked" if isinstance(db, _DryRun) else "imported", None)
-    store = _Loader(db, progress, lambda: None, repeats)
-    try:
-        with _noting_progress(store):
-            store.all(_batches(pairs))
-    finally:
-        progress.update(store.rows, None, final=True)
+    store = _Loader(db, repeats)
+    with _noting_progress(store):
+        store.all(_batches(pairs))
     return store.rows
 
 
@@ -585,26 +555,28 @@ def export(
         _warn(f"{file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
     if kind == "parquet":
         from nokv.transfer.parquet import text_columns, write_parquet
-    progress = Progress("exported", None)
     encoder = CellEncoder(verbatim=verbatim)
-    rows = 0
     with open_target(target, write=False, timeout_s=timeout_s) as db:
         private = target.workdir is None or is_private(target.workdir)
-        with writing(file, private=private, force=force) as stream:
+        with writing(file, private=private, force=force) as stream, ProgressLine() as line:
+            shown = line.shown and not stream.isatty()
+            total = db.estimate_bytes(**bounds) if shown else 0
+
+            def read(label: str) -> Iterator[Row]:
+                return line.follow(label, db.rows(**bounds), total) if shown else db.rows(**bounds)
+
             if kind == "parquet":
                 if bom or stream.isatty():
                     raise UsageError("Parquet is not text", hint="write it to a file or a pipe, without --bom")
-                text, expiring = text_columns(db.rows(**bounds)), db.expiring(**bounds)
-                written = write_parquet(db.rows(**bounds), cast(BinaryIO, stream.stream), text, expiring=expiring)
+                text, expiring = text_columns(read("examined")), db.expiring(**bounds)
+                written = write_parquet(read("exported"), cast(BinaryIO, stream.stream), text, expiring=expiring)
             else:
                 stream.write("\ufeff" if bom else "")
                 expiring = kind in ("csv", "tsv") and db.expiring(**bounds)  # is there a third column?
                 written = write_rows(
-                    db.rows(**bounds), stream, kind, expiring=expiring, terminal=stream.isatty(), encoder=encoder
+                    read("exported"), stream, kind, expiring=expiring, terminal=stream.isatty(), encoder=encoder
                 )
-            for rows, _ in enumerate(written, 1):
-                progress.update(rows, None)
-        progress.update(rows, None, final=True)
+            rows = sum(1 for _ in written)
         left_out = db.left_out()
     note("\n".join([f"{rows} rows exported", *left_out]))
     if encoder.escaped:

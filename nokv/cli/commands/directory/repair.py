@@ -10,6 +10,7 @@ import click
 
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
 from nokv.cli.output import emit, output_option
+from nokv.cli.progress import ProgressLine
 from nokv.cli.target import workdir_option
 from nokv.errors import Corruption
 
@@ -23,7 +24,8 @@ def check(workdir: str, output: str) -> None:
     """Read every byte of a directory and verify it, without changing it. The exit code is 6 if it is damaged."""
     import nokv
 
-    report = nokv.check(workdir)
+    with ProgressLine() as line:
+        report = nokv.check(workdir, progress=lambda done, total: line.update("checking", done, total))
 
     def human(p: dict[str, Any]) -> str:
         head = f"{workdir}: {p['tables']} tables, {p['entries']} entries, {p['size_bytes']} bytes"

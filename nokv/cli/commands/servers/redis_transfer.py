@@ -17,10 +17,11 @@ from typing import IO, Any
 
 import click
 
-from nokv.cli.commands.data.transfer import Progress, reading
+from nokv.cli.commands.data.transfer import reading
 from nokv.cli.commands.servers.redis import open_database
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of
 from nokv.cli.output import counted, emit, note, output_option
+from nokv.cli.progress import ProgressLine
 from nokv.cli.target import Target, target_options
 from nokv.errors import Corruption, Locked, NotSupported, PreconditionFailed, UsageError
 from nokv.redis.core.call import Call
@@ -79,9 +80,9 @@ def import_(
     """
     remote = _remote(file, url, "--from")
     with ExitStack() as opened:
-        source = _Source(opened, file or "", remote, scratch)
+        source, line = _Source(opened, file or "", remote, scratch), opened.enter_context(ProgressLine())
         reader, now_ms = source.reader(), time.time_ns() // 1_000_000
-        found = loading.survey(source.shown(reader, "checked"), now_ms)
+        found = loading.survey(source.shown(reader, "checked", line), now_ms)
         if reader.is_log_base:
             note(
                 f"warning  {source.name} is the base of an append-only log, and lacks all later writes. "
@@ -96,7 +97,7 @@ def import_(
         if not dry_run:
             is_etcd = any(re.match(r"etcds?://", address) for address in target.coordinators)
             step_bytes = ETCD_STEP_BYTES if is_etcd else loading.STEP_BYTES
-            steps = loading.steps(source.shown(source.reader(), "imported"), found, now_ms, step_bytes)
+            steps = loading.steps(source.shown(source.reader(), "imported", line), found, now_ms, step_bytes)
             _load(target, steps, confirm)
     payload = {**_counts(found.types), "expired": found.expired, "left_out": left_out, "dry_run": dry_run}
     emit("redis-import", payload, output, partial(_summary, "would import" if dry_run else "imported"))
@@ -171,13 +172,12 @@ class _Source:
         except (EOFError, gzip.BadGzipFile, zlib.error) as error:
             raise Corruption(f"gzip: {error}", path=self.name, hint="copy the file again") from None
 
-    def shown(self, keys: Iterable[Key], verb: str) -> Iterator[Key]:
-        progress, count = Progress(verb, self._size), 0
-        for count, key in enumerate(keys, 1):
+    def shown(self, keys: Iterable[Key], verb: str, line: ProgressLine) -> Iterator[Key]:
+        for key in keys:
             yield key
-            if progress.shown:
-                progress.update(count, self._file.tell())
-        progress.update(count, self._size, final=True)
+            if line.shown:
+                line.update(verb, self._file.tell(), self._size or 0)
+        line.clear()
 
 
 def _fetch(remote: Remote) -> Iterator[bytes]:
@@ -297,25 +297,25 @@ async def _dump(target: Target, take: Callable[[Iterable[Key], Call], None]) -> 
     else:
         require_readable(target.workdir, write=False)
         database = DirectoryDatabase(open_directory(target.workdir, write=False))
-    types, task, progress = Counter[str](), asyncio.current_task(), Progress("exported", None)
+    types, task, line = Counter[str](), asyncio.current_task(), ProgressLine()
 
     def keys(call: Call) -> Iterator[Key]:
         for count, key in enumerate(stored_keys(call)):
             if task is not None and task.cancelling():  # Ctrl-C cannot end a step by itself
                 raise InterruptedError
             types[TYPE_NAMES[key.kind]] += 1
-            progress.update(count, None)
+            line.update("exported", count, unit="keys")
             if key.kind == STREAM:
                 key.items = _with_warnings(key.name, key.items)
             yield key
 
     try:
-        await database.read_snapshot(lambda call: take(keys(call), call))
+        with line:
+            await database.read_snapshot(lambda call: take(keys(call), call))
     except InterruptedError:
         raise asyncio.CancelledError from None
     finally:
         await database.close()
-    progress.update(types.total(), None, final=True)
     return types
 
 
