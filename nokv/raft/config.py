@@ -98,6 +98,12 @@ class RaftConfig:
     logger: RaftLogger | None = None
     held_pulses_max: int = 3
     """With `thrifty`, the number of pulses with proposals after which every member gets the held-back entries."""
+    commit_in_votes: bool = False
+    """Send the commit index with requests for votes and with their refusals, and learn it from them.
+
+    A change of the members takes effect when it is applied. If the leader dies after telling only some members that
+    one is committed, the member with the longest log may be a learner in its own view while the others need its vote.
+    """
 
     def validate(self) -> None:
         if self.id == NO_NODE:

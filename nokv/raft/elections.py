@@ -130,7 +130,23 @@ class Elections:
                     f"member {state.id} asks member {node_id} for a {_ballot(kind)} in term {term}; its log ends at "
                     f"entry {last_index} of term {last_term}"
                 )
-            state.send(Message(kind, to=node_id, term=term, index=last_index, log_term=last_term, context=context))
+            request = Message(kind, to=node_id, term=term, index=last_index, log_term=last_term, context=context)
+            state.send(self._with_commit(request))
+
+    def _with_commit(self, message: Message) -> Message:
+        """Add the commit index to a message of an election. `reject_hint` carries the term of that entry."""
+        if self._state.config.commit_in_votes:
+            log = self._state.log
+            message.commit, message.reject_hint = log.committed, log.term_or_zero(log.committed)
+        return message
+
+    def _learn_commit(self, message: Message) -> None:
+        """Commit the entry that the sender has committed, if this log has it."""
+        state = self._state
+        if state.role is _LEADER or not state.log.maybe_commit(message.reject_hint, message.commit):
+            return
+        if state.role is not _FOLLOWER and self._has_unapplied_conf_change():
+            self.become_follower(state.term, NO_NODE)  # It has counted votes under an outdated configuration.
 
     def handle_vote_response(self, message: Message) -> None:
         state = self._state
@@ -147,6 +163,7 @@ class Elections:
         elif result is VoteResult.LOST:
             # Keep the current term, because a pre-vote rejection may carry the future term that was asked about.
             self.become_follower(state.term, NO_NODE)
+        self._learn_commit(message)
 
     def _count(self, message: Message) -> VoteResult:
         state, kind, sender = self._state, message.type, message.sender
@@ -191,7 +208,8 @@ class Elections:
         self.log_vote(message, granted)
         answer = _VOTE_ANSWER[message.type]
         if not granted:
-            state.send(Message(answer, to=message.sender, term=state.term, reject=True))
+            state.send(self._with_commit(Message(answer, to=message.sender, term=state.term, reject=True)))
+            self._learn_commit(message)
             return
         # The response carries the request's term, because a pre-candidate ignores the term that it is about to leave.
         state.send(Message(answer, to=message.sender, term=message.term))
