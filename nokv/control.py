@@ -14,11 +14,10 @@ from nokv.errors import MemberRefused
 from nokv.region import Peer, Region, Store
 
 __all__ = [
-    "DRAINS_TOKEN_SUFFIX",
     "FORMATS",
     "FORMAT_V2",
     "FORMAT_V3",
-    "LOST_TOKEN_PREFIX",
+    "FORMAT_V4",
     "STORE_SILENT_MS",
     "Horizon",
     "LeaderReport",
@@ -32,22 +31,19 @@ __all__ = [
     "StoreReport",
     "declared_lost",
     "no_rolling_upgrade",
+    "no_way_back",
 ]
 
 STORE_SILENT_MS = 5_000
 """A store counts as running until no coordinator has had a heartbeat from it for this long."""
-LOST_TOKEN_PREFIX = "lost:"
-"""The rooted log records a lost store as a new incarnation that no process owns. Its token is the last one with this
-prefix. Every release can read that record, and none lets the store vote in a recovered region after its next start."""
-DRAINS_TOKEN_SUFFIX = ":drains"
-"""The rooted log records a draining store as an incarnation whose token has this suffix. Unlike the event `StoreLeft`,
-that can be undone in a log that release 0.5.0 reads."""
 
 FORMAT_V2 = "cluster-v2"
 """The name of the formats that release 0.1.0 cannot read. They are enabled in a cluster that has an id."""
 FORMAT_V3 = "cluster-v3"
 """The name of the formats that release 0.2.0 cannot read, such as families and range deletes."""
-FORMATS: dict[str, str] = {FORMAT_V2: "0.1.0", FORMAT_V3: "0.2.0"}
+FORMAT_V4 = "cluster-v4"
+"""The name of the formats that release 0.6.0 cannot read, such as swaps of voters and the wanted number of replicas."""
+FORMATS: dict[str, str] = {FORMAT_V2: "0.1.0", FORMAT_V3: "0.2.0", FORMAT_V4: "0.6.0"}
 """The named formats of a cluster that this release supports, in the order in which they are switched on.
 
 Each name maps to the newest release that cannot read the format.
@@ -74,6 +70,14 @@ def no_rolling_upgrade(process: str) -> MemberRefused:
         f"{process} runs an earlier release than 0.4.0, and this release cannot run beside it",
         hint="stop every process of the cluster, and then start them all with this release. To upgrade without a stop, "
         "go through each release in turn, as its manual describes",
+    )
+
+
+def no_way_back(process: str) -> MemberRefused:
+    """Return the error for `process`, which cannot read cluster-v4 although that is on."""
+    return MemberRefused(
+        f"the format {FORMAT_V4} is on, and {process} runs a release that cannot read it",
+        hint=f"start it with a later release than {FORMATS[FORMAT_V4]}",
     )
 
 
@@ -147,11 +151,13 @@ class LeaderReport:
     reads_per_s: int = 0
     """An estimate, like `writes_per_s`, of the keys and scans that clients request from this leader."""
     writes_per_s: int = 0
+    unmeasured: bool = False
+    """True if the leader has not measured the region's present range yet, so that the size may be far off."""
 
 
 @dataclass(slots=True)
 class StoreOperation:
-    """A coordinator's request to a store: transfer-leader, add-learner, promote, remove-peer or split.
+    """A coordinator's request to a store: transfer-leader, add-learner, promote, swap-voters or remove-peer.
 
     A new learner has no peer id yet, and `target_store` is the store that will host it."""
 
@@ -163,8 +169,10 @@ class StoreOperation:
     era: int = 0
     target_store: int = 0
     reason: str = ""
-    share_percent: int = 0
-    """For a split, the share of the region's load that the upper part gets."""
+    destination: tuple[int, ...] = ()
+    """For add-learner and swap-voters, the stores that are to have the voters."""
+    conf_version: int = 0
+    """That of the region when a step of a move was chosen, or 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +193,9 @@ class StoreRecord:
     """False if a coordinator runs a release that does not switch that format on by itself."""
     heartbeat_number: int = 0
     """The highest number that a coordinator has seen in a heartbeat of this incarnation, or 0."""
+    v4: bool = False
+    lost: bool = False
+    """True if the store was declared lost, and has not started since."""
 
 
 def declared_lost(store_id: int) -> MemberRefused:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum
 
@@ -73,6 +74,10 @@ class Region:
     epoch: RegionEpoch = RegionEpoch()
     peers: tuple[Peer, ...] = ()
     state: RegionState = RegionState.RUNNING
+    destination: tuple[int, ...] = ()
+    """While a move copies data to its learners, the ids of the stores that are to have the voters."""
+    former_voters: tuple[int, ...] = ()
+    """While voters are swapped, the ids of the peers that voted before. `peers` has the new roles already."""
 
     def contains(self, key: bytes) -> bool:
         return self.start_key <= key and (not self.end_key or key < self.end_key)
@@ -93,6 +98,22 @@ class Region:
             if peer.peer_id == peer_id:
                 return peer
         return None
+
+    def stores(self) -> frozenset[int]:
+        return frozenset(peer.store_id for peer in self.peers)
+
+    def voter_stores(self) -> frozenset[int]:
+        return frozenset(peer.store_id for peer in self.peers if peer.role is PeerRole.VOTER)
+
+    def may_have_voted(self, peer: Peer) -> bool:
+        """Return True for a voter, and for a learner that a running swap has demoted."""
+        return peer.role is PeerRole.VOTER or peer.peer_id in self.former_voters
+
+    def has_majority(self, store_ids: Container[int]) -> bool:
+        """Return True if these stores have a majority of the voters, and during a swap of the former voters too."""
+        former = [peer.store_id for peer in self.peers if peer.peer_id in self.former_voters]
+        groups = [self.voter_stores(), former] if former else [self.voter_stores()]
+        return all(2 * sum(store_id in store_ids for store_id in group) > len(group) for group in groups)
 
     def with_peers(self, peers: tuple[Peer, ...]) -> Region:
         """Return the region after one membership change, with the new peers and the next `conf_version`."""

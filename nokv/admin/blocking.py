@@ -183,6 +183,7 @@ class AdminClient(_BlockingClient[StoreCalls]):
     drain = _blocking(StoreCalls.drain)
     add_learner = _blocking(StoreCalls.add_learner)
     promote = _blocking(StoreCalls.promote)
+    swap_voters = _blocking(StoreCalls.swap_voters)
     remove_peer = _blocking(StoreCalls.remove_peer)
     split_region = _blocking(StoreCalls.split_region)
     merge_regions = _blocking(StoreCalls.merge_regions)

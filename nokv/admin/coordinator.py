@@ -22,6 +22,7 @@ from nokv.coordinator.node import Freshness
 from nokv.coordinator.view import Route
 from nokv.coordinator.wire import horizon_from_pb, operation_from_pb, report_to_pb, route_from_pb, transition_from_pb
 from nokv.errors import MemberRefused, NoKVError, NotFound, PreconditionFailed, Unavailable, WrongCluster
+from nokv.metaroot import legacy
 from nokv.metaroot.changes import Transition
 from nokv.metaroot.events import NO_TOKEN, RootEvent, RootToken, TransitionPhase
 from nokv.metaroot.wire import Assessment, assessment_from_pb, event_to_pb, token_from_pb, token_to_pb
@@ -110,6 +111,7 @@ class CoordinatorCalls:
         self.timestamp_fence = 0
         self.addresses: Mapping[int, str] = {}
         self.lost_starts: Mapping[int, int] = {}
+        self.format_v4 = False
         self.views: dict[str, str] = {}
         self._membership_epoch, self._holder_view = 0, ""
         self._standbys, self._missed_holder = 0, False
@@ -187,6 +189,7 @@ class CoordinatorCalls:
         holder = max(answers, key=lambda answer: answer.timestamp)
         self.timestamp_fence, self._missed_holder = holder.timestamp_fence, not holder.timestamp
         self.lost_starts = holder.lost_starts
+        self.format_v4 = any(answer.format_v4 for answer in answers)
         if holder.timestamp and holder.view != self._holder_view:
             # Ask for the addresses again, because a recovered log may have gone back to an earlier epoch.
             self._membership_epoch, self._holder_view = 0, holder.view
@@ -194,7 +197,7 @@ class CoordinatorCalls:
 
     async def store_identity(self, store_id: int) -> StoreRecord:
         """Return the rooted log's record of a store id. Raises NotSupported for coordinators of release 0.1.0."""
-        request = pb.StoreIdentityRequest(store_id=store_id)
+        request = pb.StoreIdentityRequest(store_id=store_id, supports_v4=True)
         answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
         # The cluster may have been founded between two answers, so the older one may have no cluster id.
         answer: pb.StoreIdentityResponse = max(answers, key=lambda one: (one.incarnation, bool(one.cluster_id)))
@@ -202,7 +205,16 @@ class CoordinatorCalls:
         v3, switches = any(one.format_v3 for one in answers), all(one.switches_formats for one in answers)
         number = max(one.heartbeat_number for one in answers if one.incarnation == answer.incarnation)
         return StoreRecord(
-            answer.cluster_id, answer.incarnation, answer.token, answer.address, heard_ms, v3, switches, number
+            answer.cluster_id,
+            answer.incarnation,
+            legacy.granted_token(answer.token),
+            answer.address,
+            heard_ms,
+            v3,
+            switches,
+            number,
+            v4=any(one.format_v4 for one in answers),
+            lost=answer.lost or legacy.says_lost(answer.token),
         )
 
     async def region_known(self, region_id: int) -> Region | None:
@@ -235,6 +247,7 @@ class CoordinatorCalls:
                     keys=report.keys,
                     reads_per_s=report.reads_per_s,
                     writes_per_s=report.writes_per_s,
+                    unmeasured=report.unmeasured,
                 )
                 for report in reports
             ]

@@ -44,6 +44,8 @@ class RegionStatus:
     mode: str
     used_bytes: int = 0
     keys: int = 0
+    format_v4: bool = False
+    """True if the store knows that the format cluster-v4 is on, so that it can swap voters."""
 
     @property
     def is_leader(self) -> bool:
@@ -89,6 +91,7 @@ class StoreCalls:
             mode=answer.mode,
             used_bytes=answer.used_bytes,
             keys=answer.keys,
+            format_v4=answer.format_v4,
         )
 
     async def region_status_message(self, region_id: int) -> admin_pb2.RegionStatusResponse:
@@ -144,19 +147,48 @@ class StoreCalls:
         request.stores.extend(meta_pb2.Store(store_id=number, address=where) for number, where in addresses.items())
         await self._call("PrepareTarget", request)
 
-    async def add_peer(self, region_id: int, peer: Peer, store_address: str, timeout_s: float | None = None) -> Region:
-        """Add `peer` to a region that this store leads, and return the changed region."""
-        request = admin_pb2.AddPeerRequest(region_id=region_id, peer=peer_to_pb(peer), store_address=store_address)
+    async def add_peer(
+        self,
+        region_id: int,
+        peer: Peer,
+        store_address: str,
+        timeout_s: float | None = None,
+        *,
+        destination: Sequence[int] = (),
+    ) -> Region:
+        """Add `peer` to a region that this store leads, and return the changed region.
+
+        If the peer is a part of a move, `destination` has the stores that are to have the voters.
+        """
+        request = admin_pb2.AddPeerRequest(
+            region_id=region_id, peer=peer_to_pb(peer), store_address=store_address, destination=destination
+        )
         return region_from_pb((await self._call("AddPeer", request, timeout_s)).region)
 
     async def add_learner(
-        self, region_id: int, peer_id: int, store_id: int, store_address: str, timeout_s: float
+        self,
+        region_id: int,
+        peer_id: int,
+        store_id: int,
+        store_address: str,
+        timeout_s: float,
+        *,
+        destination: Sequence[int] = (),
     ) -> Region:
-        return await self.add_peer(region_id, Peer(peer_id, store_id, PeerRole.LEARNER), store_address, timeout_s)
+        return await self.add_peer(
+            region_id, Peer(peer_id, store_id, PeerRole.LEARNER), store_address, timeout_s, destination=destination
+        )
 
     async def promote(self, region_id: int, peer_id: int, timeout_s: float | None = None) -> Region:
         request = admin_pb2.PromotePeerRequest(region_id=region_id, peer_id=peer_id)
         return region_from_pb((await self._call("PromotePeer", request, timeout_s)).region)
+
+    async def swap_voters(self, region: Region, store_ids: Sequence[int], timeout_s: float | None = None) -> Region:
+        """Begin to make the replicas on these stores the only voters. Raises Busy if the members have changed."""
+        request = admin_pb2.SwapVotersRequest(
+            region_id=region.region_id, store_ids=store_ids, conf_version=region.epoch.conf_version
+        )
+        return region_from_pb((await self._call("SwapVoters", request, timeout_s)).region)
 
     async def remove_peer(self, region_id: int, peer_id: int, timeout_s: float | None = None) -> Region:
         request = admin_pb2.RemovePeerRequest(region_id=region_id, peer_id=peer_id)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from nokv.coordinator.placement import TRANSFER_LEADER, ReplicaStep
+from nokv.coordinator.moves import TRANSFER_LEADER, ReplicaStep
 from nokv.region import Peer, PeerRole, Region
 
 __all__ = ["Handover", "Led", "handover", "load_steps", "voter_on"]

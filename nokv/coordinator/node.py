@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypedDict
 
-from nokv.control import LOST_TOKEN_PREFIX, STORE_SILENT_MS, Horizon, LeaderReport, Reach, StoreReport, declared_lost
+from nokv.control import STORE_SILENT_MS, Horizon, LeaderReport, Reach, StoreReport, declared_lost
 from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.holders import Held, Holders
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
@@ -44,15 +44,20 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.keyspace import KeyRange
+from nokv.metaroot import legacy
 from nokv.metaroot.events import (
     NO_TOKEN,
     Allocator,
     AllocatorFenced,
     EventKind,
+    HoldsAnnounced,
+    HoldTimes,
     RegionPublished,
     RegionTombstoned,
+    ReplicasWanted,
     RootEvent,
     RootToken,
+    StoreLost,
     StoreStarted,
 )
 from nokv.metaroot.ports import RootLog
@@ -190,6 +195,7 @@ class CoordinatorNode:
         self._ids = IdAllocator(window=id_window)
         self._tso = TsoAllocator(window_ms=tso_window_ms)
         self._safe_point = SafePoint(watch_retention_s)
+        self._announced = HoldTimes()  # the hold times that the log is known to have from this era
         self._holders = Holders()
         self._silent_stores: set[int] = set()  # those whose silence has been logged
         self._write_leases = WriteLeases()
@@ -431,7 +437,18 @@ class CoordinatorNode:
         if step is not None:
             await self._take(step)
             return True
-        return await self._extend_fences(now)
+        if await self._extend_fences(now):
+            return True
+        await self._record_replicas(now)
+        return False
+
+    async def _record_replicas(self, now: int) -> None:
+        """Append the wanted number of replicas if it has changed."""
+        if era := self.lease.serving(now):
+            self.scheduler.begin(era, now)
+            truth, replicas = self.view.truth, self.scheduler.replicas_to_record
+            if truth.format_v4 and replicas not in (0, truth.replicas):
+                await self._append([ReplicasWanted(replicas)])
 
     async def _take(self, step: LeaseStep) -> None:
         """Append a step. After a lost answer only one retry can succeed, or a holder could renew and never serve."""
@@ -471,7 +488,9 @@ class CoordinatorNode:
             # Watchers refuse positions from before the founding, whose time may come from a clock that is ahead.
             frontier = max(view.tso_fence, compose(founded_ms(self.view.truth.cluster_id)))
             self._tso.begin(frontier, now, self._clock.time_ms(), inherited=inherited)
-            self._safe_point.begin(fresh=not inherited, now_ns=now, longest_hold_s=logical(view.tso_fence))
+            announced = self.view.truth.holds or legacy.decode_holds(logical(view.tso_fence))
+            self._safe_point.begin(announced if inherited else HoldTimes(), now)
+            self._announced = HoldTimes()
             self._holders = Holders()
             self._ids.begin(view.id_fence)
             if inherited:  # the predecessor may have granted a write lease a moment ago
@@ -479,7 +498,9 @@ class CoordinatorNode:
                 if self.lease.take_over_own:  # the process before this one may have granted a long one
                     self._closed_until_ns = max(self._closed_until_ns, self._started_ns + LONG_LEASE_WAIT_NS)
                 self._write_leases.suspend(now + WATCHERS_NS)
-        tso_fence = self._tso.next_fence(now, self._clock.time_ms(), self._longest_hold_s(now))
+        holds, format_v4 = self._safe_point.hold_times(now), self.view.truth.format_v4
+        encoded = 0 if format_v4 else legacy.encode_holds(holds, logical(self._tso.fence))
+        tso_fence = self._tso.next_fence(now, self._clock.time_ms(), encoded)
         self._ids.skip_to(self.view.largest_id + 1)
         id_fence = self._ids.next_fence(self._ids_wanted)
         events: list[RootEvent] = []
@@ -487,9 +508,16 @@ class CoordinatorNode:
             events.append(AllocatorFenced(Allocator.TSO, tso_fence, era))
         if id_fence is not None:
             events.append(AllocatorFenced(Allocator.ID, id_fence, era))
+        # Longer holds are announced at once, and shorter ones with the next fence.
+        announces = format_v4 and (self._announced != holds if tso_fence else not self._announced.covers(holds))
+        if announces:
+            events.append(HoldsAnnounced(era, holds))
+            self._announced = HoldTimes()  # The append may take effect even if it raises.
         if not events:
             return False
         state = await self._append(events)
+        if announces:
+            self._announced = holds
         if tso_fence is not None:
             self._tso.extend(tso_fence)
         if id_fence is not None:
@@ -699,11 +727,9 @@ class CoordinatorNode:
             time_ms=max(self._clock.time_ms(), physical_ms(self._tso.last)),
         )
 
-    def _longest_hold_s(self, now_ns: int) -> int:
-        return self._safe_point.longest_hold_s(now_ns, logical(self._tso.fence))
-
     def _tell_successor(self, now_ns: int) -> None:
-        if self._longest_hold_s(now_ns) > logical(self._tso.fence):
+        announced = self._announced if self.view.truth.format_v4 else legacy.decode_holds(logical(self._tso.fence))
+        if not announced.covers(self._safe_point.hold_times(now_ns)):
             self._kick.set()
 
     def safe_point(self) -> int:
@@ -783,13 +809,16 @@ class CoordinatorNode:
             raise UsageError("a recovery names at least one region, and each has exactly one peer")
         await self.ensure(Freshness.STRONG)
         truth, now_ns = self.view.truth, self._clock.monotonic_ns()
-        fences = []
+        fences: list[StoreLost | StoreStarted] = []
         for store_id in sorted(self._started_stores().intersection(lost_stores)):
             if self._silent_ns(store_id, now_ns) < STORE_SILENCE_NS or self.view.stall_of(store_id, now_ns):
                 raise PreconditionFailed(f"store {store_id} may still run, so it is not lost", hint="run this again")
             started = truth.incarnations[store_id]
-            token = LOST_TOKEN_PREFIX + started.token.removeprefix(LOST_TOKEN_PREFIX)
-            fences.append(StoreStarted(store_id, started.number + 1, token, truth.stores[store_id].address))
+            if truth.format_v4:
+                fences.append(StoreLost(store_id, started.number + 1))
+            else:
+                token = legacy.lost_token(started.token)
+                fences.append(StoreStarted(store_id, started.number + 1, token, truth.stores[store_id].address))
         await self.publish([*fences, *map(RegionPublished, regions)])
         return {fence.store_id: fence.incarnation for fence in fences}
 

@@ -1,8 +1,6 @@
-"""Decides where the replicas of one region should be, and the next step towards that placement. Pure.
+"""Decides on which stores the replicas of one region should be. `moves.py` gives the steps that lead there. Pure.
 
-Each step depends only on the current state: the region's members and what is known of their stores. A coordinator that
-has lost its memory therefore continues where the last one stopped. A replica moves in three steps: a learner is added
-on the new store, it is promoted, and the old replica is removed. The region never has fewer voters than before.
+Each decision depends only on the current state: the region's members and what is known of their stores.
 """
 
 from __future__ import annotations
@@ -16,29 +14,18 @@ from nokv.coordinator.disks import Disk
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 
 __all__ = [
-    "ADD_LEARNER",
-    "PROMOTE",
-    "REMOVE_PEER",
-    "SPLIT",
-    "TRANSFER_LEADER",
     "Candidate",
-    "ReplicaStep",
-    "balance_step",
+    "Move",
+    "balancing_move",
     "best_target",
-    "gathering_step",
+    "gathering_move",
     "host_of",
     "may_replace",
-    "replica_step",
-    "spreading_step",
-    "step_towards",
+    "needed_move",
+    "obstacle_to",
+    "spreading_move",
     "voters_of",
 ]
-
-TRANSFER_LEADER = "transfer-leader"
-ADD_LEARNER = "add-learner"
-PROMOTE = "promote"
-REMOVE_PEER = "remove-peer"
-SPLIT = "split"
 
 
 @dataclass(slots=True)
@@ -87,15 +74,16 @@ class Candidate:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaStep:
-    """One change to a region. `store_id` is the store of the affected peer, and `peer_id` is 0 for a new peer."""
+class Move:
+    """The decision that `region` is to have a voter on each of `stores`, and no other replica."""
 
-    kind: str
-    store_id: int
-    peer_id: int
+    region: Region
+    stores: frozenset[int]
     reason: str
-    share_percent: int = 0
-    """SPLIT only: the share of the region's load that the upper part gets."""
+
+    @classmethod
+    def of_replica(cls, region: Region, source: int, target: int, reason: str) -> Move:
+        return cls(region, region.voter_stores() - {source} | {target}, reason)
 
 
 def host_of(address: str) -> str:
@@ -106,30 +94,28 @@ def voters_of(region: Region) -> list[Peer]:
     return [peer for peer in region.peers if peer.role is PeerRole.VOTER]
 
 
-def replica_step(
+def needed_move(
     region: Region,
-    leader_store: int,
     candidates: Mapping[int, Candidate],
     wanted: int,
     *,
     weight: int = 0,
-    source: int = 0,
     successor: int = 0,
     automatic: bool = True,
     settled: bool = True,
     abandoned: bool = True,
-) -> ReplicaStep | None:
-    """Return the next step towards `wanted` voters in different zones, on stores that stay, or None.
+) -> Move | None:
+    """Return the move towards `wanted` voters in different zones, on stores that stay, or None.
 
-    `weight` is the region's size in bytes. `source` is the store from which the current move began, if that is known.
-    `successor` is passed to `best_target`. Unless placement is `automatic`, the steps only carry out an operator's
-    decision: they add missing voters, and remove none except from the stores that leave.
+    `weight` is the region's size in bytes. `successor` is passed to `best_target`. Unless placement is `automatic`, the
+    move only carries out an operator's decision: it adds missing voters, and removes none except from the stores that
+    leave.
 
     Automatic placement waits for operators. `settled` says that the last change was the coordinator's own or is some
     time ago. `abandoned` says that the region has been left to the coordinator, although it lacks replicas.
     """
-    voters = voters_of(region)
-    learners = [peer for peer in region.peers if peer.role is PeerRole.LEARNER]
+    voters = region.voter_stores()
+    learners = region.stores() - voters
     if automatic:
         if len(voters) == 1 < wanted and region.epoch.conf_version == RegionEpoch().conf_version:
             return None  # a promoted directory gets its first replicas from `nokv migrate expand`
@@ -137,33 +123,39 @@ def replica_step(
             return None  # an operator may be adding or replacing replicas
         if (learners or len(voters) > wanted) and not settled:
             return None
-        leaving = [peer for peer in voters if not candidates[peer.store_id].stays]
-    else:
-        leaving = [peer for peer in voters if candidates[peer.store_id].leaves]
-    # If all voters leave, none of them can take the leadership over, so a new one has to be added first.
-    has_spare = len(voters) > wanted and not all(candidates[peer.store_id].leaves for peer in voters)
-    if learners:
-        return _settle_learner(learners[0], candidates, weight, automatic=automatic, is_needed=not has_spare)
-    if has_spare:
-        return _give_up_one(voters if automatic else leaving, voters, leader_store, candidates, wanted, source)
-    members = {peer.store_id for peer in voters}
-    if leaving or len(voters) < wanted:
-        replaced = leaving[0].store_id if leaving else 0
-        target = best_target(members, candidates, weight, replaced=replaced, successor=successor)
-        if target is None:
-            return None
-        if leaving:
-            reason = candidates[replaced].departure
-        else:
-            reason = f"the region has {len(voters)} replicas, {wanted} are wanted"
-        return ReplicaStep(ADD_LEARNER, target.store_id, 0, reason)
-    return spreading_step(members, candidates, weight) if automatic else None
+    leaving = {one for one in voters if candidates[one].leaves or (automatic and not candidates[one].stays)}
+    stores = set(voters) | {one for one in learners if not _obstacle(candidates[one], weight, automatic=automatic)}
+    while len(stores - leaving) < wanted:
+        target = best_target(stores - leaving, candidates, weight, successor=successor)
+        if target is None or target.store_id in stores:
+            break
+        stores.add(target.store_id)
+    while len(stores) > wanted and (choices := stores if automatic else stores & leaving):
+        stores.remove(max(choices, key=lambda one: _uselessness(one, stores, voters, candidates)))
+    if stores == voters and not learners:
+        return spreading_move(region, candidates, weight) if automatic and not leaving else None
+    if leaving:
+        return Move(region, frozenset(stores), candidates[min(leaving)].departure)
+    return Move(region, frozenset(stores), f"the region has {len(region.peers)} replicas, {wanted} are wanted")
 
 
-def balance_step(
-    region: Region, weight: int, candidates: Mapping[int, Candidate], slack: int
-) -> tuple[ReplicaStep, int] | None:
-    """Choose a move from a fuller store to an emptier one. Return its first step and the fuller store, or None.
+def obstacle_to(
+    region: Region, stores: Set[int], candidates: Mapping[int, Candidate], weight: int, *, automatic: bool
+) -> str:
+    """Return the reason why a running move to `stores` has to be taken back, or "" if it can go on."""
+    for store_id in sorted(stores - region.voter_stores()):
+        if store_id not in candidates:
+            return f"the cluster has no store {store_id}"
+        has_learner = region.peer_on(store_id) is not None  # Without one, there is nothing worth waiting for.
+        if obstacle := _obstacle(candidates[store_id], weight, automatic=automatic and has_learner):
+            return obstacle
+    if 2 * sum(candidates[store_id].gone for store_id in stores) >= len(stores):
+        return "the new voters would have no majority"
+    return ""
+
+
+def balancing_move(region: Region, weight: int, candidates: Mapping[int, Candidate], slack: int) -> Move | None:
+    """Choose a move from a fuller store to an emptier one, or return None.
 
     A move is chosen only if it reduces the difference between the two stores. The reverse move would need a difference
     in the other direction, so replicas do not move back and forth.
@@ -186,19 +178,17 @@ def balance_step(
     reason = (
         f"store {giver} has {_megabytes(candidates[giver])} MB, store {taker} has {_megabytes(candidates[taker])} MB"
     )
-    return ReplicaStep(ADD_LEARNER, taker, 0, reason), giver
+    return Move.of_replica(region, giver, taker, reason)
 
 
-def gathering_step(
+def gathering_move(
     region: Region, neighbour: Region, candidates: Mapping[int, Candidate], weight: int = 0
-) -> tuple[ReplicaStep, int] | None:
-    """Choose a move towards the stores of `neighbour`. Return its first step and the store that it leaves, or None."""
-    members, wanted = ({peer.store_id for peer in one.peers} for one in (region, neighbour))
+) -> Move | None:
+    """Choose a move towards the stores of `neighbour`, or return None."""
+    members, wanted = region.stores(), neighbour.stores()
     for target, source in product(sorted(wanted - members), sorted(members - wanted)):
         if may_replace(members, source, target, candidates, weight):
-            return ReplicaStep(
-                ADD_LEARNER, target, 0, f"it is small and idle, like region {neighbour.region_id}"
-            ), source
+            return Move.of_replica(region, source, target, f"it is small and idle, like region {neighbour.region_id}")
     return None
 
 
@@ -207,28 +197,6 @@ def may_replace(members: Set[int], source: int, target: int, candidates: Mapping
     if target in members or not candidates[target].has_room(weight):
         return False
     return _crowding(candidates, members - {source} | {target}) <= _crowding(candidates, members)
-
-
-def step_towards(region: Region, leader_store: int, stores: Set[int]) -> ReplicaStep | None:
-    """Return the next step towards one voter on each of `stores`, which an operator has chosen, or None."""
-    unwanted = [peer for peer in region.peers if peer.store_id not in stores]
-    missing = [store_id for store_id in stores if region.peer_on(store_id) is None]
-    for peer in region.peers:
-        if peer.role is PeerRole.LEARNER:
-            kind = REMOVE_PEER if peer in unwanted else PROMOTE
-            return ReplicaStep(
-                kind, peer.store_id, peer.peer_id, f"the replica on store {peer.store_id} does not vote yet"
-            )
-    if len(region.peers) > len(stores):
-        victim = min(unwanted, key=lambda peer: peer.store_id == leader_store)
-        reason = f"store {victim.store_id} gives its replica up"
-        if victim.store_id != leader_store:
-            return ReplicaStep(REMOVE_PEER, victim.store_id, victim.peer_id, reason)
-        successor = next(peer for peer in region.peers if peer.store_id in stores)
-        return ReplicaStep(TRANSFER_LEADER, successor.store_id, successor.peer_id, reason)
-    if missing:
-        return ReplicaStep(ADD_LEARNER, min(missing), 0, f"store {min(missing)} gets a replica")
-    return None
 
 
 def best_target(
@@ -251,12 +219,13 @@ def best_target(
     return min(free, key=rank, default=None)
 
 
-def spreading_step(members: Set[int], candidates: Mapping[int, Candidate], weight: int) -> ReplicaStep | None:
-    """Return the first step of a move that spreads a region over more zones or machines, or None if there is none."""
+def spreading_move(region: Region, candidates: Mapping[int, Candidate], weight: int) -> Move | None:
+    """Return a move that spreads a region over more zones or machines, or None if there is none."""
+    members = region.voter_stores()
     now = _crowding(candidates, members)
     if now == (len(members), len(members)):
         return None
-    for store_id in sorted(members):
+    for store_id in sorted(members, key=lambda store_id: (-candidates[store_id].load, store_id)):
         target = best_target(members, candidates, weight, replaced=store_id)
         if target is None:
             return None
@@ -264,71 +233,41 @@ def spreading_step(members: Set[int], candidates: Mapping[int, Candidate], weigh
             crowded, emptier = _zone(candidates[store_id]), _zone(target)
             if crowded == emptier:
                 crowded, emptier = _host(candidates[store_id]), _host(target)
-            return ReplicaStep(ADD_LEARNER, target.store_id, 0, f"{crowded} has more replicas than {emptier}")
+            return Move.of_replica(region, store_id, target.store_id, f"{crowded} has more replicas than {emptier}")
     return None
 
 
-def _settle_learner(
-    learner: Peer, candidates: Mapping[int, Candidate], weight: int, *, automatic: bool, is_needed: bool
-) -> ReplicaStep | None:
-    candidate = candidates[learner.store_id]
-    obstacle = ""
+def _obstacle(candidate: Candidate, weight: int, *, automatic: bool) -> str:
+    """Return the reason why a learner on this store must not become a voter, or ""."""
     if candidate.leaves or (automatic and not candidate.stays):
-        obstacle = candidate.departure
-    elif not (candidate.live or automatic):
-        obstacle = f"store {candidate.store_id} is silent"
-    elif not candidate.disk.holds(weight):
-        obstacle = f"store {candidate.store_id} has no room for the region"
-    elif not is_needed:
-        obstacle = "the region has enough voters already"
-    if obstacle:
-        return ReplicaStep(REMOVE_PEER, learner.store_id, learner.peer_id, obstacle)
-    if not candidate.live:
-        return None
-    return ReplicaStep(PROMOTE, learner.store_id, learner.peer_id, f"store {learner.store_id} gets a replica")
+        return candidate.departure
+    if not (candidate.live or automatic):
+        return f"store {candidate.store_id} is silent"
+    if not candidate.disk.holds(weight):
+        return f"store {candidate.store_id} has no room for the region"
+    return ""
 
 
-def _give_up_one(
-    choices: list[Peer],
-    voters: list[Peer],
-    leader_store: int,
-    candidates: Mapping[int, Candidate],
-    wanted: int,
-    source: int,
-) -> ReplicaStep | None:
-    """Return the step that removes the least useful of `choices`, or first moves the leadership away from it.
+def _uselessness(
+    store_id: int, stores: Set[int], voters: Set[int], candidates: Mapping[int, Candidate]
+) -> tuple[int, ...]:
+    """Rank a region's replica among those on `stores`. The one with the highest rank is given up first.
 
-    The preferred voter is on a store that is gone, silent, leaving or nearly full. Next comes one that shares its zone
-    with others, and then the one on the fullest store.
+    That is one on a store that is gone, leaving, nearly full or silent. Next comes one that shares its zone with
+    others, and then the voter on the fullest store.
     """
-
-    def uselessness(peer: Peer) -> tuple[object, ...]:
-        candidate = candidates[peer.store_id]
-        zones, hosts = _crowding(candidates, [other.store_id for other in voters if other is not peer])
-        return (
-            candidate.gone,
-            not candidate.live,
-            candidate.leaves,
-            candidate.disk.nearly_full,
-            -zones,
-            -hosts,
-            peer.store_id == source,
-            candidate.load,
-            peer.store_id,
-        )
-
-    victim = max(choices, key=uselessness, default=None)
-    if victim is None:
-        return None
-    reason = f"the region has {len(voters)} voters, {wanted} are wanted"
-    if victim.store_id != leader_store:
-        return ReplicaStep(REMOVE_PEER, victim.store_id, victim.peer_id, reason)
-    successors = [peer for peer in voters if peer is not victim and candidates[peer.store_id].takes]
-    if not successors:
-        return None
-    successor = min(successors, key=lambda peer: (candidates[peer.store_id].load, peer.store_id))
-    return ReplicaStep(
-        TRANSFER_LEADER, successor.store_id, successor.peer_id, f"store {victim.store_id} gives its replica up"
+    candidate = candidates[store_id]
+    zones, hosts = _crowding(candidates, stores - {store_id})
+    return (
+        candidate.gone,
+        candidate.leaves,
+        candidate.disk.nearly_full,
+        not candidate.live,
+        -zones,
+        -hosts,
+        store_id in voters,
+        candidate.load,
+        store_id,
     )
 
 

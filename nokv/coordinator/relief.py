@@ -3,9 +3,7 @@
 The *work* of a store is the load of all regions of which it has a replica, whichever store leads them. A replica moves
 only to a store that then has clearly less work than its source had, so the moves come to an end under a steady load.
 
-Every active region costs each of its stores a fixed amount in each round. A region is therefore split only if no whole
-region can move, and only if all replicas of the new part can go to other stores. The part is as large as those stores
-can take: one region on three of nine stores becomes three regions, not four or nine.
+Only whole regions move. A split can make transactions much more expensive, so it is the operator's decision.
 
 `plan_relief` decides. `Relief` remembers the decisions until they are carried out, and replicas.py makes the moves.
 """
@@ -17,7 +15,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from nokv.coordinator.gathering import GATHERED_PERCENT, SATURATED_PERCENT
-from nokv.coordinator.placement import ADD_LEARNER, SPLIT, Candidate, ReplicaStep, may_replace
+from nokv.coordinator.placement import Candidate, Move, may_replace
 from nokv.coordinator.view import ClusterView
 from nokv.region import PeerRole, Region
 
@@ -59,14 +57,10 @@ class BusyRegion:
 
 @dataclass(frozen=True, slots=True)
 class Relocation:
-    """The moves of a region's replicas, as pairs of a source and a target store.
-
-    If `share_percent` is not 0, an upper part with that share of the load is split off first, and only that part moves.
-    """
+    """The moves of a region's replicas, as pairs of a source and a target store."""
 
     region: Region
     moves: tuple[tuple[int, int], ...]
-    share_percent: int = 0
 
 
 def plan_relief(
@@ -94,47 +88,27 @@ class _Plan:
             for peer in one.region.peers:
                 self.work[peer.store_id] += one.load
                 self._hosted.setdefault(peer.store_id, []).append(one)
-        self._total = sum(one.load for one in busy)
-        taking = [store_id for store_id in percent if candidates[store_id].takes]
-        self._store_count = len(taking)
-        self._targets = [store_id for store_id in taking if percent[store_id] < GATHERED_PERCENT]
+        self._targets = [one for one in percent if candidates[one].takes and percent[one] < GATHERED_PERCENT]
 
     def relieve(self, source: int) -> None:
         hosted = self._hosted[source]
         load_min = self.work[source] / len(hosted) / 2  # Moving a quiet region would cost more than it relieves.
         hosted = [one for one in hosted[:EXAMINED_MAX] if one.load >= load_min]
         for one in hosted:
-            if self._is_free(one) and (moves := self._moves(one, one.load, source)):
+            if self._is_free(one) and (moves := self._moves(one, source)):
                 self._add(Relocation(one.region, moves), one.load)
-        if hosted and all(map(self._is_free, hosted)):
-            self._split(hosted[0], source)
 
     def _is_free(self, one: BusyRegion) -> bool:
         return one.movable and one.region.region_id not in self.relocations
 
-    def _split(self, one: BusyRegion, source: int) -> None:
-        replicas = len(one.region.peers)
-        others = sorted(self.work[store_id] for store_id in self._targets if one.region.peer_on(store_id) is None)
-        if len(others) < replicas:
-            return
-        fair = self._total / (self._store_count // replicas)
-        room = fair - others[replicas - 1]
-        if room <= 0:
-            return
-        # Where many stores are free, the part is a multiple of their room. Later plans divide both parts further.
-        part = min(self.work[source] - fair, room * max(1, one.load / 2 // room), one.load / 2)
-        moves = self._moves(one, part, source)
-        if part >= GAIN_MIN * self.work[source] and len(moves) == replicas:
-            self._add(Relocation(one.region, moves, round(100 * part / one.load)), part)
-
-    def _moves(self, one: BusyRegion, load: float, first: int) -> tuple[tuple[int, int], ...]:
-        """Find a better store for each replica of a region with `load`. Return no move if there is none for `first`."""
+    def _moves(self, one: BusyRegion, first: int) -> tuple[tuple[int, int], ...]:
+        """Find a better store for each replica of a region. Return no move if there is none for `first`."""
         members = {peer.store_id for peer in one.region.peers}
         targets = sorted(set(self._targets) - members, key=lambda store_id: (self.work[store_id], store_id))
         moves = []
         for source in (first, *sorted(members - {first})):
             for target in targets:
-                gains = self.work[target] + load <= (1 - GAIN_MIN) * self.work[source]
+                gains = self.work[target] + one.load <= (1 - GAIN_MIN) * self.work[source]
                 if gains and may_replace(members, source, target, self._candidates, one.weight):
                     moves.append((source, target))
                     members = members - {source} | {target}
@@ -169,17 +143,17 @@ class Relief:
         """Return True if the balancing of leaders should wait for the running plan."""
         return bool(self._running) and now_ns - self._planned_ns < HOLD_NS
 
-    def steps(
+    def moves(
         self,
         view: ClusterView,
         candidates: Mapping[int, Candidate],
         weights: Mapping[int, int],
         movable: Set[int],
         now_ns: int,
-    ) -> list[tuple[Region, ReplicaStep, int]]:
-        """Return the steps to begin, each with its region and the store that it relieves. Call this every few seconds.
+    ) -> list[Move]:
+        """Return the moves to begin. Call this every few seconds.
 
-        `movable` are the regions that have no other change to make. A step is repeated until it has been taken.
+        `movable` are the regions that have no other change to make. A move is repeated until it has begun.
         """
         fresh = 1 - math.exp(-min(1, (now_ns - self._observed_ns) / SMOOTHING_NS))
         self._observed_ns = now_ns
@@ -195,9 +169,9 @@ class Relief:
             self._plan_at_ns = now_ns + SETTLE_NS
             self._follow(view, now_ns)
         return [
-            (one.region, step, one.moves[0][0])
+            move
             for one, _ in self._running
-            if one.region.region_id in movable and (step := _next_step(one, candidates, weights))
+            if one.region.region_id in movable and (move := _next_move(one, candidates, weights))
         ]
 
     def _observe_stores(
@@ -264,24 +238,17 @@ class Relief:
 
 def _remainder(relocation: Relocation, view: ClusterView) -> Relocation | None:
     """Return the part of a relocation that is still to be done, or None."""
-    region, share_percent = view.truth.region(relocation.region.region_id), relocation.share_percent
-    if region is not None and share_percent and region.end_key != relocation.region.end_key:
-        was_split = bool(region.end_key) and relocation.region.contains(region.end_key)
-        region, share_percent = view.truth.region_by_key(region.end_key) if was_split else None, 0
+    region = view.truth.region(relocation.region.region_id)
     if region is None:
         return None
     moves = tuple(move for move in relocation.moves if region.peer_on(move[0]) is not None)
-    return Relocation(region, moves, share_percent) if moves else None
+    return Relocation(region, moves) if moves else None
 
 
-def _next_step(
-    relocation: Relocation, candidates: Mapping[int, Candidate], weights: Mapping[int, int]
-) -> ReplicaStep | None:
-    """Return the next step, or None if its target can no longer take the replica."""
+def _next_move(relocation: Relocation, candidates: Mapping[int, Candidate], weights: Mapping[int, int]) -> Move | None:
+    """Return the next move, or None if its target can no longer take the replica."""
     region, (source, target) = relocation.region, relocation.moves[0]
-    if not may_replace({peer.store_id for peer in region.peers}, source, target, candidates, weights[region.region_id]):
+    if not may_replace(region.stores(), source, target, candidates, weights[region.region_id]):
         return None
     reason = f"the region loads a saturated store, and store {target} has less work than store {source}"
-    if relocation.share_percent:
-        return ReplicaStep(SPLIT, source, 0, reason, relocation.share_percent)
-    return ReplicaStep(ADD_LEARNER, target, 0, reason)
+    return Move.of_replica(region, source, target, reason)

@@ -9,7 +9,15 @@ from enum import Enum, auto
 from nokv.coordinator.placement import Candidate, voters_of
 from nokv.region import Region
 
-__all__ = ["USUAL_REPLICAS", "Basis", "RepairRequest", "empty_stores", "voter_counts", "wanted_replicas"]
+__all__ = [
+    "USUAL_REPLICAS",
+    "Basis",
+    "RepairRequest",
+    "ReplicaCount",
+    "empty_stores",
+    "voter_counts",
+    "wanted_replicas",
+]
 
 USUAL_REPLICAS = 3
 
@@ -28,20 +36,57 @@ class Basis(Enum):
     """The fact from which the wanted number of replicas follows."""
 
     OPTION = auto()
+    ROOTED = auto()
     EMPTY_STORES = auto()
     LEAVING_STORE = auto()
     REMOVED_STORE = auto()
     OTHER_REGIONS = auto()
 
 
-def wanted_replicas(option: int, counts: Collection[int], candidates: Mapping[int, Candidate]) -> tuple[int, Basis]:
+class ReplicaCount:
+    """Decides the number of replicas that a lease holder records in the rooted log.
+
+    That is the coordinator's `option`, or else an operator's last decision: the number of a repair command, or the one
+    to which all regions of a healthy cluster were brought by hand. A loss, a recovery or a move never changes it.
+    """
+
+    def __init__(self, option: int) -> None:
+        self.decided = option
+        """The number to record, or 0 if the recorded one can stay."""
+        self._option = option
+        self._common = 0  # the number of voters when all regions last had the same
+
+    def observe(self, counts: Collection[int], request: RepairRequest | None, rooted: int, *, healthy: bool) -> None:
+        """Note the regions' numbers of voters. `healthy` says that no store is silent, leaves or lacks a replica."""
+        if self._option or not counts:
+            return
+        fewest = min(counts)
+        is_common = fewest == max(counts)
+        if request is not None:
+            if request.replicas >= fewest:  # A lower number asks for nothing.
+                self.decided = request.replicas
+        elif is_common and healthy and fewest > 1:
+            was_raised = fewest > (self.decided or rooted) and not _is_moving(fewest)
+            if was_raised or fewest < self._common:
+                self.decided = fewest
+        if is_common:
+            self._common = fewest
+
+
+def wanted_replicas(
+    option: int, rooted: int, counts: Collection[int], candidates: Mapping[int, Candidate]
+) -> tuple[int, Basis]:
     """Return the number of voters that each region should have, and its basis.
 
-    `option` is the coordinators' `--replicas`, or 0. `counts` has the numbers of voters that the regions have now.
+    `option` is the coordinators' `--replicas`, and `rooted` is the number in the rooted log. Each may be 0.
+    `counts` has the numbers of voters that the regions have now. They decide while an operator raises the number by
+    hand, in a cluster that has shrunk or never had three replicas, and without cluster-v4.
     """
     most = max(counts, default=1)
     if _is_moving(most) and most - 1 in counts:
         most -= 1
+    if not option and max(most, USUAL_REPLICAS) <= rooted <= sum(not one.removed for one in candidates.values()):
+        return rooted, Basis.ROOTED
     usable = sum(one.takes for one in candidates.values())
     leaving = [one for one in candidates.values() if one.leaves and not one.removed]
     only_copies_move = most == 1 and any(one.replica_count for one in leaving)
@@ -71,5 +116,5 @@ def voter_counts(regions: Iterable[Region], candidates: Mapping[int, Candidate])
 
 
 def _is_moving(voters: int) -> bool:
-    """Return True if this number of voters suggests a move, which adds a voter before it removes one."""
+    """Return True if this number of voters suggests a move without a swap, which adds a voter before it removes one."""
     return voters > USUAL_REPLICAS and voters % 2 == 0

@@ -1,32 +1,34 @@
 """Plans the replica moves of the whole cluster: repairs, moves to emptier stores, and moves that allow a merge.
 
-Pure; times and the view are passed in. `placement.py` decides for one region. This module looks at all of them: it adds
-up each store's load, enforces the limits, and notices where an operator may be at work. Its memory only makes moves
-faster or less frequent, so a planner that has forgotten everything reaches the same result.
+Pure; times and the view are passed in. `placement.py` chooses the stores of one region, and `moves.py` the steps that
+lead there. This module looks at all regions: it adds up each store's load, enforces the limits, and notices where an
+operator may be at work. With cluster-v4, a region's descriptor records its move, so this planner also finishes the
+moves that an earlier coordinator or an interrupted command has begun.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from functools import cache
+from collections import Counter
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import dataclass, field, replace
 
+from nokv.control import STORE_SILENT_MS
 from nokv.coordinator.disks import Disk
+from nokv.coordinator.moves import WAIT, ReplicaStep, next_step
 from nokv.coordinator.placement import (
-    ADD_LEARNER,
     Candidate,
-    ReplicaStep,
-    balance_step,
-    gathering_step,
+    Move,
+    balancing_move,
+    gathering_move,
     host_of,
-    replica_step,
-    spreading_step,
-    voters_of,
+    needed_move,
+    obstacle_to,
+    spreading_move,
 )
 from nokv.coordinator.relief import Relief
-from nokv.coordinator.repairs import RepairRequest, voter_counts, wanted_replicas
+from nokv.coordinator.repairs import RepairRequest, ReplicaCount, voter_counts, wanted_replicas
 from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
-from nokv.region import SMALL_REGION_BYTES, PeerRole, Region, StoreState
+from nokv.region import SMALL_REGION_BYTES, Region, StoreState
 
 __all__ = ["PlannedStep", "ReplicaPlanner"]
 
@@ -50,15 +52,26 @@ class PlannedStep:
 
 
 @dataclass(slots=True)
-class _Moves:
-    """The moves that are in progress, counted so that the limits can be checked."""
+class _Round:
+    """The state of one call of `plan`. The loads of `candidates` are those after all moves that are counted."""
 
-    count: int
-    arriving: dict[int, int]  # store -> learners
+    view: ClusterView
+    now_ns: int
+    candidates: dict[int, Candidate]
+    weights: dict[int, int]
+    copying: int = 0  # the regions that get new replicas
+    arriving: Counter[int] = field(default_factory=Counter)  # store -> its new replicas
 
-    def add(self, store_id: int) -> None:
-        self.count += 1
-        self.arriving[store_id] = self.arriving.get(store_id, 0) + 1
+    def count(self, region: Region, stores: Set[int]) -> None:
+        """Count the move of a region to `stores`."""
+        weight = self.weights[region.region_id]
+        for store_id in stores - region.stores():
+            self.candidates[store_id].receive(weight)
+        for store_id in region.stores() - stores:
+            self.candidates[store_id].load -= weight
+        if new := stores - region.voter_stores():
+            self.copying += 1
+            self.arriving.update(new)
 
 
 class ReplicaPlanner:
@@ -68,8 +81,8 @@ class ReplicaPlanner:
     replicas are replaced. A region that an operator has changed is left alone for `hands_off_ms`. At most `moves_max`
     regions move at the same time, and at most `arriving_max` of them to one store.
 
-    If `replicas` is 0, and while a repair command runs, placement is not automatic. The planner then only empties the
-    stores that leave, and adds the replicas that the command asks for.
+    If `replicas` is 0, and while a repair command runs, placement is not automatic. The planner then only finishes
+    moves, empties the stores that leave, and adds the replicas that the command asks for.
     """
 
     def __init__(
@@ -86,105 +99,165 @@ class ReplicaPlanner:
         self.hands_off_ns = min(hands_off_ms, grace_ms) * 1_000_000
         self.moves_max = moves_max
         self.arriving_max = arriving_max
-        self._began_ns = 0
-        self._request: RepairRequest | None = None
-        self._requested_ns = 0
-        self._repair_replicas = 0  # the number of voters with which the running repair began, or 0
-        self._odd_since: dict[int, tuple[object, int]] = {}  # region -> (its state, since when it has had that state)
-        self._ours: dict[int, int] = {}  # region -> the conf_version that came from one of our steps
-        self._sources: dict[int, int] = {}  # region -> the store that its move began from
-        self._idle_since: dict[int, int] = {}  # small region -> since when it has had no load
-        self.relief = Relief()
+        self.begin(0)
 
     def begin(self, now_ns: int) -> None:
         """Forget all earlier state, which may be outdated, because this coordinator has just got the lease."""
-        self._began_ns = now_ns
-        self._odd_since.clear()
-        self._ours.clear()
-        self._sources.clear()
-        self._idle_since.clear()
         self.relief = Relief()
+        self.count = ReplicaCount(self.replicas)
+        self._began_ns = now_ns
+        self._moves: dict[int, Move] = {}  # by region: the running moves that this planner has chosen
+        self._odd_since: dict[int, tuple[object, int]] = {}  # region -> (its state, since when it has had that state)
+        self._ours: dict[int, int] = {}  # region -> the conf_version with which one of those moves has ended
+        self._idle_since: dict[int, int] = {}  # small region -> since when it has had no load
+        self._surveyed_epoch = -1  # the cluster epoch for which the next two are valid
+        self._voter_counts: set[int] = set()
+        self._recorded: set[int] = set()  # the regions whose descriptors record a move
         self.request_repair(None, now_ns)
 
     def request_repair(self, request: RepairRequest | None, now_ns: int) -> None:
         """Follow the options of a repair command for the next REQUEST_NS, or stop doing so if `request` is None."""
         self._request = request
         self._requested_ns = now_ns
-        self._repair_replicas = 0 if request is None else request.replicas
+        self._repair_replicas = 0 if request is None else request.replicas  # the number with which a repair began
 
-    def done(self, region: Region) -> None:
-        """Record that the region's current membership is the result of one of this planner's steps."""
-        self._ours[region.region_id] = region.epoch.conf_version
-
-    def plan(self, view: ClusterView, under_way: Mapping[int, ReplicaStep], now_ns: int) -> list[PlannedStep]:
-        """Return the new steps to start. `under_way` maps regions to their unfinished steps."""
+    def plan(self, view: ClusterView, under_way: Set[int], now_ns: int) -> list[PlannedStep]:
+        """Return the new steps to start. `under_way` has the ids of the regions with an unfinished step."""
         candidates = self._candidates(view, now_ns)
         if now_ns - self._requested_ns >= REQUEST_NS:
             self._request = None
-        automatic = self.replicas > 0 and self._request is None
+        self._survey(view, candidates, now_ns)
         any_leaves = any(one.leaves and not one.removed for one in candidates.values())
-        if not (automatic or any_leaves or self._request or self._ours):
+        if not (self._is_automatic or any_leaves or self._request or self._moves or self._recorded):
             self._repair_replicas = 0
             return []
         regions = list(view.truth.ranges.overlapping(b"", b""))
-        weights = self._weigh(regions, view, candidates)
-        odd = self._misplaced(regions, candidates) if automatic else self._to_repair(regions, candidates)
-        self._forget_all_but(odd, under_way, view)
-        wanted = self.replicas if automatic else self._repair_replicas
+        now = _Round(view, now_ns, candidates, self._weigh(regions, view, candidates))
+        running = self._follow_moves(now, under_way)
+        resting = [one for one in regions if one.region_id not in running and one.region_id not in under_way]
+        odd = self._misplaced(resting, candidates) if self._is_automatic else self._to_repair(resting, candidates)
+        odd_ids = {region.region_id for region in odd}
+        self._forget_all_but(odd_ids | running.keys(), view)
+        wanted = self.replicas if self._is_automatic else self._repair_replicas
         if odd and not wanted:
-            wanted, _ = wanted_replicas(0, voter_counts(regions, candidates), candidates)
-        self._repair_replicas = wanted if odd or self._request else 0
-        was_recovered = any(not candidates[store_id].removed for store_id in view.lost_starts())
-        moves = self._project(odd, wanted, weights, under_way, candidates, view)
-        planned: list[PlannedStep] = []
-        for region in odd:
-            ready = self._leader_of(region, view, candidates, now_ns)
-            if not ready or region.region_id in under_way:
-                continue
-            key = (region.epoch.conf_version, len(region.peers))
-            idle_ns = now_ns - self._since(region.region_id, key, now_ns)
-            step = replica_step(
-                region,
-                ready,
-                candidates,
-                wanted,
-                weight=weights[region.region_id],
-                source=self._sources.get(region.region_id, 0),
-                successor=self._request.successor if self._request else 0,
-                automatic=automatic,
-                settled=self._is_ours(region) or idle_ns >= self.hands_off_ns,
-                abandoned=was_recovered or self._is_ours(region) or idle_ns >= self.grace_ns,
-            )
-            if step is not None and self._admit(step, weights[region.region_id], moves, candidates):
-                planned.append(PlannedStep(region, ready, step))
-        if not automatic:
-            return planned
-        runs = self._dormant_runs(view, now_ns)
-        if self._knows_all(view, candidates, now_ns):
-            odd_ids = {region.region_id for region in odd}
-            regular = [region for region in regions if region.region_id not in odd_ids]
-            movable = {region.region_id for region in regular} - under_way.keys()
-            for region, step, source in self.relief.steps(view, candidates, weights, movable, now_ns):
-                ready = self._leader_of(region, view, candidates, now_ns)
-                if ready and self._admit(step, weights[region.region_id], moves, candidates):
-                    self._sources[region.region_id] = source
-                    planned.append(PlannedStep(region, ready, step))
-            planned += self._gather(runs, movable, weights, candidates, moves, view, now_ns)
-            placed = {region.region_id for run in runs for region in run} | self.relief.placed
-            regular = [region for region in regular if region.region_id not in placed]
-            planned += self._balance(regular, weights, candidates, moves, view, under_way, now_ns)
-        return planned
+            wanted, _ = wanted_replicas(0, view.truth.replicas, voter_counts(regions, candidates), candidates)
+        self._repair_replicas = wanted if odd or running or self._request else 0
+        self._repair(now, odd, wanted)
+        if self._is_automatic:
+            self._improve(now, [region for region in resting if region.region_id not in odd_ids], odd)
+        return list(self._steps(now, running | self._moves, under_way))
 
-    def _admit(self, step: ReplicaStep, weight: int, moves: _Moves, candidates: Mapping[int, Candidate]) -> bool:
-        """Return False if the step would begin a move beyond the limits. Otherwise count the move that it begins."""
-        if step.kind == ADD_LEARNER:
-            if not self._may_start(moves, step.store_id):
-                return False
-            moves.add(step.store_id)
-            candidates[step.store_id].receive(weight)
-        return True
+    @property
+    def _is_automatic(self) -> bool:
+        return self.replicas > 0 and self._request is None
+
+    # -- running moves ------------------------------------------------------------------------------------------------
+    def _follow_moves(self, now: _Round, under_way: Set[int]) -> dict[int, Move]:
+        """Return and count the running moves. Those that cannot be finished are turned back."""
+        running: dict[int, Move] = {}
+        chosen, self._moves = self._moves, {}
+        for region_id in sorted(chosen.keys() | self._recorded):
+            region, own = now.view.truth.region(region_id), chosen.get(region_id)
+            if region is None:
+                continue
+            move = _running_move(region, own, is_requested=region_id in under_way)
+            if move is None:
+                if own is not None and own.stores == region.stores():
+                    self._ours[region_id] = region.epoch.conf_version
+                continue
+            if obstacle := self._obstacle(now, region, move.stores, is_own=move is own):
+                move = own = Move(region, region.voter_stores(), obstacle)
+            if move is own:
+                self._moves[region_id] = move
+            running[region_id] = move
+            now.count(region, move.stores)
+        return running
+
+    def _obstacle(self, now: _Round, region: Region, stores: Set[int], *, is_own: bool) -> str:
+        is_unheard = stores <= now.candidates.keys() and not stores <= now.view.stores.keys()
+        if is_unheard and now.now_ns - self._began_ns < DISCONNECTED_AFTER_NS:
+            return ""  # A coordinator that has just started cannot tell yet whether the store is silent.
+        # An operator may fill a disk so far that it seems to have no room once a part of the data has arrived.
+        needs_room = is_own or self._unchanged_ns(region, now.now_ns) >= self.grace_ns
+        weight = now.weights[region.region_id] if needs_room else 0
+        return obstacle_to(region, stores, now.candidates, weight, automatic=self._is_automatic)
+
+    def _steps(self, now: _Round, moves: Mapping[int, Move], under_way: Set[int]) -> Iterator[PlannedStep]:
+        truth = now.view.truth
+        silent = {store_id for store_id, candidate in now.candidates.items() if not candidate.live}
+        for region_id, move in moves.items():
+            region = truth.regions[region_id]
+            if region_id in under_way or not (leader_store := self._leader_of(now, region)):
+                continue
+            if (move.stores - region.voter_stores()) & silent:
+                continue
+            step = next_step(region, leader_store, move.stores, can_swap=truth.format_v4, silent=silent)
+            if step is not None and step.kind != WAIT:
+                yield PlannedStep(region, leader_store, replace(step, reason=move.reason))
+
+    # -- new moves ----------------------------------------------------------------------------------------------------
+    def _begin(self, now: _Round, move: Move | None) -> None:
+        """Begin a move, unless that would exceed the limits or its region cannot change now."""
+        if move is None or move.region.region_id in self._moves or not self._leader_of(now, move.region):
+            return
+        if all(self._may_receive(now, store_id) for store_id in move.stores - move.region.stores()):
+            self._moves[move.region.region_id] = move
+            now.count(move.region, move.stores)
+
+    def _may_receive(self, now: _Round, store_id: int) -> bool:
+        return now.copying < self.moves_max and now.arriving[store_id] < self.arriving_max
+
+    def _repair(self, now: _Round, odd: list[Region], wanted: int) -> None:
+        was_recovered = any(not now.candidates[store_id].removed for store_id in now.view.lost_starts())
+        for region in odd:
+            is_ours = self._ours.get(region.region_id) == region.epoch.conf_version
+            idle_ns = self._unchanged_ns(region, now.now_ns)
+            move = needed_move(
+                region,
+                now.candidates,
+                wanted,
+                weight=now.weights[region.region_id],
+                successor=self._request.successor if self._request else 0,
+                automatic=self._is_automatic,
+                settled=is_ours or idle_ns >= self.hands_off_ns,
+                abandoned=was_recovered or is_ours or idle_ns >= self.grace_ns,
+            )
+            self._begin(now, move)
+
+    def _improve(self, now: _Round, regular: list[Region], odd: list[Region]) -> None:
+        """Begin moves of the `regular` regions, which need none: for their load, for merges, and for their size."""
+        runs = self._dormant_runs(now.view, now.now_ns)
+        if not self._knows_all(now.view, now.candidates, now.now_ns):
+            return
+        movable = {region.region_id for region in regular}
+        for move in self.relief.moves(now.view, now.candidates, now.weights, movable, now.now_ns):
+            self._begin(now, move)
+        for first, *others in runs:
+            for region in others:
+                if now.copying < self.moves_max and {first.region_id, region.region_id} <= movable:
+                    self._begin(now, gathering_move(region, first, now.candidates, now.weights[region.region_id]))
+        if all(len(region.peers) <= self.replicas for region in odd):  # Otherwise the loads are about to change.
+            placed = {region.region_id for run in runs for region in run} | self.relief.placed
+            self._balance(now, [region for region in regular if region.region_id not in placed])
 
     # -- the current state --------------------------------------------------------------------------------------------
+    def _survey(self, view: ClusterView, candidates: Mapping[int, Candidate], now_ns: int) -> None:
+        """Find the recorded moves, and follow the number of replicas. This is cheap while no region changes."""
+        truth = view.truth
+        if self._surveyed_epoch != truth.cluster_epoch:
+            self._surveyed_epoch = truth.cluster_epoch
+            regions = list(truth.ranges.overlapping(b"", b""))
+            self._recorded = {one.region_id for one in regions if one.destination or one.former_voters}
+            self._voter_counts = {len(one.voter_stores()) for one in regions}
+
+        def is_healthy(candidate: Candidate) -> bool:
+            seen = view.stores.get(candidate.store_id)
+            is_heard = seen is not None and now_ns - seen.seen_ns < STORE_SILENT_MS * 1_000_000
+            return is_heard and candidate.takes and not view.stores[candidate.store_id].report.problems
+
+        healthy = all(one.removed or is_healthy(one) for one in candidates.values())
+        self.count.observe(self._voter_counts, self._request, truth.replicas, healthy=healthy)
+
     def _candidates(self, view: ClusterView, now_ns: int) -> dict[int, Candidate]:
         candidates, lost = {}, view.lost_starts()
         for store_id, store in view.truth.stores.items():
@@ -218,7 +291,7 @@ class ReplicaPlanner:
                 candidate = candidates[peer.store_id]
                 candidate.load += weight
                 candidate.replica_count += 1
-                if peer.role is PeerRole.LEARNER:
+                if not region.may_have_voted(peer):
                     candidate.arriving += weight
                 else:
                     data[peer.store_id] += weight - REGION_BYTES
@@ -227,69 +300,30 @@ class ReplicaPlanner:
         return weights
 
     def _misplaced(self, regions: list[Region], candidates: Mapping[int, Candidate]) -> list[Region]:
-        """Return the regions that need a step of automatic placement."""
+        """Return the regions that need a move of automatic placement."""
+        suits: dict[frozenset[int], bool] = {}
 
-        @cache
-        def suit(voters: frozenset[int]) -> bool:
-            if len(voters) != self.replicas or not all(candidates[store_id].stays for store_id in voters):
-                return False
-            return spreading_step(voters, candidates, REGION_BYTES) is None
+        def is_placed(region: Region) -> bool:
+            voters = region.voter_stores()
+            if voters not in suits:
+                stay = len(voters) == self.replicas and all(candidates[store_id].stays for store_id in voters)
+                suits[voters] = stay and spreading_move(region, candidates, REGION_BYTES) is None
+            return suits[voters] and len(region.peers) == self.replicas
 
+        return [region for region in regions if not is_placed(region)]
+
+    def _to_repair(self, regions: list[Region], candidates: Mapping[int, Candidate]) -> list[Region]:
+        """Return the regions that are on leaving stores, or lack voters that a command asks for."""
+        voters_min = self._request.replicas if self._request else 0
         return [
             region
             for region in regions
-            if len(region.peers) != self.replicas or not suit(frozenset(peer.store_id for peer in voters_of(region)))
+            if len(region.voter_stores()) < voters_min or any(candidates[one.store_id].leaves for one in region.peers)
         ]
 
-    def _to_repair(self, regions: list[Region], candidates: Mapping[int, Candidate]) -> list[Region]:
-        """Return the regions that are on leaving stores, lack voters that a command asks for, or have our learner."""
-        voters_min = self._request.replicas if self._request else 0
-
-        def needs_step(region: Region) -> bool:
-            voters = len(voters_of(region))
-            has_our_learner = voters < len(region.peers) and self._is_ours(region) and not self.replicas
-            return (
-                voters < voters_min or has_our_learner or any(candidates[one.store_id].leaves for one in region.peers)
-            )
-
-        return list(filter(needs_step, regions))
-
-    def _project(
-        self,
-        odd: list[Region],
-        wanted: int,
-        weights: Mapping[int, int],
-        under_way: Mapping[int, ReplicaStep],
-        candidates: dict[int, Candidate],
-        view: ClusterView,
-    ) -> _Moves:
-        """Adjust the loads of `candidates` to what they will be after the running moves, and count those moves."""
-        moves = _Moves(0, {})
-        for region_id, step in under_way.items():
-            region = view.truth.region(region_id)
-            if step.kind == ADD_LEARNER and region is not None and region.peer_on(step.store_id) is None:
-                moves.add(step.store_id)
-                candidates[step.store_id].receive(weights[region_id])
-                if region_id in self._sources:
-                    candidates[self._sources[region_id]].load -= weights[region_id]
-        for region in odd:
-            learners = [peer for peer in region.peers if peer.role is PeerRole.LEARNER]
-            if learners:
-                moves.add(learners[0].store_id)
-            elif len(region.peers) > wanted:
-                moves.count += 1
-            if len(region.peers) > wanted:
-                members = [peer.store_id for peer in region.peers]
-                source = self._sources.get(region.region_id, 0)
-                if source not in members:
-                    source = max(
-                        members, key=lambda store_id: (not candidates[store_id].stays, candidates[store_id].load)
-                    )
-                candidates[source].load -= weights[region.region_id]
-        return moves
-
-    def _leader_of(self, region: Region, view: ClusterView, candidates: Mapping[int, Candidate], now_ns: int) -> int:
+    def _leader_of(self, now: _Round, region: Region) -> int:
         """Return the id of the store that can change the region now, or 0 if there is none or a change is running."""
+        view, candidates, now_ns = now.view, now.candidates, now.now_ns
         report = view.regions.get(region.region_id)
         if report is None or report.epoch.conf_version != region.epoch.conf_version:
             return 0
@@ -335,78 +369,31 @@ class ReplicaPlanner:
             room -= report.size[0]
         return [run for run in runs if len(run) > 1]
 
-    def _gather(
-        self,
-        runs: list[list[Region]],
-        movable: set[int],
-        weights: Mapping[int, int],
-        candidates: Mapping[int, Candidate],
-        moves: _Moves,
-        view: ClusterView,
-        now_ns: int,
-    ) -> list[PlannedStep]:
-        """Move the regions of each run to the stores of its first one. `movable` have no other change to make."""
-        planned: list[PlannedStep] = []
-        for first, *others in runs:
-            for region in others if first.region_id in movable else ():
-                if moves.count >= self.moves_max:
-                    return planned
-                weight = weights[region.region_id]
-                found = gathering_step(region, first, candidates, weight) if region.region_id in movable else None
-                if found is None or not self._may_start(moves, found[0].store_id):
-                    continue
-                leader_store = self._leader_of(region, view, candidates, now_ns)
-                if leader_store:
-                    step, self._sources[region.region_id] = found
-                    moves.add(step.store_id)
-                    candidates[step.store_id].arriving += weight
-                    planned.append(PlannedStep(region, leader_store, step))
-        return planned
-
     # -- balance ------------------------------------------------------------------------------------------------------
-    def _balance(
-        self,
-        regular: list[Region],
-        weights: Mapping[int, int],
-        candidates: dict[int, Candidate],
-        moves: _Moves,
-        view: ClusterView,
-        under_way: Mapping[int, ReplicaStep],
-        now_ns: int,
-    ) -> list[PlannedStep]:
+    def _balance(self, now: _Round, regular: list[Region]) -> None:
+        candidates, weights = now.candidates, now.weights
         staying = [candidate for candidate in candidates.values() if candidate.takes]
         if len(staying) <= self.replicas:
-            return []  # every store has every region
+            return  # every store has every region
+        # An unmeasured region may be as large as any other. It stays, and so does a difference that it could explain.
+        unmeasured = {region_id for region_id in weights if not now.view.is_measured(region_id)}
         slack = int(SLACK * sum(candidate.load for candidate in staying) / len(staying))
-        planned: list[PlannedStep] = []
+        slack += 2 * len(unmeasured) * max(weights.values(), default=0)
         for region in sorted(regular, key=lambda region: -weights[region.region_id]):
             weight = weights[region.region_id]
             fullest = max(candidate.load for candidate in staying)
             emptiest = min((one.load for one in staying if one.has_room(REGION_BYTES)), default=fullest)
             widest = fullest - emptiest
-            if moves.count >= self.moves_max or widest < max(slack, 3 * REGION_BYTES // 2):
+            if now.copying >= self.moves_max or widest < max(slack, 3 * REGION_BYTES // 2):
                 break
-            if 2 * widest < 3 * weight or region.region_id in under_way:
+            if 2 * widest < 3 * weight or region.region_id in unmeasured:
                 continue
             open_places = {
                 candidate.store_id: candidate
                 for candidate in candidates.values()
-                if region.peer_on(candidate.store_id) is not None or self._may_start(moves, candidate.store_id)
+                if region.peer_on(candidate.store_id) is not None or self._may_receive(now, candidate.store_id)
             }
-            found = balance_step(region, weight, open_places, slack)
-            leader_store = self._leader_of(region, view, candidates, now_ns) if found is not None else 0
-            if found is None or not leader_store:
-                continue
-            step, giver = found
-            self._sources[region.region_id] = giver
-            candidates[giver].load -= weight
-            candidates[step.store_id].receive(weight)
-            moves.add(step.store_id)
-            planned.append(PlannedStep(region, leader_store, step))
-        return planned
-
-    def _may_start(self, moves: _Moves, store_id: int) -> bool:
-        return moves.count < self.moves_max and moves.arriving.get(store_id, 0) < self.arriving_max
+            self._begin(now, balancing_move(region, weight, open_places, slack))
 
     # -- remembered state ---------------------------------------------------------------------------------------------
     def _since(self, region_id: int, state: object, now_ns: int) -> int:
@@ -415,12 +402,23 @@ class ReplicaPlanner:
             known = self._odd_since[region_id] = (state, now_ns)
         return known[1]
 
-    def _is_ours(self, region: Region) -> bool:
-        return self._ours.get(region.region_id) == region.epoch.conf_version
+    def _unchanged_ns(self, region: Region, now_ns: int) -> int:
+        return now_ns - self._since(region.region_id, region.epoch.conf_version, now_ns)
 
-    def _forget_all_but(self, odd: list[Region], under_way: Mapping[int, ReplicaStep], view: ClusterView) -> None:
-        kept = {region.region_id for region in odd} | under_way.keys()
+    def _forget_all_but(self, kept: set[int], view: ClusterView) -> None:
         kept |= view.truth.pending.keys() | view.truth.pending_ranges.keys()
         self._odd_since = {key: since for key, since in self._odd_since.items() if abs(key) in kept}
         self._ours = {region_id: version for region_id, version in self._ours.items() if region_id in kept}
-        self._sources = {region_id: store for region_id, store in self._sources.items() if region_id in kept}
+
+
+def _running_move(region: Region, own: Move | None, *, is_requested: bool) -> Move | None:
+    """Return the region's move, or None. `own` is the planner's last choice for it."""
+    if region.former_voters or region.destination:
+        stores = frozenset(region.destination) or region.voter_stores()
+        return own if own is not None and own.stores == stores else Move(region, stores, "its move is unfinished")
+    if own is None or own.stores == region.voter_stores() == region.stores():
+        return None
+    origin = own.region.stores()
+    is_on_course = origin & own.stores <= region.stores() <= origin | own.stores
+    has_begun = is_requested or region.stores() != own.region.voter_stores()
+    return own if is_on_course and has_begun else None

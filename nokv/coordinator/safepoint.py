@@ -2,7 +2,7 @@
 
 Pure; it covers one era of the lease at a time. A timestamp that is handed out for reading is *held* for a while, and a
 client that still reads at it renews the hold. A new lease holder does not know the holds of its predecessor. It only
-knows how long they may last (`longest_hold_s`, which is stored in the timestamp fence), and names no safe point until
+knows how long they may last (`hold_times`, which the rooted log has recorded for it), and names no safe point until
 that time has passed.
 
 The position of a watcher is held in the same way, but only for its own keys, and for the time that the operator has
@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from nokv.control import Horizon
 from nokv.coordinator.positions import Holds, Positions
 from nokv.keyspace import KeyRange
+from nokv.metaroot.events import HoldTimes
 from nokv.timestamps import LOGICAL_BITS, compose, physical_ms
 
 __all__ = [
@@ -36,10 +37,7 @@ HOLD_MS_MAX = 600_000
 READ_HOLD_MS_MAX = 15_000
 """Clients ask for no longer a hold than this when they begin a scan or a transaction. Such a hold has no owner."""
 HOLD_STEP_S = 15
-"""`longest_hold_s` is rounded up to a multiple of this, so that it rarely changes."""
-READ_STEP_S = 45
-"""If only watchers hold for so long, `longest_hold_s` has a remainder: the longest hold of a reader, in this unit."""
-assert HOLD_MS_MAX <= (HOLD_STEP_S - 1) * READ_STEP_S * 1000
+"""`hold_times` are rounded up to multiples of this, so that they rarely change."""
 BUCKET_BITS = LOGICAL_BITS + 10
 """Holds are grouped into buckets of about one second of timestamps, so many reads cost no more than one."""
 WATCH_RETENTION_S = 900
@@ -59,10 +57,10 @@ class SafePoint:
 
     def __init__(self, retention_s: int = WATCH_RETENTION_S) -> None:
         self._retention_s = retention_s
-        self.begin(fresh=True, now_ns=0)
+        self.begin(HoldTimes(), 0)
 
-    def begin(self, *, fresh: bool, now_ns: int, longest_hold_s: int = 0) -> None:
-        """Start an era. `fresh` means that it is the first. `longest_hold_s` is the predecessor's, or 0 if unknown.
+    def begin(self, inherited: HoldTimes, now_ns: int) -> None:
+        """Start an era. `inherited` are the predecessor's hold times, which are 0 for the first era.
 
         The predecessor's watchers are waited for no longer than this coordinator's own retention.
         """
@@ -74,7 +72,7 @@ class SafePoint:
         self._positions = Positions()
         self._released_readers: dict[str, int] = {}  # client -> the oldest timestamp that it may still hold
         self._released_watchers: dict[str, int] = {}
-        readers_s, watchers_s = (0, 0) if fresh else _durations_s(longest_hold_s)
+        readers_s, watchers_s = inherited
         self._began_ns = now_ns
         self._has_inherited_watchers = watchers_s > 0
         self._readers_until_ns = now_ns + readers_s * _SECOND_NS
@@ -132,20 +130,11 @@ class SafePoint:
             return max(known_s, _steps(now_ns - self._began_ns, 1))
         return known_s
 
-    def longest_hold_s(self, now_ns: int, announced_s: int = 0) -> int:
-        """Return a number of seconds within which every present hold ends unless it is renewed.
-
-        `announced_s` is the result that a successor would find now. If that is not enough, this result is greater.
-        """
-        readers_ns = self._readers_until_ns - now_ns
-        readers_s = _steps(readers_ns, HOLD_STEP_S) * HOLD_STEP_S
-        longest_s = max(readers_s, _steps(self._watchers_until_ns - now_ns, HOLD_STEP_S) * HOLD_STEP_S)
-        announced_readers_s, announced_watchers_s = _durations_s(announced_s)
-        if readers_s > announced_readers_s:
-            longest_s = max(longest_s, announced_watchers_s + HOLD_STEP_S)
-        if longest_s == readers_s:
-            return readers_s
-        return longest_s + _steps(readers_ns, READ_STEP_S)
+    def hold_times(self, now_ns: int) -> HoldTimes:
+        """Return the times within which all present holds end unless they are renewed."""
+        readers_s = _steps(self._readers_until_ns - now_ns, HOLD_STEP_S) * HOLD_STEP_S
+        watchers_s = _steps(self._watchers_until_ns - now_ns, HOLD_STEP_S) * HOLD_STEP_S
+        return HoldTimes(readers_s, watchers_s if watchers_s > readers_s else 0)
 
     def unknown_for_ns(self, now_ns: int) -> int:
         """Return how much longer the holds of the predecessor may last."""
@@ -170,14 +159,3 @@ class SafePoint:
 def _steps(duration_ns: int, step_s: int) -> int:
     """Return the number of steps that cover the duration, and at least 1."""
     return max(1, -(-duration_ns // (step_s * _SECOND_NS)))
-
-
-def _durations_s(longest_hold_s: int) -> tuple[int, int]:
-    """Return for how long readers may hold, and for how long watchers, or 0 if they hold no longer than readers.
-
-    Release 0.5.0 writes no remainder, so its readers count with the longest hold that they can have.
-    """
-    remainder = longest_hold_s % HOLD_STEP_S
-    whole_s = longest_hold_s - remainder
-    readers_s = min(remainder * READ_STEP_S or whole_s or HOLD_MS_MAX // 1000, HOLD_MS_MAX // 1000)
-    return readers_s, whole_s if remainder or whole_s > readers_s else 0

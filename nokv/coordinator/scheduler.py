@@ -6,11 +6,11 @@ The leaders of busy regions gather on few stores until one of these is saturated
 store that has at least two leaders more than another hands one over, until no two stores that could take each other's
 leaders differ by more than one, and loads.py balances their load. If that lowers the cluster's rate, the leaders go
 back (trial.py). A store that is leaving hands over all of its leaders. replicas.py decides which replicas move, and
-asks relief.py for the moves and splits that the load calls for.
+asks relief.py for the moves that the load calls for.
 
 An operation is sent to the store that leads the region, with every answer, until it ends in one of these ways:
 
-- done: a heartbeat names the target as the leader, or the rooted truth shows the membership change or the split.
+- done: a heartbeat names the target as the leader, or the rooted truth shows the membership change.
 - overtaken: the region is gone, has a leader elsewhere, or has changed in another way.
 - refused, throttled, stale or unknown: the store has rejected the operation, and says why.
 - expired: its deadline has passed.
@@ -28,7 +28,7 @@ from itertools import chain, islice
 from nokv.control import OperationOutcome, StoreReport
 from nokv.coordinator.gathering import Saturation, gather_steps
 from nokv.coordinator.loads import Led, handover, load_steps, voter_on
-from nokv.coordinator.placement import ADD_LEARNER, REMOVE_PEER, SPLIT, TRANSFER_LEADER, ReplicaStep
+from nokv.coordinator.moves import ADD_LEARNER, REMOVE_PEER, SWAP_VOTERS, TRANSFER_LEADER, ReplicaStep
 from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.replicas import ReplicaPlanner
 from nokv.coordinator.trial import SpreadTrial
@@ -58,7 +58,7 @@ SETTLED_NS = 60_000_000_000
 class Operation:
     """An operation for the store `source_store` to carry out.
 
-    If it is a part of a replica's move, `step` is set, and the two versions are the epoch that it was planned on.
+    If it is a part of a replica's move, `step` is set, and `conf_version` is the one that it was planned on.
     """
 
     operation_id: int
@@ -74,7 +74,6 @@ class Operation:
     reason: str = ""
     step: ReplicaStep | None = None
     conf_version: int = 0
-    version: int = 0
 
 
 class Scheduler:
@@ -144,6 +143,11 @@ class Scheduler:
         return self._planner.replicas
 
     @property
+    def replicas_to_record(self) -> int:
+        """The wanted number of replicas that the rooted log should have, or 0 if its number can stay."""
+        return self._planner.count.decided
+
+    @property
     def pending(self) -> list[Operation]:
         return list(self._pending.values())
 
@@ -206,12 +210,9 @@ class Scheduler:
             region = view.truth.region(operation.region_id)
             if region is None:
                 self._end(operation, "overtaken", now_ns)
-            elif operation.kind == SPLIT and region.epoch.version != operation.version:
-                self._end(operation, "done", now_ns)
             elif operation.conf_version and region.epoch.conf_version != operation.conf_version:
-                done = operation.kind != SPLIT and _is_done(operation, region)
+                done = _is_done(operation, region)
                 if done:
-                    self._planner.done(region)
                     self._trial = SpreadTrial()  # Its findings were about another placement.
                 self._end(operation, "done" if done else "overtaken", now_ns)
             elif now_ns >= operation.deadline_ns or (
@@ -238,7 +239,7 @@ class Scheduler:
         return list(mine.values())
 
     def _plan_replicas(self, view: ClusterView, now_ns: int, now_ms: int) -> None:
-        under_way = {region_id: one.step for region_id, one in self._pending.items() if one.step is not None}
+        under_way = {region_id for region_id, one in self._pending.items() if one.step is not None}
         for planned in self._planner.plan(view, under_way, now_ns):
             region, step = planned.region, planned.step
             if region.region_id in self._pending or self._resting.get(region.region_id, 0) > now_ns:
@@ -275,7 +276,6 @@ class Scheduler:
             step.reason,
             step if move else None,
             region.epoch.conf_version if move else 0,
-            region.epoch.version if move else 0,
         )
         self._pending[region.region_id] = operation
         self._by_store.setdefault(source, {})[region.region_id] = operation
@@ -382,7 +382,7 @@ class Scheduler:
         if region_id in self._pending or self._cooling.get(region_id, 0) > now_ns:
             return False
         # Do not move the leader while a change of the region is in progress.
-        return region_id not in truth.pending and region_id not in truth.pending_ranges
+        return not (region.former_voters or region_id in truth.pending or region_id in truth.pending_ranges)
 
     def _counts(self, view: ClusterView, now_ns: int) -> dict[int, int]:
         """Return the leader count of each store that may take more leaders, including the pending transfers."""
@@ -424,6 +424,8 @@ def _is_heard(store_id: int, view: ClusterView, now_ns: int) -> bool:
 
 def _is_done(operation: Operation, region: Region) -> bool:
     """Return True if the region's membership is what the operation was meant to achieve."""
+    if operation.kind == SWAP_VOTERS and operation.step is not None:
+        return region.voter_stores() == set(operation.step.destination)
     peer = region.peer_on(operation.target_store)
     if operation.kind == REMOVE_PEER:
         return peer is None or peer.peer_id != operation.target_peer_id

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 import grpc
 
-from nokv.control import LeaderReport
+from nokv.control import LeaderReport, no_way_back
 from nokv.coordinator.node import CoordinatorNode, Freshness, NotLeaseHolder
 from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.wire import (
@@ -176,6 +176,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             view=self._node.view_id,
             lost_starts=self._node.view.lost_starts(),
             format_v3=truth.format_v3,
+            format_v4=truth.format_v4,
             coordinator_id=self._node.coordinator_id,
             address=self._node.lease.address,
             reach=reach_to_pb(self._node.claimed_reach()),
@@ -186,7 +187,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             raise UsageError(f"a heartbeat reports at most {REPORTS_MAX:,} regions, not {len(request.regions):,}")
         for one in request.regions:
             region, leader = region_from_pb(one.region), peer_from_pb(one.leader)
-            measured = one.used_bytes, one.keys, one.reads_per_s, one.writes_per_s
+            measured = one.used_bytes, one.keys, one.reads_per_s, one.writes_per_s, one.unmeasured
             self._node.region_heartbeat(LeaderReport(region, leader, one.term, one.applied_index, *measured))
         return pb.RegionHeartbeatResponse()
 
@@ -350,13 +351,18 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     async def StoreIdentity(self, request: pb.StoreIdentityRequest, context: Context) -> pb.StoreIdentityResponse:
         cluster_id, started, address, heard_ms = await self._node.store_identity(request.store_id)
+        truth = self._node.view.truth
+        if truth.format_v4 and not request.supports_v4:
+            raise no_way_back(f"store {request.store_id}")
         return pb.StoreIdentityResponse(
             cluster_id=cluster_id,
             incarnation=started.number,
             token=started.token,
             address=address,
             heard_ms=heard_ms,
-            format_v3=self._node.view.truth.format_v3,
+            format_v3=truth.format_v3,
+            format_v4=truth.format_v4,
+            lost=started.lost,
             switches_formats=True,
             heartbeat_number=self._node.view.heartbeat_number(request.store_id, started.number),
         )
@@ -431,7 +437,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             operations_ended=self._node.scheduler.ended,
             cluster_id=truth.cluster_id,
             format=FORMAT_VERSION,
-            release=own_release(formats_on(truth.cluster_id, v3=truth.format_v3)),
+            release=own_release(formats_on(truth.cluster_id, v3=truth.format_v3, v4=truth.format_v4)),
             meta_roots=[root_peer_to_pb(root) for root in truth.roots.values() or self._roots if root.address],
             replicas=self._node.scheduler.replicas,
             operations=map(under_way_to_pb, self._node.scheduler.pending[:OPERATIONS_MAX]),
@@ -439,4 +445,5 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             address=self._node.lease.address,
             replicas_up_to=self._replicas_up_to,
             plans_repairs=True,
+            rooted_replicas=truth.replicas,
         )

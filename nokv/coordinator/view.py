@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from nokv.control import DRAINS_TOKEN_SUFFIX, LOST_TOKEN_PREFIX, LeaderReport, StoreReport
+from nokv.control import LeaderReport, StoreReport
 from nokv.coordinator.disks import Disk
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
@@ -38,7 +38,7 @@ DOWN_AFTER_NS = 300_000_000_000
 STALL_NS = 5_000_000_000
 """A store repeats the report of a stall several times within this time."""
 MEASURED_WITHIN_NS = 15_000_000_000
-"""A new leader has measured its region within this time. Until then it reports a size of 0."""
+"""For this long, a new leader's size of 0 counts as unmeasured. Release 0.6.0 does not say whether it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +89,8 @@ class RegionReport:
     """The estimated load as (reads, writes) per second."""
     since_ns: int = 0
     """The time at which this leader first reported the region."""
+    measured: bool = True
+    """True if this or an earlier leader has measured `size` for the range of `epoch`."""
 
 
 class Liveness:
@@ -162,12 +164,12 @@ class ClusterView:
     def lost_starts(self) -> dict[int, int]:
         """Return the incarnation of each store that was declared lost and has not started since."""
         starts = self.truth.incarnations.items()
-        return {store_id: start.number for store_id, start in starts if start.token.startswith(LOST_TOKEN_PREFIX)}
+        return {store_id: start.number for store_id, start in starts if start.lost}
 
     def drains(self, store_id: int) -> bool:
         """Return True if the log records that the store drains. One of release 0.5.0 says so only in its heartbeats."""
         started, seen = self.truth.incarnations.get(store_id), self.stores.get(store_id)
-        if started is not None and started.token.endswith(DRAINS_TOKEN_SUFFIX):
+        if started is not None and started.drains:
             return True
         return seen is not None and seen.report.drains
 
@@ -227,11 +229,13 @@ class ClusterView:
             self.leaders.setdefault(leader.store_id, {})[region.region_id] = None
         else:
             since_ns = known.since_ns
-        if known is not None and size == (0, 0) and now_ns - since_ns < MEASURED_WITHIN_NS:
+        measured = not report.unmeasured
+        if known is not None and (not measured or (size == (0, 0) and now_ns - since_ns < MEASURED_WITHIN_NS)):
             size = known.size
+            measured = measured or (known.measured and known.epoch.version == region.epoch.version)
         load = (report.reads_per_s, report.writes_per_s)
         self.regions[region.region_id] = RegionReport(
-            leader, region.epoch, report.term, report.applied_index, now_ns, size, load, since_ns
+            leader, region.epoch, report.term, report.applied_index, now_ns, size, load, since_ns, measured
         )
         busy = self.busy.setdefault(leader.store_id, {})
         if any(load):
@@ -239,6 +243,15 @@ class ClusterView:
         else:
             busy.pop(region.region_id, None)
         return True
+
+    def is_measured(self, region_id: int) -> bool:
+        """Return True if the reported size of a live region is that of its present range."""
+        report = self.regions.get(region_id)
+        return (
+            report is not None
+            and report.measured
+            and report.epoch.version == self.truth.regions[region_id].epoch.version
+        )
 
     def liveness(self, store_id: int, now_ns: int) -> str:
         report = self.stores.get(store_id)

@@ -82,7 +82,8 @@ def operation_to_pb(operation: Operation) -> coordinator_pb2.Operation:
         era=operation.era,
         target_store_id=operation.target_store,
         reason=operation.reason,
-        share_percent=0 if operation.step is None else operation.step.share_percent,
+        destination=() if operation.step is None else operation.step.destination,
+        conf_version=operation.conf_version,
     )
 
 
@@ -102,7 +103,8 @@ def operation_from_pb(message: coordinator_pb2.Operation) -> StoreOperation:
         message.era,
         message.target_store_id,
         message.reason[:REASON_CHARS_MAX],
-        message.share_percent,
+        tuple(message.destination),
+        message.conf_version,
     )
 
 

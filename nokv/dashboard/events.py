@@ -11,7 +11,7 @@ from nokv.dashboard.responses import Json
 
 __all__ = ["Event", "of_planes", "of_regions", "of_root_event"]
 
-ROUTINE = frozenset({"lease-renewed", "allocator-fenced"})
+ROUTINE = frozenset({"lease-renewed", "allocator-fenced", "holds-announced"})
 """Kinds of events that occur every few seconds and are left out of the timeline."""
 TEXTS = {
     "cluster-named": "The cluster has the id {cluster}",
@@ -20,11 +20,16 @@ TEXTS = {
     "store-joined": "store-{store} joined",
     "store-started": "store-{store} started",
     "store-left": "store-{store} was removed",
+    "store-lost": "store-{store} was declared lost",
+    "store-drain-set": "store-{store} drains",
+    "replicas-wanted": "Each region should have {replicas} replicas",
     "region-bootstrapped": "Region {region} was created",
     "peer-addition-planned": "Region {region} plans a {role} on store-{store}",
     "peer-added": "Region {region} has a {role} on store-{store}",
     "peer-removal-planned": "Region {region} plans to leave store-{store}",
     "peer-removed": "Region {region} left store-{store}",
+    "swap-begun": "Region {region} swaps its voters",
+    "swap-ended": "Region {region} has its new voters",
     "split-planned": "Region {region} plans a split",
     "split-committed": "Region {other} was split from region {region}",
     "merge-committed": "Region {other} was merged into region {region}",
@@ -44,7 +49,7 @@ class Event(NamedTuple):
 
 def of_root_event(event: Json) -> Event | None:
     kind = event.get("kind", "unknown")
-    if kind in ROUTINE:
+    if kind in ROUTINE or (kind == "store-drain-set" and not event.get("drains")):
         return None
     region, peer = event.get("region", {}).get("region_id"), event.get("peer", {})
     fallback = kind.replace("-", " ").capitalize() + (" in region {region}" if region else "")
@@ -55,6 +60,7 @@ def of_root_event(event: Json) -> Event | None:
         region=region,
         other=event.get("other", {}).get("region_id"),
         role=peer.get("role", "voter"),
+        replicas=event.get("replicas"),
         era=event.get("era"),
         holder=event.get("holder"),
     )

@@ -133,7 +133,7 @@ def transitions(state: RegionCatalog) -> Iterator[Transition]:
 def kind_of(transition_id: str) -> str:
     """Return the kind of change that a transition id names, or "other" if the id has an unknown form."""
     kind = transition_id.partition("/")[0]
-    return kind if kind in ("add-peer", "remove-peer", "split", "merge") else "other"
+    return kind if kind in ("add-peer", "remove-peer", "swap-voters", "split", "merge") else "other"
 
 
 def source_of_merge(change: Transition) -> int:

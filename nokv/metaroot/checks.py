@@ -45,6 +45,8 @@ def check_descriptor(state: RegionCatalog, region: Region) -> None:
         homes.add(peer.store_id)
     if len(peers) < len(region.peers):
         raise UsageError(f"region {region.region_id} names a peer twice")
+    if not peers.issuperset(region.former_voters):
+        raise UsageError(f"region {region.region_id} names a former voter that is not among its peers")
     if len(homes) < len(region.peers):
         raise UsageError(f"region {region.region_id} has two peers on one store")
 

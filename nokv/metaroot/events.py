@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, IntEnum
-from typing import ClassVar, TypeVar, dataclass_transform
+from typing import ClassVar, NamedTuple, TypeVar, dataclass_transform
 
 from nokv.multiraft.membership.decide import MemberEntry
 from nokv.region import Peer, Region, Store
@@ -18,6 +18,7 @@ from nokv.region import Peer, Region, Store
 __all__ = [
     "EVENT_CLASSES",
     "KINDS_OF_VERSION_1",
+    "KINDS_OF_VERSION_3",
     "NO_TOKEN",
     "Allocator",
     "AllocatorFenced",
@@ -26,6 +27,8 @@ __all__ = [
     "HandoffClosed",
     "HandoffConfirmed",
     "HandoffReattached",
+    "HoldTimes",
+    "HoldsAnnounced",
     "LeaseGranted",
     "LeaseReleased",
     "LeaseRenewed",
@@ -45,21 +48,28 @@ __all__ = [
     "RegionSplitCommitted",
     "RegionSplitPlanned",
     "RegionTombstoned",
+    "ReplicasWanted",
     "RootEvent",
     "RootJoined",
     "RootLeft",
     "RootPeer",
     "RootRecord",
     "RootToken",
+    "StoreDrainSet",
     "StoreJoined",
     "StoreLeft",
+    "StoreLost",
     "StoreStarted",
+    "SwapBegun",
+    "SwapEnded",
     "TransitionPhase",
     "TruthRecovered",
     "addition_id",
     "merge_id",
     "removal_id",
     "split_id",
+    "swap_id",
+    "version_of",
 ]
 
 
@@ -70,6 +80,8 @@ class EventKind(IntEnum):
     STORE_LEFT = 2
     ALLOCATOR_FENCED = 3
     STORE_STARTED = 4
+    STORE_LOST = 5
+    STORE_DRAIN_SET = 6
     REGION_BOOTSTRAPPED = 10
     REGION_PUBLISHED = 11
     REGION_TOMBSTONED = 12
@@ -79,6 +91,8 @@ class EventKind(IntEnum):
     PEER_REMOVAL_PLANNED = 23
     PEER_REMOVED = 24
     PEER_REMOVAL_CANCELLED = 25
+    SWAP_BEGUN = 26
+    SWAP_ENDED = 27
     SPLIT_PLANNED = 30
     SPLIT_COMMITTED = 31
     SPLIT_CANCELLED = 32
@@ -92,13 +106,30 @@ class EventKind(IntEnum):
     HANDOFF_CONFIRMED = 44
     HANDOFF_CLOSED = 45
     HANDOFF_REATTACHED = 46
+    HOLDS_ANNOUNCED = 47
     CLUSTER_NAMED = 50
     ROOT_JOINED = 51
     ROOT_LEFT = 52
     TRUTH_RECOVERED = 53
+    REPLICAS_WANTED = 54
 
 
-KINDS_OF_VERSION_1 = frozenset(k for k in EventKind if k < EventKind.CLUSTER_NAMED and k is not EventKind.STORE_STARTED)
+KINDS_OF_VERSION_3 = frozenset(
+    {
+        EventKind.STORE_LOST,
+        EventKind.STORE_DRAIN_SET,
+        EventKind.SWAP_BEGUN,
+        EventKind.SWAP_ENDED,
+        EventKind.HOLDS_ANNOUNCED,
+        EventKind.REPLICAS_WANTED,
+    }
+)
+"""The event kinds of the format cluster-v4. They are refused until that is on."""
+KINDS_OF_VERSION_1 = (
+    frozenset(kind for kind in EventKind if kind < EventKind.CLUSTER_NAMED)
+    - {EventKind.STORE_STARTED}
+    - KINDS_OF_VERSION_3
+)
 """The event kinds that release 0.1.0 can read.
 
 Other kinds are refused until the cluster has an id, and it gets an id only when every meta-root can read them.
@@ -173,6 +204,15 @@ class ClusterNamed(RootEvent):
     cluster_id: str
     format_v3: bool = False
     """Switches the format cluster-v3 on. For that, the event may be repeated with the same id."""
+    format_v4: bool = False
+    """Switches the format cluster-v4 on in the same way."""
+
+
+@_event(EventKind.REPLICAS_WANTED)
+class ReplicasWanted(RootEvent):
+    """Sets the number of voters that each region should have."""
+
+    replicas: int
 
 
 # -- meta-root membership ----------------------------------------------------------------------------------------------
@@ -234,6 +274,22 @@ class StoreStarted(RootEvent):
     incarnation: int
     token: str
     address: str
+
+
+@_event(EventKind.STORE_LOST)
+class StoreLost(RootEvent):
+    """Regions are recovered without the store. No process owns `incarnation`, which must be the next number."""
+
+    store_id: int
+    incarnation: int
+
+
+@_event(EventKind.STORE_DRAIN_SET)
+class StoreDrainSet(RootEvent):
+    """Says whether the store gives its replicas away. It holds until the next start, so it accompanies each start."""
+
+    store_id: int
+    drains: bool
 
 
 # -- allocators -------------------------------------------------------------------------------------------------------
@@ -312,6 +368,22 @@ class PeerRemoved(RootEvent):
 class PeerRemovalCancelled(RootEvent):
     transition_id: str
     region_id: int
+
+
+@_event(EventKind.SWAP_BEGUN)
+class SwapBegun(RootEvent):
+    """The region needs majorities of both its former and its new voters. A swap cannot be cancelled."""
+
+    transition_id: str
+    region: Region
+
+
+@_event(EventKind.SWAP_ENDED)
+class SwapEnded(RootEvent):
+    """The new voters decide alone, and the other former voters have left. `region` is the resulting descriptor."""
+
+    transition_id: str
+    region: Region
 
 
 @_event(EventKind.SPLIT_PLANNED)
@@ -435,7 +507,33 @@ class HandoffReattached(RootEvent):
     era: int
 
 
+class HoldTimes(NamedTuple):
+    """The seconds within which the present holds of timestamps end, unless they are renewed."""
+
+    readers_s: int = 0
+    watchers_s: int = 0
+    """0 if watchers hold no longer than readers."""
+
+    def covers(self, other: HoldTimes) -> bool:
+        return self.readers_s >= other.readers_s and max(self) >= other.watchers_s
+
+
+@_event(EventKind.HOLDS_ANNOUNCED)
+class HoldsAnnounced(RootEvent):
+    """The holder of `era` says how long a successor must wait before it names a safe point."""
+
+    era: int
+    holds: HoldTimes
+
+
 assert set(EVENT_CLASSES) == set(EventKind)
+
+
+def version_of(event: RootEvent) -> int:
+    """Return the oldest version of the log's format that has this event."""
+    if event.kind in KINDS_OF_VERSION_3 or (isinstance(event, ClusterNamed) and event.format_v4):
+        return 3
+    return 1 if event.kind in KINDS_OF_VERSION_1 else 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -465,6 +563,11 @@ def addition_id(region: Region, peer: Peer) -> str:
 def removal_id(region: Region, peer: Peer) -> str:
     """Return the transition id for removing `peer` from the current `region`."""
     return f"remove-peer/{region.region_id}/{peer.peer_id}/{region.epoch.conf_version}"
+
+
+def swap_id(region_id: int, conf_version: int) -> str:
+    """Return the transition id for the swap of voters that begins at this `conf_version`."""
+    return f"swap-voters/{region_id}/{conf_version}"
 
 
 def split_id(region: Region, split_key: bytes) -> str:

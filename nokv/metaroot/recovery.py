@@ -59,6 +59,7 @@ class StoreReport:
     incarnation: int = 0
     token: str = ""
     newest_timestamp: int = 0
+    format_v4: bool = False
 
 
 @dataclass(slots=True)
@@ -178,7 +179,7 @@ def rebuild(
         raise PreconditionFailed(f"{workdir} is not empty")
     write_mode(workdir, ModeRecord(CLUSTER, store_id=node_id, role="meta-root"), files)
     events: list[RootEvent] = [
-        ClusterNamed(cluster_id, format_v3=True),
+        ClusterNamed(cluster_id, format_v3=True, format_v4=any(report.format_v4 for report in reports)),
         RootJoined(RootPeer(node_id, node_id, address, directory)),
     ]
     for report in reports:

@@ -33,6 +33,8 @@ from nokv.metaroot.events import (
     RegionSplitPlanned,
     RegionTombstoned,
     RootEvent,
+    SwapBegun,
+    SwapEnded,
     TransitionPhase,
 )
 from nokv.region import Peer, Region, RegionState, StoreState
@@ -64,6 +66,8 @@ def apply_to_regions(state: RegionCatalog, event: RootEvent, revision: int) -> b
             return _peer_change_cancelled(state, event.transition_id, event.region_id, revision, removal=False)
         case PeerRemovalCancelled():
             return _peer_change_cancelled(state, event.transition_id, event.region_id, revision, removal=True)
+        case SwapBegun() | SwapEnded():
+            return _swapped(state, event, revision)
         case RegionSplitPlanned():
             return _split_planned(state, event)
         case RegionSplitCommitted():
@@ -162,6 +166,17 @@ def _peer_changed(
     state.put_region(region)
     _settle(state, region, revision)
     return NEW
+
+
+def _swapped(state: RegionCatalog, event: SwapBegun | SwapEnded, revision: int) -> bool:
+    region = event.region
+    if bool(region.former_voters) is not isinstance(event, SwapBegun):
+        raise UsageError(f"region {region.region_id} has former voters exactly from the beginning of a swap to its end")
+    if region.epoch.conf_version <= known_region(state, region.region_id).epoch.conf_version:
+        return ALREADY
+    if isinstance(event, SwapEnded):
+        state.finish(event.transition_id, region.region_id, TransitionPhase.COMPLETED, revision)
+    return _published(state, region, revision)
 
 
 def _peer_change_cancelled(

@@ -20,7 +20,14 @@ from dataclasses import replace
 from itertools import pairwise
 
 from nokv.errors import NotFound
-from nokv.metaroot.events import KINDS_OF_VERSION_1, AllocatorFenced, LeaseRenewed, RootRecord
+from nokv.metaroot.events import (
+    KINDS_OF_VERSION_1,
+    KINDS_OF_VERSION_3,
+    AllocatorFenced,
+    HoldsAnnounced,
+    LeaseRenewed,
+    RootRecord,
+)
 
 __all__ = ["RecordLog", "check_chain", "without_newer"]
 
@@ -40,11 +47,15 @@ def _superseding(record: RootRecord) -> tuple[object, ...] | None:
         return (event.allocator, event.era)
     if isinstance(event, LeaseRenewed):
         return (event.holder, event.era)
+    if isinstance(event, HoldsAnnounced):
+        return (event.kind, event.era)
     return None
 
 
-def without_newer(records: Iterable[RootRecord]) -> Iterator[RootRecord]:
-    """Yield only the records that release 0.1.0 can read, and count the others as folded."""
+def without_newer(records: Iterable[RootRecord], version: int = 1) -> Iterator[RootRecord]:
+    """Yield only the records whose kinds a reader of an older `version` knows, and count the others as folded."""
+    if version == 2:
+        return _without(records, lambda record: record.kind in KINDS_OF_VERSION_3)
     return _without(records, lambda record: record.kind not in KINDS_OF_VERSION_1)
 
 

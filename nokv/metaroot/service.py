@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 import grpc
 
+from nokv.control import no_way_back
 from nokv.errors import EpochNotMatch, NoKVError, NotLeader
 from nokv.metaroot.membership.node import MemberNode
 from nokv.metaroot.node import RootNode
@@ -102,7 +103,7 @@ class RootService(root_pb2_grpc.RootServicer):
         limit = min(request.limit or READ_EVENTS_MAX, READ_EVENTS_MAX)
         start = request.from_revision or machine.first_revision
         if request.format < FORMAT_VERSION:  # The limit counts only the events that this older reader receives.
-            records = list(islice(without_newer(machine.read(start, len(machine.records))), limit))
+            records = list(islice(without_newer(machine.read(start, len(machine.records)), request.format), limit))
         else:
             records = machine.read(start, limit)
         return root_pb2.RootReadResponse(
@@ -124,6 +125,8 @@ class RootService(root_pb2_grpc.RootServicer):
         self.tails += 1
         try:
             async for update in self._node.follow(request.from_revision, heartbeat_s=self._tail_heartbeat_s):
+                if 0 < request.format < FORMAT_VERSION and self._node.machine.state.format_v4:
+                    raise no_way_back("this subscriber")
                 last = token_to_pb(update.last)
                 if update.state is None:
                     events = [record_to_pb(r) for r in update.records]

@@ -24,11 +24,14 @@ from dataclasses import MISSING, dataclass, field, fields, replace
 from itertools import pairwise
 from typing import TypeVar
 
+from nokv.control import FORMAT_V4
 from nokv.errors import EpochNotMatch, InvariantError, MemberRefused, NotFound, PreconditionFailed, UsageError
+from nokv.metaroot import legacy
 from nokv.metaroot.changes import FINISHED_MAX, FinishedTransition, PendingPeerChange, PendingRangeChange
 from nokv.metaroot.checks import ALREADY, NEW
 from nokv.metaroot.events import (
     KINDS_OF_VERSION_1,
+    KINDS_OF_VERSION_3,
     NO_TOKEN,
     Allocator,
     AllocatorFenced,
@@ -36,18 +39,23 @@ from nokv.metaroot.events import (
     HandoffClosed,
     HandoffConfirmed,
     HandoffReattached,
+    HoldsAnnounced,
+    HoldTimes,
     LeaseGranted,
     LeaseReleased,
     LeaseRenewed,
     LeaseSealed,
+    ReplicasWanted,
     RootEvent,
     RootJoined,
     RootLeft,
     RootPeer,
     RootRecord,
     RootToken,
+    StoreDrainSet,
     StoreJoined,
     StoreLeft,
+    StoreLost,
     StoreStarted,
     TransitionPhase,
     TruthRecovered,
@@ -100,6 +108,14 @@ class Incarnation:
 
     number: int
     token: str
+    lost: bool = False
+    """True if no process owns this number, because the store was declared lost."""
+    drains: bool = False
+
+    @classmethod
+    def of(cls, number: int, token: str, *, lost: bool = False, drains: bool = False) -> Incarnation:
+        """Return an incarnation that also has the facts which are encoded in its token."""
+        return cls(number, token, lost or legacy.says_lost(token), drains or legacy.says_drains(token))
 
 
 _K = TypeVar("_K")
@@ -130,6 +146,9 @@ class RootState:
     incarnations: dict[int, Incarnation] = field(default_factory=dict)  # by store
     roots: dict[int, RootPeer] = field(default_factory=dict)  # by node id, including removed members
     format_v3: bool = False
+    format_v4: bool = False
+    replicas: int = 0  # the wanted number of voters of each region, or 0 if none is recorded
+    holds: HoldTimes | None = None  # as a lease holder has announced them last
     ranges: RangeIndex = field(init=False, compare=False, repr=False)
     _undo: list[Callable[[], object]] = field(init=False, compare=False, repr=False, default_factory=list)
 
@@ -243,7 +262,7 @@ class RootState:
         return copied
 
     def summary(self) -> RootState:
-        """Return a copy with only the token, epochs, fences, lease, seal and cluster id."""
+        """Return a copy without the stores, regions, changes and meta-roots."""
         return RootState(**{name: getattr(self, name) for name in _SCALARS})
 
     def check(self) -> None:
@@ -280,9 +299,15 @@ class RootState:
                 "a meta-root of the older release may still be a member, and cannot read this event",
                 hint="upgrade all meta-roots; only the older release's events work until the cluster has an id",
             )
+        if event.kind in KINDS_OF_VERSION_3 and not self.format_v4:
+            raise PreconditionFailed(
+                f"{event.kind.name} needs the format {FORMAT_V4}", hint=f"nokv upgrade enable {FORMAT_V4}"
+            )
         match event:
             case ClusterNamed():
                 return self._named(event)
+            case ReplicasWanted():
+                return self._replicas_wanted(event.replicas)
             case RootJoined():
                 return self._root_joined(event.root)
             case RootLeft():
@@ -295,6 +320,12 @@ class RootState:
                 return self._store_left(event.store_id)
             case StoreStarted():
                 return self._store_started(event)
+            case StoreLost():
+                return self._store_lost(event)
+            case StoreDrainSet():
+                return self._drain_set(event)
+            case HoldsAnnounced():
+                return self._holds_announced(event)
             case AllocatorFenced():
                 return self._fenced(event)
             case LeaseGranted():
@@ -318,11 +349,22 @@ class RootState:
         cluster_id = event.cluster_id
         if not cluster_id:
             raise UsageError("a cluster id must not be empty")
-        if self.cluster_id == cluster_id and (self.format_v3 or not event.format_v3):
+        format_v3, format_v4 = self.format_v3 or event.format_v3, self.format_v4 or event.format_v4
+        if (self.cluster_id, self.format_v3, self.format_v4) == (cluster_id, format_v3, format_v4):
             return ALREADY
         if self.cluster_id not in ("", cluster_id):
             raise PreconditionFailed(f"this is cluster {self.cluster_id}: a cluster keeps its id")
-        self.cluster_id, self.format_v3 = cluster_id, event.format_v3
+        if format_v4 and not format_v3:
+            raise PreconditionFailed(f"the formats before {FORMAT_V4} have to be switched on first")
+        self.cluster_id, self.format_v3, self.format_v4 = cluster_id, format_v3, format_v4
+        return NEW
+
+    def _replicas_wanted(self, replicas: int) -> bool:
+        if replicas <= 0:
+            raise UsageError("a region needs at least one replica")
+        if replicas == self.replicas:
+            return ALREADY
+        self.replicas = replicas
         return NEW
 
     def _root_joined(self, root: RootPeer) -> bool:
@@ -353,6 +395,7 @@ class RootState:
         if max(event.id_fence, event.tso_fence) > FENCE_LIMIT:
             raise UsageError("a fence is out of range")
         self.id_fence, self.tso_fence = event.id_fence, event.tso_fence
+        self.holds = None  # A later announcement may be among the missing events.
         lease, before = self.lease, self.sealed
         if lease is not None:
             unended = 0 if before is None else before.unended_era or before.era
@@ -409,8 +452,8 @@ class RootState:
         if store is not None and store.state is StoreState.TOMBSTONE:
             raise MemberRefused(f"store {event.store_id} was removed permanently, and its id is not used again")
         known = self.incarnations.get(event.store_id, Incarnation(0, ""))
-        started = Incarnation(event.incarnation, event.token)
-        if started != known:
+        started = Incarnation.of(event.incarnation, event.token)
+        if (started.number, started.token, started.lost) != (known.number, known.token, known.lost):
             # The first recorded start may have any number, because the log may have been rebuilt from the stores.
             if known.number and event.incarnation != known.number + 1:
                 raise MemberRefused(
@@ -426,6 +469,28 @@ class RootState:
             self.put(self.stores, event.store_id, Store(event.store_id, event.address, state))
             self.membership_epoch += 1
         return NEW
+
+    def _store_lost(self, event: StoreLost) -> bool:
+        known = self._last_start(event.store_id)
+        if known.lost and known.number == event.incarnation:
+            return ALREADY
+        if event.incarnation != known.number + 1:
+            raise PreconditionFailed(f"store {event.store_id} has started meanwhile", hint="run this again")
+        self.put(self.incarnations, event.store_id, replace(known, number=event.incarnation, lost=True))
+        return NEW
+
+    def _drain_set(self, event: StoreDrainSet) -> bool:
+        known = self._last_start(event.store_id)
+        changed = Incarnation.of(known.number, known.token, lost=known.lost, drains=event.drains)
+        if changed == known:
+            return ALREADY
+        self.put(self.incarnations, event.store_id, changed)
+        return NEW
+
+    def _last_start(self, store_id: int) -> Incarnation:
+        if store_id not in self.incarnations:
+            raise NotFound(f"store {store_id} has never started")
+        return self.incarnations[store_id]
 
     # allocators
     def _fenced(self, event: AllocatorFenced) -> bool:
@@ -481,6 +546,11 @@ class RootState:
             lease, lease_ttl_ms=event.lease_ttl_ms, lease_until_ms=event.lease_until_ms, revision=revision
         )
         return NEW
+
+    def _holds_announced(self, event: HoldsAnnounced) -> bool:
+        self._open_era(event.era)
+        self.holds = event.holds
+        return NEW  # Even equal times count, because retention may drop the announcements between two equal ones.
 
     def _released(self, event: LeaseReleased) -> bool:
         lease = self._held(event.holder, event.era)

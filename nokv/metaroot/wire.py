@@ -22,14 +22,15 @@ from nokv.errors import Corruption, EpochNotMatch, NoKVError, UsageError
 from nokv.metaroot.changes import FinishedTransition, PendingPeerChange, PendingRangeChange
 from nokv.metaroot.events import (
     EVENT_CLASSES,
-    KINDS_OF_VERSION_1,
     Allocator,
     EventKind,
+    HoldTimes,
     RootEvent,
     RootPeer,
     RootRecord,
     RootToken,
     TransitionPhase,
+    version_of,
 )
 from nokv.metaroot.retention import check_chain
 from nokv.metaroot.state import Incarnation, Lease, RootState, SealedEra
@@ -78,8 +79,8 @@ __all__ = [
     "token_to_pb",
 ]
 
-FORMAT_VERSION = 2
-"""The newest readable version. Data that uses no newer feature is written as version 1, which release 0.1.0 reads."""
+FORMAT_VERSION = 3
+"""The newest readable version. Data is written in the oldest version that has all of its features."""
 CONTENT_BATCH = 1
 CONTENT_CHECKPOINT = 2
 _HEADER = struct.Struct("<BBHI")
@@ -152,8 +153,7 @@ def encode_batch(batch: RootBatch) -> bytes:
     body = message.SerializeToString(deterministic=True)
     if len(body) > BATCH_BYTES_MAX:
         raise UsageError(f"a batch of {len(body)} bytes; the limit is {BATCH_BYTES_MAX}")
-    old = all(event.kind in KINDS_OF_VERSION_1 for event in batch.events)
-    return _frame(CONTENT_BATCH, body, 1 if old else 2)
+    return _frame(CONTENT_BATCH, body, max(map(version_of, batch.events)))
 
 
 def decode_batch(data: bytes, where: str = "root entry") -> RootBatch:
@@ -192,7 +192,8 @@ def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
     if checkpoint.membership is not None:
         message.membership.MergeFrom(type(message.membership)(**asdict(checkpoint.membership)))
     body = message.SerializeToString(deterministic=True)
-    return _frame(CONTENT_CHECKPOINT, body, 2 if checkpoint.state.cluster_id else 1)
+    state = checkpoint.state
+    return _frame(CONTENT_CHECKPOINT, body, 3 if state.format_v4 else 2 if state.cluster_id else 1)
 
 
 def decode_checkpoint(data: bytes, where: str = "root checkpoint") -> Checkpoint:
@@ -241,7 +242,10 @@ _PB_FIELDS = {
     EventKind.STORE_JOINED: "store",
     EventKind.STORE_LEFT: "store.store_id",
     EventKind.STORE_STARTED: "store.store_id start incarnation store.address",
-    EventKind.CLUSTER_NAMED: "cluster_id format_v3",
+    EventKind.STORE_LOST: "store.store_id start",
+    EventKind.STORE_DRAIN_SET: "store.store_id drains",
+    EventKind.CLUSTER_NAMED: "cluster_id format_v3 format_v4",
+    EventKind.REPLICAS_WANTED: "replicas",
     EventKind.ROOT_JOINED: "root",
     EventKind.ROOT_LEFT: "root.node_id",
     EventKind.TRUTH_RECOVERED: "id_frontier tso_frontier",
@@ -255,6 +259,8 @@ _PB_FIELDS = {
     EventKind.PEER_REMOVAL_PLANNED: "transition_id peer region",
     EventKind.PEER_REMOVED: "transition_id peer region",
     EventKind.PEER_REMOVAL_CANCELLED: "transition_id region.region_id",
+    EventKind.SWAP_BEGUN: "transition_id region",
+    EventKind.SWAP_ENDED: "transition_id region",
     EventKind.SPLIT_PLANNED: "transition_id region other",
     EventKind.SPLIT_COMMITTED: "transition_id region other",
     EventKind.SPLIT_CANCELLED: "transition_id region.region_id",
@@ -268,6 +274,7 @@ _PB_FIELDS = {
     EventKind.HANDOFF_CONFIRMED: "holder era id_frontier tso_frontier",
     EventKind.HANDOFF_CLOSED: "holder era",
     EventKind.HANDOFF_REATTACHED: "holder era",
+    EventKind.HOLDS_ANNOUNCED: "era holds",
 }
 """The protobuf field for each field of an event class, in the order of the class's fields."""
 
@@ -279,12 +286,21 @@ def _allocator_from_pb(name: str) -> Allocator:
         raise UsageError(f"unknown allocator {name[:64]!r}") from None
 
 
+def _holds_to_pb(holds: HoldTimes) -> root_pb2.HoldTimes:
+    return root_pb2.HoldTimes(readers_s=holds.readers_s, watchers_s=holds.watchers_s)
+
+
+def _holds_from_pb(message: root_pb2.HoldTimes) -> HoldTimes:
+    return HoldTimes(message.readers_s, message.watchers_s)
+
+
 _CONVERSIONS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "store": (store_to_pb, store_from_pb),
     "root": (root_peer_to_pb, root_peer_from_pb),
     "peer": (peer_to_pb, peer_from_pb),
     "region": (region_to_pb, region_from_pb),
     "other": (region_to_pb, region_from_pb),
+    "holds": (_holds_to_pb, _holds_from_pb),
     "allocator": (lambda allocator: allocator.value, _allocator_from_pb),
 }
 """The encoder and decoder of each field that is not a number or a string."""
@@ -404,7 +420,7 @@ def _pending_from_pb(message: root_pb2.PendingPeerChange) -> PendingPeerChange:
 
 
 def state_to_pb(state: RootState, *, catalog: bool = True) -> root_pb2.RootState:
-    """Encode the state. If `catalog` is false, include only the token, epochs, fences, lease, seal and cluster id."""
+    """Encode the state. If `catalog` is false, leave out the stores, regions, changes and meta-roots."""
     message = root_pb2.RootState(
         last=token_to_pb(state.last),
         cluster_epoch=state.cluster_epoch,
@@ -414,6 +430,9 @@ def state_to_pb(state: RootState, *, catalog: bool = True) -> root_pb2.RootState
         era=state.era,
         cluster_id=state.cluster_id,
         format_v3=state.format_v3,
+        format_v4=state.format_v4,
+        replicas=state.replicas,
+        holds=None if state.holds is None else _holds_to_pb(state.holds),
     )
     if state.lease is not None:
         message.lease.CopyFrom(lease_to_pb(state.lease))
@@ -429,7 +448,7 @@ def _catalog_to_pb(state: RootState, message: root_pb2.RootState) -> None:
     """Add everything of the catalog but its regions."""
     message.stores.extend(store_to_pb(s) for s in state.stores.values())
     message.incarnations.extend(
-        root_pb2.StoreIncarnation(store_id=store_id, number=i.number, token=i.token)
+        root_pb2.StoreIncarnation(store_id=store_id, number=i.number, token=i.token, lost=i.lost, drains=i.drains)
         for store_id, i in state.incarnations.items()
     )
     message.roots.extend(root_peer_to_pb(root) for root in state.roots.values())
@@ -495,6 +514,8 @@ class StateAssembler:
                 epochs.setdefault(region.epoch, region.epoch),
                 region.peers,
                 region.state,
+                region.destination,
+                region.former_voters,
             )
         if len(regions) // SETTLE_EVERY > (len(regions) - len(chunk.regions)) // SETTLE_EVERY:
             self._settled()
@@ -545,9 +566,15 @@ def _state_from_head(message: root_pb2.RootState, regions: dict[int, Region]) ->
         finished,
         ranges,
         checked_text(message.cluster_id, "cluster_id"),
-        {i.store_id: Incarnation(i.number, checked_text(i.token, "token")) for i in message.incarnations},
+        {
+            i.store_id: Incarnation.of(i.number, checked_text(i.token, "token"), lost=i.lost, drains=i.drains)
+            for i in message.incarnations
+        },
         {root.node_id: root_peer_from_pb(root) for root in message.roots},
         message.format_v3,
+        message.format_v4,
+        message.replicas,
+        _holds_from_pb(message.holds) if message.HasField("holds") else None,
     )
 
 

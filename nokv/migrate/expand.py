@@ -1,8 +1,9 @@
 """`nokv migrate expand` adds replicas to a region, one after the other.
 
-The leader adds each target as a learner and streams a snapshot to it. When the target has installed the snapshot and
-caught up, the leader promotes it to a voter, and both sides must report that. A target that dies before it votes does
-no harm, because the quorum never depended on it. A large promoted directory goes in parts (parts.py).
+The leader adds each target as a learner and streams a snapshot to it. When the targets have installed their snapshots
+and caught up, they become voters by the steps of `coordinator/moves.py`, and both sides must report that. A target that
+dies before it votes does no harm, because the quorum never depended on it. A large promoted directory goes in parts
+(parts.py).
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ from typing import TypeVar
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
-from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
+from nokv.coordinator.moves import WAIT, next_step
+from nokv.errors import Busy, NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.migrate.checkpoint import Rollout
 from nokv.migrate.meter import CopyMeter, ShowProgress
 from nokv.migrate.parts import PART_BYTES, Parts, progress, targets_in
 from nokv.migrate.reports import Member, TargetOutcome, membership
 from nokv.migrate.rollout import RolloutLog, Target, checked_status, disagree, format_target
 from nokv.operator.leader import Waiter, leader_soon, leader_status, with_leader
-from nokv.operator.move import check_room
+from nokv.operator.move import check_room, take_step
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
@@ -102,6 +104,9 @@ def expand(
         log.advance(stage="expand-target-pending", current=name, completed=len(result.targets))
         if parts is None:
             outcome = _begin(address, region_id, together, waiter, say, tls)()
+            # With cluster-v4, all targets get their votes in one swap, after the last one has its data.
+            if outcome != "started" and (not before.format_v4 or together[-1] is targets[-1]):
+                _give_votes(address, region_id, targets if before.format_v4 else together, waiter, say, tls)
         else:
             _replicate_parts(parts, together, result, waiter, say, tls)
             outcome = "already" if not result.parts else "hosted" if waiter.wait_s else "started"
@@ -126,7 +131,7 @@ def _resolved(target: Target, resolve: Callable[[int], str] | None) -> Target:
 def _begin(
     address: str, region_id: int, targets: Sequence[Target], waiter: Waiter, say: Say, tls: Tls | None
 ) -> Callable[[], str]:
-    """Add the targets as learners, which get one snapshot, and return the function that makes them voters.
+    """Add the targets as learners, which get one snapshot, and return the function that waits for their data.
 
     That function returns "already", "hosted", or "started" if nothing waits.
     """
@@ -142,35 +147,55 @@ def _begin(
         elif effect == "would be promoted":
             say(f"{name}: is a learner already, continuing")
 
-    def promote(target: Target, leader: AdminClient, status: RegionStatus) -> None:
-        assert status.region is not None
-        peer = status.region.peer(target.peer_id)
-        if peer is None:
-            raise disagree("the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member")
-        if peer.role is not PeerRole.VOTER:
-            leader.promote(region_id, target.peer_id, waiter.left())
-
     def finish() -> str:
         if not waiter.wait_s:
             return "started"
-        with ExitStack() as stack:
-            clients = {one: stack.enter_context(AdminClient(one.address, tls=tls)) for one in targets}
-            # A promotion would outdate the snapshot that another target waits for.
-            for target, client in clients.items():
+        for target in targets:
+            with AdminClient(target.address, tls=tls) as client:
                 waiter.until(partial(_hosted, client, region_id, target, applied[0]))
-            new = [target for target in targets if effects[target] != "already"]
-            for target in new:
-                index = clients[target].region_status(region_id).applied_index
-                say(f"{format_target(target)}: hosted, applied {index}; promoting to voter")
-                with_leader(address, region_id, waiter, partial(promote, target), tls)
-            for target, client in clients.items():
-                _agreed(address, region_id, target, client, waiter, tls)
-                state = "voter; leader and target agree" if target in new else "already a hosted voter"
-                say(f"{format_target(target)}: {state}")
-        return "hosted" if new else "already"
+        return "already" if set(effects.values()) == {"already"} else "hosted"
 
     applied = [with_leader(address, region_id, waiter, partial(add, one), tls).applied_index for one in targets]
     return finish
+
+
+def _give_votes(
+    address: str, region_id: int, targets: Sequence[Target], waiter: Waiter, say: Say, tls: Tls | None
+) -> None:
+    """Make voters of targets that have their data. The region's other learners stay as they are."""
+
+    def advance(leader: AdminClient, status: RegionStatus) -> None:
+        for _ in range(len(targets) + 1):  # Each target needs at most one step. `_agreed` checks the result.
+            region = status.region
+            assert region is not None
+            for target in targets:
+                if region.peer(target.peer_id) is None:
+                    raise disagree(
+                        "the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member"
+                    )
+            stores = region.voter_stores() | {target.store_id for target in targets}
+            region = replace(region, peers=tuple(peer for peer in region.peers if peer.store_id in stores))
+            step = next_step(region, status.leader_store_id, stores, can_swap=status.format_v4)
+            if step is None:
+                return
+            if step.kind == WAIT:
+                raise Busy(step.reason)
+            take_step(leader, region, step, waiter.left())
+            status = leader.region_status(region_id)
+
+    before = leader_soon(address, region_id, waiter, tls).region
+    assert before is not None
+    new = [target for target in targets if target.store_id not in before.voter_stores()]
+    with ExitStack() as stack:
+        clients = {one: stack.enter_context(AdminClient(one.address, tls=tls)) for one in targets}
+        for target in new:
+            index = clients[target].region_status(region_id).applied_index
+            say(f"{format_target(target)}: hosted, applied {index}; promoting to voter")
+        with_leader(address, region_id, waiter, advance, tls)
+        for target, client in clients.items():
+            _agreed(address, region_id, target, client, waiter, tls)
+            state = "voter; leader and target agree" if target in new else "already a hosted voter"
+            say(f"{format_target(target)}: {state}")
 
 
 def _replicate_parts(
@@ -186,6 +211,7 @@ def _replicate_parts(
     def finish_oldest() -> None:
         part, finish = begun.popleft()
         finish()
+        _give_votes(parts.address, part.region_id, targets_in(part, targets), waiter, _silent, tls)
         result.parts, result.bytes = result.parts + 1, result.bytes + parts.size(part)
         so_far = progress(result.bytes, result.bytes + parts.bytes_left(), waiter.monotonic() - began)
         say(f"part {result.parts}, region {part.region_id}: {so_far}")

@@ -69,6 +69,7 @@ class CoordinatorFacts:
     holds: bool = False
     degraded: str = ""
     replicas: int = 0  # the target number of replicas per region; 0 turns automatic moves off
+    rooted_replicas: int = 0  # the wanted number in the rooted log, or 0
     replicas_up_to: bool = False  # True if one replica on each store is enough while there are fewer stores
     operations: tuple[OperationFacts, ...] = ()  # empty except on the lease holder
     reach: Reach | None = None  # None if it does not know how many stores reach it
@@ -315,6 +316,7 @@ def coordinator_facts(address: str, status: CoordinatorStatusResponse) -> Coordi
         holds=status.lease_holder,
         degraded=status.view.degraded,
         replicas=status.replicas,
+        rooted_replicas=status.rooted_replicas,
         replicas_up_to=status.replicas_up_to,
         operations=tuple(_operation(one) for one in status.operations),
         reach=reach_from_pb(status.reach) if status.HasField("reach") else None,

@@ -54,6 +54,7 @@ DEGRADED = {
 
 _BASES = {
     Basis.OPTION: "although the coordinators ask for {wanted}",
+    Basis.ROOTED: "although the cluster should have {wanted}",
     Basis.EMPTY_STORES: "while {idle} empty",
     Basis.LEAVING_STORE: "while a store leaves",
     Basis.REMOVED_STORE: "after a store was removed",
@@ -423,7 +424,8 @@ def _wanted_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> tuple
     if any(c.replicas_up_to for c in facts.coordinators):
         asked = min(asked, len(facts.stores))
     candidates = {number: store.candidate(live=not store.error) for number, store in facts.stores.items()}
-    wanted, basis = wanted_replicas(asked, voters, candidates)
+    rooted = max((c.rooted_replicas for c in facts.coordinators), default=0)
+    wanted, basis = wanted_replicas(asked, rooted, voters, candidates)
     empty = [str(store_id) for store_id in empty_stores(candidates)]
     idle = f"stores {_listed(empty)} are" if len(empty) > 1 else f"store {''.join(empty)} is"
     return wanted, _BASES[basis].format(wanted=wanted, idle=idle)
@@ -483,14 +485,18 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     status = facts.leaders.get(region.region_id)
     if status is not None and status.region is not None:
         region = status.region  # The leader's descriptor is newer than the rooted log's.
+    else:  # A leader may have died before it could publish a swap.
+        known = (store.regions.get(region.region_id) for store in facts.stores.values())
+        region = max([region, *(one for one in known if one and one.former_voters)], key=lambda one: one.epoch)
     name = f"region {region.region_id}"
     found: list[_RegionFinding] = []
-    voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
+    voters = [peer for peer in region.peers if region.may_have_voted(peer)]
     missing = [peer for peer in voters if not _is_there(region, peer, facts)]
-    has_majority = _spare(len(voters), len(missing)) >= 0
+    present = {peer.store_id for peer in voters if peer not in missing}
+    has_majority = region.has_majority(present)
     leader = region.peer(status.local_peer_id) if status is not None and has_majority else None
     slow = [peer for peer in missing if _may_be_slow(facts.stores.get(peer.store_id), facts.now_ms)]
-    if leader is None and slow and _spare(len(voters), len(missing) - len(slow)) >= 0:
+    if leader is None and slow and region.has_majority(present | {peer.store_id for peer in slow}):
         doubt = "may be slow or unavailable"
         several = f"{doubt}: {_stores(slow)} did not answer in time"
         found.append(_RegionFinding(Severity.STOPS, f"{name} {several}", several, f"{doubt}: stores did not answer"))
@@ -509,7 +515,7 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
             _RegionFinding(Severity.STOPS, f"{name} has no leader: its voters are electing one", several, several)
         )
     elif missing:
-        losses = _more_losses(_spare(len(voters), len(missing)) + 1)
+        losses = _more_losses(max(_spare(len(voters), len(missing)), 0) + 1)
         text = f"{name} works without {_peers(missing)}: {losses} its writes"
         several = f"work without {_stores(missing)}: {losses} their writes"
         found.append(_RegionFinding(Severity.WEAKENS, text, several, f"lack replicas: {losses} their writes"))

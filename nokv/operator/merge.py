@@ -13,7 +13,7 @@ from nokv.operator.leader import Waiter, leader_status, with_leader
 from nokv.operator.move import gather_led, led_region, move_region
 from nokv.operator.reports import Merge
 from nokv.raftstore.merge.plan import MergePlan
-from nokv.region import PeerRole, Region
+from nokv.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["merge_regions", "regions_at"]
@@ -28,8 +28,8 @@ def merge_regions(
     """
     facts = gather_led(coordinators, {target_id, source_id}, waiter, tls)
     target, source = led_region(facts, target_id), led_region(facts, source_id)
-    stores = {peer.store_id for peer in target.peers if peer.role is PeerRole.VOTER}
-    if stores != {peer.store_id for peer in source.peers}:
+    stores = target.voter_stores()
+    if stores != source.stores():
         MergePlan(target, replace(source, peers=target.peers))  # This raises if a move would not help.
         source = move_region(coordinators, source_id, stores, waiter, tls)
     MergePlan(target, source)

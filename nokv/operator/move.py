@@ -1,24 +1,43 @@
-"""`nokv region move`, which moves the replicas of a region to the given stores, one at a time.
+"""`nokv region move`, which moves the replicas of a region to the given stores.
 
-Each step is chosen from the region's current state, so repeating an interrupted move continues it.
+Each step is chosen from the region's current state, so repeating an interrupted move continues it. With
+cluster-v4 the coordinator takes the same steps, so it finishes the move even without the command.
 """
 
 from __future__ import annotations
 
 from collections.abc import Set
+from dataclasses import replace
 from functools import partial
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
 from nokv.admin.store import RegionStatus
 from nokv.coordinator.disks import Disk
-from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, REMOVE_PEER, ReplicaStep, step_towards
-from nokv.errors import Busy, EpochNotMatch, NotFound, NotLeader, PreconditionFailed, Unavailable, UsageError
+from nokv.coordinator.moves import (
+    ADD_LEARNER,
+    PROMOTE,
+    REMOVE_PEER,
+    SWAP_VOTERS,
+    TRANSFER_LEADER,
+    ReplicaStep,
+    next_step,
+)
+from nokv.errors import (
+    Busy,
+    EpochNotMatch,
+    NotFound,
+    NotLeader,
+    PreconditionFailed,
+    RegionNotFound,
+    Unavailable,
+    UsageError,
+)
 from nokv.operator.facts import Facts, gather
 from nokv.operator.leader import Waiter, find_leader
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
-__all__ = ["ELECTION_S", "RegionMove", "check_room", "disk_of", "gather_led", "led_region", "move_region"]
+__all__ = ["ELECTION_S", "RegionMove", "check_room", "disk_of", "gather_led", "led_region", "move_region", "take_step"]
 
 ELECTION_S = 10.0
 """How long a command waits for its regions to elect leaders before it begins."""
@@ -54,18 +73,22 @@ class RegionMove:
             leader, status = self._leader()
             with leader:
                 return self._advance(leader, status, timeout_s)
-        except (NotLeader, Busy, EpochNotMatch, Unavailable) as error:
+        except (NotLeader, Busy, EpochNotMatch, RegionNotFound, Unavailable) as error:
             return str(error)
 
     def _advance(self, leader: AdminClient, status: RegionStatus, timeout_s: float) -> str:
         assert status.region is not None
         self._leader_address = status.address
         self.region = status.region
-        step = step_towards(self.region, status.leader_store_id, self._stores)
+        inactive = {one.peer_id for one in status.progress if not one.active}
+        silent = {peer.store_id for peer in self.region.peers if peer.peer_id in inactive}
+        step = next_step(self.region, status.leader_store_id, self._stores, can_swap=status.format_v4, silent=silent)
         if step is None:
             return ""
+        if step.kind == ADD_LEARNER:
+            step = replace(step, peer_id=first_answer(self._coordinators, self._new_id))
         try:
-            self._take(leader, step, timeout_s)
+            take_step(leader, self.region, step, timeout_s, self._addresses.get(step.store_id, ""))
         except PreconditionFailed as error:
             if leader.region_status(self.region.region_id).region == self.region:
                 raise
@@ -73,28 +96,33 @@ class RegionMove:
         return step.reason
 
     def _leader(self) -> tuple[AdminClient, RegionStatus]:
-        members = [self._addresses[peer.store_id] for peer in self.region.peers if peer.store_id in self._addresses]
+        members = [
+            self._addresses[one] for one in sorted(self.region.stores() | self._stores) if one in self._addresses
+        ]
         ask = partial(find_leader, region_id=self.region.region_id, tls=self._tls)
         try:
             return first_answer([self._leader_address, *members], ask)
         except PreconditionFailed as error:  # The last store that was asked is still waiting for its replica.
             raise Unavailable(str(error)) from error
 
-    def _take(self, leader: AdminClient, step: ReplicaStep, timeout_s: float) -> None:
-        region_id = self.region.region_id
-        if step.kind == ADD_LEARNER:
-            peer_id = first_answer(self._coordinators, self._new_id)
-            leader.add_learner(region_id, peer_id, step.store_id, self._addresses[step.store_id], timeout_s)
-        elif step.kind == PROMOTE:
-            leader.promote(region_id, step.peer_id, timeout_s)
-        elif step.kind == REMOVE_PEER:
-            leader.remove_peer(region_id, step.peer_id, timeout_s)
-        else:
-            leader.transfer_leader(region_id, step.peer_id, timeout_s, reason="an operator moves the region")
-
     def _new_id(self, address: str) -> int:
         with CoordinatorAdmin(address, tls=self._tls) as coordinator:
             return coordinator.alloc_id()
+
+
+def take_step(leader: AdminClient, region: Region, step: ReplicaStep, timeout_s: float, address: str = "") -> None:
+    """Make the region's leader take a step. A new peer must have its id already, and `address` is that of its store."""
+    region_id = region.region_id
+    if step.kind == ADD_LEARNER:
+        leader.add_learner(region_id, step.peer_id, step.store_id, address, timeout_s, destination=step.destination)
+    elif step.kind == SWAP_VOTERS:
+        leader.swap_voters(region, step.destination, timeout_s)
+    elif step.kind == PROMOTE:
+        leader.promote(region_id, step.peer_id, timeout_s)
+    elif step.kind == REMOVE_PEER:
+        leader.remove_peer(region_id, step.peer_id, timeout_s)
+    elif step.kind == TRANSFER_LEADER:
+        leader.transfer_leader(region_id, step.peer_id, timeout_s, reason="an operator moves the region")
 
 
 def disk_of(store: AdminClient) -> Disk:
@@ -141,7 +169,7 @@ def _check_stores(facts: Facts, region: Region, stores: Set[int], tls: Tls | Non
     if unknown := stores - facts.stores.keys():
         raise NotFound(f"the cluster has no store {min(unknown)}", hint="nokv stores")
     voters = sum(peer.role is PeerRole.VOTER for peer in region.peers)
-    # An interrupted move leaves an even number of voters, and one voter fewer tolerates as many failures.
+    # A move without a swap may stop at an even number of voters, and one voter fewer tolerates as many failures.
     if len(stores) < voters - (voters > 2 and voters % 2 == 0):
         raise UsageError(
             f"region {region.region_id} has {voters} replicas, and would be left with {len(stores)}",

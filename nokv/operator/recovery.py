@@ -17,7 +17,7 @@ from nokv.metaroot.events import RegionPublished
 from nokv.operator.witness import ClusterState, Witness
 from nokv.raftstore.lifecycle.recover import RegionLeft, adopt_regions, regions_left
 from nokv.raftstore.localmeta import LocalMeta
-from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch, RegionState
+from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
 from nokv.rpc.regions import region_from_pb
 
 if TYPE_CHECKING:
@@ -145,7 +145,8 @@ class Recovery:
         known = [region, *(one.region for one in self.replicas if one.region.region_id == region.region_id)]
         known += [hosted[region.region_id] for hosted in evidence.hosted.values() if region.region_id in hosted]
         newest = max(known, key=lambda one: one.epoch.conf_version)
-        return replace(region, peers=newest.peers, epoch=replace(region.epoch, conf_version=newest.epoch.conf_version))
+        epoch = replace(region.epoch, conf_version=newest.epoch.conf_version)
+        return replace(region, peers=newest.peers, former_voters=newest.former_voters, epoch=epoch)
 
     def _named(self, region_id: int, regions: list[Region], evidence: _Evidence) -> list[Region]:
         """Return the regions without a majority that share a local replica with the region `region_id`."""
@@ -169,13 +170,11 @@ class Recovery:
         for store_id, led in evidence.led:
             if led.overlaps(region) and not _is_from_before_recovery(led, region):
                 return f"has a leader on store {store_id}"
-        voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
-        present = sum(evidence.may_vote(region, peer) for peer in voters)
-        if with_this_store and region.peer_on(self._store_id) in voters:
-            present += not any(
-                one.forgot or _is_from_before_recovery(one.region, region) for one in self.sources(region)
-            )
-        return "has a majority among this store and the running ones" if 2 * present > len(voters) else ""
+        present = {peer.store_id for peer in region.peers if evidence.may_vote(region, peer)}
+        is_intact = not any(one.forgot or _is_from_before_recovery(one.region, region) for one in self.sources(region))
+        if with_this_store and is_intact:
+            present.add(self._store_id)
+        return "has a majority among this store and the running ones" if region.has_majority(present) else ""
 
     def _check_covered(self, region: Region) -> None:
         reached = region.start_key
@@ -230,7 +229,7 @@ class Recovery:
         conf_version = max(epoch.conf_version for epoch in epochs) + EPOCH_JUMP
         version = max(epoch.version for epoch in epochs) + EPOCH_JUMP
         voter = replace(own, role=PeerRole.VOTER)
-        return replace(region, peers=(voter,), epoch=RegionEpoch(conf_version, version), state=RegionState.RUNNING)
+        return Region(region.region_id, region.start_key, region.end_key, RegionEpoch(conf_version, version), (voter,))
 
 
 def _is_from_before_recovery(replica: Region, region: Region) -> bool:

@@ -8,20 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from nokv.admin.store import StoreCalls
 from nokv.control import STORE_SILENT_MS
-from nokv.coordinator.placement import (
-    ADD_LEARNER,
-    PROMOTE,
-    REMOVE_PEER,
-    Candidate,
-    ReplicaStep,
-    best_target,
-    replica_step,
-    voters_of,
-)
+from nokv.coordinator.placement import Candidate, best_target, voters_of
 from nokv.coordinator.repairs import USUAL_REPLICAS, RepairRequest, voter_counts, wanted_replicas
 from nokv.coordinator.view import Route
 from nokv.errors import (
@@ -39,15 +29,13 @@ from nokv.operator.facts import store_facts
 from nokv.operator.move import ELECTION_S
 from nokv.operator.probes import HOLD_MS
 from nokv.operator.reports import Repaired
-from nokv.operator.witness import CALL_S, ClusterState, Witness
+from nokv.operator.witness import ClusterState, Witness
 from nokv.region import Region
 
 __all__ = ["Goal", "Progress", "Repair", "assess", "default_replicas"]
 
 RENEW_S = 10.0
 """A command repeats its request this often, well before the coordinator forgets it."""
-MOVES_MAX = 3
-"""The number of regions that a command moves at the same time for a coordinator of release 0.5.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +67,8 @@ def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progres
     candidates = _candidates(state, leaving)
     progress = Progress([], {})
     for route in state.routes:
-        if route.region.peer_on(leaving) is None and len(voters_of(route.region)) >= request.replicas:
+        region = route.region
+        if region.peer_on(leaving) is None and len(voters_of(region)) >= request.replicas and not region.former_voters:
             continue
         try:
             _check_possible(route, candidates, request)
@@ -97,7 +86,7 @@ def default_replicas(state: ClusterState, leaving: int) -> int:
     """
     candidates = _candidates(state, leaving)
     counts = voter_counts((route.region for route in state.routes), candidates)
-    wanted, _ = wanted_replicas(state.status.replicas, counts, candidates)
+    wanted, _ = wanted_replicas(state.status.replicas, state.status.rooted_replicas, counts, candidates)
     return wanted if leaving or state.status.replicas else max(wanted, USUAL_REPLICAS)
 
 
@@ -116,8 +105,7 @@ def _candidates(state: ClusterState, leaving: int) -> dict[int, Candidate]:
 
 
 def _has_majority(region: Region, candidates: dict[int, Candidate]) -> bool:
-    voters = voters_of(region)
-    return 2 * sum(candidates[peer.store_id].live for peer in voters) > len(voters)
+    return region.has_majority({store_id for store_id in region.stores() if candidates[store_id].live})
 
 
 def _check_possible(route: Route, candidates: dict[int, Candidate], request: RepairRequest) -> None:
@@ -182,6 +170,11 @@ class Repair:
         deadline = witness.monotonic() + min(self._wait_s, ELECTION_S)
         while True:
             state = await witness.state()
+            if not state.status.plans_repairs:
+                raise PreconditionFailed(
+                    f"the coordinator at {state.holder} runs a release that plans no repairs",
+                    hint="upgrade the coordinators first, or use the command of their release",
+                )
             if leaving:
                 state.store(leaving)
             if not self._request.replicas:
@@ -221,13 +214,10 @@ class Repair:
         """Renew the request and report the progress. Return what the repair waits for, or "" if it has finished."""
         state, progress = await self.look()
         self._report(state, progress.region_ids)
-        if state.status.plans_repairs:
-            await self._send_request(state, self._request if progress.possible else RepairRequest(0))
+        await self._send_request(state, self._request if progress.possible else RepairRequest(0))
         await self._record_departure(state)
         if not progress.possible:
             return await self._read_regions(state)
-        if not state.status.plans_repairs:
-            await self._take_steps(state, progress.possible[:MOVES_MAX])
         under_way = [one.operation for one in state.status.operations if one.operation.region_id in self._pending]
         if under_way:
             return f"region {under_way[0].region_id}: {under_way[0].reason}"
@@ -289,45 +279,3 @@ class Repair:
         # Only a working leader reports a lock.
         with connections.store(state.store(route.leader.store_id).store.address) as leader, suppress(KeyLocked):
             await leader.read_at(route.region.region_id, route.region.start_key, timestamp)
-
-    async def _take_steps(self, state: ClusterState, routes: list[Route]) -> None:
-        """Send the planner's steps to the regions' leaders, in place of a coordinator of release 0.5.0."""
-        connections, candidates = self._witness.connections, _candidates(state, self._goal.leaving)
-        busy = {one.operation.region_id for one in state.status.operations}
-        for route in routes:
-            if route.leader is None or route.region.region_id in busy:
-                continue
-            step = replica_step(
-                route.region,
-                route.leader.store_id,
-                candidates,
-                self._request.replicas,
-                weight=route.size[0],
-                successor=self._request.successor,
-                automatic=False,
-            )
-            if step is None:
-                continue
-            if step.kind == ADD_LEARNER:
-                candidates[step.store_id].receive(route.size[0])
-                with connections.coordinator(state.holder) as coordinator:
-                    step = replace(step, peer_id=await coordinator.alloc_id())
-            with connections.store(state.store(route.leader.store_id).store.address) as leader:
-                if (await leader.region_status(route.region.region_id)).region != route.region:
-                    continue  # The last step has not reached the rooted log yet.
-                try:
-                    await _take_step(leader, route.region, step, state.store(step.store_id).store.address)
-                except PreconditionFailed as error:  # The coordinator may have taken a step of its own.
-                    raise Unavailable(str(error)) from error
-
-
-async def _take_step(leader: StoreCalls, region: Region, step: ReplicaStep, address: str) -> None:
-    """Make the region's leader take a step. A new peer must have its id already, and `address` is that of its store."""
-    if step.kind == ADD_LEARNER:
-        await leader.add_learner(region.region_id, step.peer_id, step.store_id, address, CALL_S)
-    elif step.kind == PROMOTE:
-        await leader.promote(region.region_id, step.peer_id, CALL_S)
-    elif step.kind == REMOVE_PEER:
-        await leader.remove_peer(region.region_id, step.peer_id, CALL_S)
-    else:
-        await leader.transfer_leader(region.region_id, step.peer_id, CALL_S, reason=step.reason)

@@ -352,6 +352,7 @@ class CoordinatorStatus(_Answer, total=False):
     replicas: int
     replicas_up_to: bool
     plans_repairs: bool
+    rooted_replicas: int
     reach: dict[str, int]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.admin.store import RegionStatus
-from nokv.control import FORMAT_V2, FORMATS, Release, no_rolling_upgrade
+from nokv.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_rolling_upgrade
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import disruptions, judge
@@ -169,7 +169,7 @@ class Upgrade:
 
     # -- the format ---------------------------------------------------------------------------------------------------
     def finish(self) -> str:
-        """Switch all formats on in a cluster that has just started with this release, or return what is missing.
+        """Switch on the formats without which this release cannot serve, or return what is missing for that.
 
         Raises MemberRefused if a process still runs an earlier release. Every meta-root and every store with a replica
         has to answer, because a silent one might come back with such a release.
@@ -184,7 +184,7 @@ class Upgrade:
                 return f"{one['name']} does not answer at {one['address']}"
         if not roots:
             return "the meta-roots do not answer"
-        for name in FORMATS:
+        for name in (FORMAT_V2, FORMAT_V3):
             enable_format([one["address"] for one in roots], name, self.tls)
         return ""
 
@@ -203,7 +203,10 @@ class Upgrade:
                 raise PreconditionFailed(f"{name} stays off: {'; '.join(state['blockers'])}", hint=hint)
             if not agreed():
                 return status
-            enable_format([one["address"] for one in status["processes"] if one["role"] == "meta-root"], name, self.tls)
+        roots = [one for one in status["processes"] if one["role"] == "meta-root"]
+        # A recovered log may have lost a format that the stores use already.
+        if roots and not any(name in one["formats_enabled"] for one in roots):
+            enable_format([one["address"] for one in roots], name, self.tls)
 
         def waits_for() -> str:
             status.update(self.status())

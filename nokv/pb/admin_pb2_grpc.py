@@ -51,6 +51,11 @@ class AdminStub(object):
                 request_serializer=nokv_dot_pb_dot_admin__pb2.PromotePeerRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_admin__pb2.MembershipResponse.FromString,
                 _registered_method=True)
+        self.SwapVoters = channel.unary_unary(
+                '/nokv.v1.Admin/SwapVoters',
+                request_serializer=nokv_dot_pb_dot_admin__pb2.SwapVotersRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_admin__pb2.MembershipResponse.FromString,
+                _registered_method=True)
         self.RemovePeer = channel.unary_unary(
                 '/nokv.v1.Admin/RemovePeer',
                 request_serializer=nokv_dot_pb_dot_admin__pb2.RemovePeerRequest.SerializeToString,
@@ -179,6 +184,12 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PromotePeer(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SwapVoters(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -335,6 +346,11 @@ def add_AdminServicer_to_server(servicer, server):
             'PromotePeer': grpc.unary_unary_rpc_method_handler(
                     servicer.PromotePeer,
                     request_deserializer=nokv_dot_pb_dot_admin__pb2.PromotePeerRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_admin__pb2.MembershipResponse.SerializeToString,
+            ),
+            'SwapVoters': grpc.unary_unary_rpc_method_handler(
+                    servicer.SwapVoters,
+                    request_deserializer=nokv_dot_pb_dot_admin__pb2.SwapVotersRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_admin__pb2.MembershipResponse.SerializeToString,
             ),
             'RemovePeer': grpc.unary_unary_rpc_method_handler(
@@ -528,6 +544,33 @@ class Admin(object):
             target,
             '/nokv.v1.Admin/PromotePeer',
             nokv_dot_pb_dot_admin__pb2.PromotePeerRequest.SerializeToString,
+            nokv_dot_pb_dot_admin__pb2.MembershipResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SwapVoters(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Admin/SwapVoters',
+            nokv_dot_pb_dot_admin__pb2.SwapVotersRequest.SerializeToString,
             nokv_dot_pb_dot_admin__pb2.MembershipResponse.FromString,
             options,
             channel_credentials,

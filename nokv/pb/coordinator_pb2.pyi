@@ -218,7 +218,7 @@ class StoreHeartbeatRequest(_message.Message):
     def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., operations_per_s: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
-    __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason", "share_percent", "destination", "conf_version")
+    __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason", "destination", "conf_version")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
@@ -227,7 +227,6 @@ class Operation(_message.Message):
     ERA_FIELD_NUMBER: _ClassVar[int]
     TARGET_STORE_ID_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    SHARE_PERCENT_FIELD_NUMBER: _ClassVar[int]
     DESTINATION_FIELD_NUMBER: _ClassVar[int]
     CONF_VERSION_FIELD_NUMBER: _ClassVar[int]
     operation_id: int
@@ -238,10 +237,9 @@ class Operation(_message.Message):
     era: int
     target_store_id: int
     reason: str
-    share_percent: int
     destination: _containers.RepeatedScalarFieldContainer[int]
     conf_version: int
-    def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ..., share_percent: _Optional[int] = ..., destination: _Optional[_Iterable[int]] = ..., conf_version: _Optional[int] = ...) -> None: ...
+    def __init__(self, operation_id: _Optional[int] = ..., kind: _Optional[str] = ..., region_id: _Optional[int] = ..., target_peer_id: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., era: _Optional[int] = ..., target_store_id: _Optional[int] = ..., reason: _Optional[str] = ..., destination: _Optional[_Iterable[int]] = ..., conf_version: _Optional[int] = ...) -> None: ...
 
 class RangeHistory(_message.Message):
     __slots__ = ("start_key", "end_key", "after_ts")

@@ -364,13 +364,17 @@ class Applier:
         change = decode_change(conf_change.context) if conf_change.context else None
         region = self.region
         assert region is not None, "entries are applied after the first snapshot only"
+        if conf_change.as_v2().leaves_joint and state.conf_state.voters_outgoing:
+            state.conf_state = self._apply_conf_change(conf_change)
+            return
         if change is None or change.conf_version != region.epoch.conf_version or self.frozen is not None:
             # This is an empty entry in place of a refused change, or a change that was decided on an older membership.
             # It has no effect, on every replica alike.
             self.rejected_entries += 1
             done.changes_without_effect += 1
             return
-        state.conf_state = self._apply_conf_change(conf_change)
+        for one in (conf_change, *change.removals(region)):
+            state.conf_state = self._apply_conf_change(one)
         region = self.region = change.apply_to(region)
         if region.peer(self._peer_id) is None:
             region = replace(region, state=RegionState.TOMBSTONE)

@@ -69,6 +69,7 @@ _COORDINATORS_KEY = b"coordinators"
 _PROMISE_KEY = b"promise"
 _DRAINS_KEY = b"drains"
 _FORMAT_V3_KEY = b"format-v3"
+_FORMAT_V4_KEY = b"format-v4"
 _REGION, _APPLIED, _ADDRESS, _EVENT = b"region/", b"applied/", b"address/", b"event/"
 _LOST, _STARTED, _GAP = b"lost/", b"started/", b"gap/"
 _FROZEN, _MERGED = b"frozen/", b"merged/"
@@ -381,6 +382,9 @@ class LocalMeta:
         """Return True if this store has learnt that the format cluster-v3 is on."""
         return self.family.get(_FORMAT_V3_KEY) is not None
 
+    def format_v4(self) -> bool:
+        return self.family.get(_FORMAT_V4_KEY) is not None
+
     def drains(self) -> bool:
         """Return True if this store has been told to give all its replicas away."""
         return self.family.get(_DRAINS_KEY) is not None
@@ -492,6 +496,9 @@ class LocalMeta:
 
     def save_format_v3(self) -> None:
         self._save({_FORMAT_V3_KEY: b""})
+
+    def save_format_v4(self) -> None:
+        self._save({_FORMAT_V4_KEY: b""})
 
     def save_drains(self, wanted: bool) -> None:
         self._save({_DRAINS_KEY: b"" if wanted else None})

@@ -566,10 +566,7 @@ class StoreNode:
             try:
                 if operation.kind == "add-learner" and (above := self.store.options.split_above_bytes):
                     await self.splitter.shrink(operation.region_id, above)
-                if operation.kind == "split":
-                    await self.splitter.split_off(operation.region_id, operation.share_percent)
-                else:
-                    await self.changes.step(operation)
+                await self.changes.step(operation)
             except NoKVError as error:
                 logger.info("region %d: no %s now: %s", operation.region_id, operation.kind, error)
                 done(error)

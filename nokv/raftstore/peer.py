@@ -17,6 +17,7 @@ from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, NotLeader
 from nokv.multiraft.ports import GroupCallbacks, SnapshotPayload
 from nokv.raft import (
     ConfChange,
+    ConfChangeV2,
     Entry,
     EntryKind,
     LogLost,
@@ -32,7 +33,7 @@ from nokv.raftstore.applier import Applied, AppliedChange, AppliedMerge, Applied
 from nokv.raftstore.kv.ports import QueueStore
 from nokv.raftstore.kv.requests import RequestQueue
 from nokv.raftstore.localmeta import ApplyState, LocalMeta
-from nokv.raftstore.membership.plan import MembershipChange, encode_change
+from nokv.raftstore.membership.plan import MembershipChange
 from nokv.raftstore.merge.plan import MergeEntry, MergeStep, encode_merge_entry
 from nokv.raftstore.split.plan import RegionSplit, encode_split, is_admin
 from nokv.region import Peer, Region
@@ -72,7 +73,7 @@ class PeerStore(QueueStore, Protocol):
         ...
 
     # -- calls into Raft ----------------------------------------------------------------------------------------------
-    def propose_change(self, region_id: int, change: ConfChange, /) -> None:
+    def propose_change(self, region_id: int, change: ConfChange | ConfChangeV2, /) -> None:
         """Propose a configuration change. Raises ProposalDropped if Raft does not accept it."""
         ...
 
@@ -411,6 +412,7 @@ class StorePeer(GroupCallbacks):
             and self._change is None
             and not self.requests.writes.held
             and self.applier.frozen is None
+            and not self.region.former_voters
             and state.pending_conf_index <= state.log.applied
         )
 
@@ -426,7 +428,7 @@ class StorePeer(GroupCallbacks):
             raise Busy(f"region {self.region_id}: the leader is new")
         if change.conf_version != self.region.epoch.conf_version:
             raise EpochNotMatch("the membership has changed meanwhile", regions=(self.region,))
-        entry = ConfChange(change.conf_change_kind, change.peer.peer_id, encode_change(change))
+        entry = change.entry(self.region)
         self._change = PendingChange(change, done, deadline_ns)
         try:
             self._store.propose_change(self.region_id, entry)

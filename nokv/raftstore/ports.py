@@ -33,6 +33,8 @@ class ControlPort(OraclePort, Protocol):
     """The address of every store, from the latest heartbeat's answer. The object is replaced when it changes."""
     lost_starts: Mapping[int, int]
     """For each store that was declared lost, the incarnation below which it is refused."""
+    format_v4: bool
+    """True if an answer to the latest heartbeat has said that the format cluster-v4 is on."""
 
     @property
     def views(self) -> Mapping[str, str]:
@@ -53,6 +55,9 @@ class ControlPort(OraclePort, Protocol):
 
     async def publish(self, event: RootEvent) -> None:
         """Append the event to the rooted log, and return once it is durable there. This is idempotent."""
+
+    async def publish_all(self, events: Sequence[RootEvent]) -> object:
+        """Like `publish`, but append several events atomically."""
 
     async def planned_changes(self, region_id: int) -> list[Transition]:
         """Read the pending plans of a region, or of all regions if `region_id` is 0, from the meta-root.

@@ -98,6 +98,7 @@ class Replicas:
             reads_ask_quorum=True,
             disable_proposal_forwarding=True,
             step_down_on_removal=True,
+            commit_in_votes=True,
             quiet_after_ticks=options.quiet_after_ticks,
         )
         self._promises.configure(config)

@@ -138,6 +138,13 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
         "content_digest": manifest.content_digest,
         "keys": manifest.keys,
     }
+    if region.destination or region.former_voters:
+        body["move"] = {
+            "destination": list(region.destination),
+            "former_voters": list(region.former_voters),
+            "voters_outgoing": list(conf.voters_outgoing),
+            "learners_next": list(conf.learners_next),
+        }
     if manifest.collected_ts:
         body["collected_ts"] = manifest.collected_ts
     if manifest.kept:
@@ -158,6 +165,8 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
 
 
 def _format_of(body: dict[str, Any]) -> int:
+    if "move" in body:
+        return 4
     return 3 if "ingested" in body else 2 if "linked" in body else 1
 
 
@@ -196,6 +205,7 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
         if not _NAME.fullmatch(file.name):
             raise ValueError(f"not a name of a snapshot file: {file.name[:80]!r}")
     conf = body["conf_state"]
+    move = {name: tuple(map(_natural, ids)) for name, ids in body.get("move", {}).items()}
     return SnapshotManifest(
         region=Region(
             _natural(region["id"]),
@@ -203,11 +213,18 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
             bytes.fromhex(region["end_key"]),
             RegionEpoch(_natural(region["conf_version"]), _natural(region["version"])),
             tuple(Peer(_natural(p), _natural(s), PeerRole(role)) for p, s, role in region["peers"]),
+            destination=move.get("destination", ()),
+            former_voters=move.get("former_voters", ()),
         ),
         applied_index=_natural(body["applied_index"]),
         applied_term=_natural(body["applied_term"]),
         max_ts=_natural(body["max_ts"]),
-        conf_state=ConfState(tuple(map(_natural, conf["voters"])), tuple(map(_natural, conf["learners"]))),
+        conf_state=ConfState(
+            tuple(map(_natural, conf["voters"])),
+            tuple(map(_natural, conf["learners"])),
+            move.get("voters_outgoing", ()),
+            move.get("learners_next", ()),
+        ),
         families=_families(body["families"]),
         files=files,
         content_digest=str(body["content_digest"]),

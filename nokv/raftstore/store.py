@@ -237,6 +237,7 @@ class RegionStore(StoreContext):
     def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None:
         if peer.is_leader and not was_leader:
             self.topology.publish_waiting(peer)
+            self.topology.swaps.follow(peer)
         self.leaders.follow(peer)
         self.watchers.changed(peer)
         self.on_leadership(peer)
@@ -264,6 +265,7 @@ class RegionStore(StoreContext):
         self.sizes.tick()
         self.loads.tick()
         self.merges.tick()
+        self.topology.swaps.tick()
         self.removed.tick()
 
     def cut_logs(self) -> None:

@@ -75,6 +75,8 @@ def region_to_pb(region: Region) -> meta_pb2.Region:
         epoch=epoch_to_pb(region.epoch),
         peers=[peer_to_pb(p) for p in region.peers],
         state=_REGION_STATE_TO_PB[region.state],
+        destination=region.destination,
+        former_voters=region.former_voters,
     )
 
 
@@ -88,8 +90,8 @@ def region_from_pb(message: meta_pb2.Region) -> Region:
         raise UsageError("a region needs a region id")
     if len(start_key) > KEY_BYTES_MAX or len(end_key) > KEY_BYTES_MAX:
         raise UsageError(f"region {region_id}: a bound is longer than {KEY_BYTES_MAX} bytes")
-    peers = message.peers
-    if len(peers) > PEERS_MAX:
+    peers, destination, former_voters = message.peers, message.destination, message.former_voters
+    if max(len(peers), len(destination), len(former_voters)) > PEERS_MAX:
         raise UsageError(f"region {region_id}: more than {PEERS_MAX} peers")
     return Region(
         region_id,
@@ -98,6 +100,8 @@ def region_from_pb(message: meta_pb2.Region) -> Region:
         epoch_from_pb(message.epoch),
         tuple([peer_from_pb(p) for p in peers]),
         state,
+        tuple(destination) if destination else (),
+        tuple(former_voters) if former_voters else (),
     )
 
 

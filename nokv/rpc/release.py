@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from nokv._version import __version__
-from nokv.control import FORMAT_V2, FORMAT_V3, FORMATS, Release
+from nokv.control import FORMATS, Release
 from nokv.pb import meta_pb2
 
 __all__ = ["formats_on", "own_release", "release_from_pb"]
 
 
-def formats_on(cluster_id: str, *, v3: bool) -> list[str]:
+def formats_on(cluster_id: str, *, v3: bool, v4: bool) -> list[str]:
     """Return the formats that are on for a process that knows this cluster id. An empty id means that it knows none."""
-    return [FORMAT_V2, FORMAT_V3][: 1 + v3] if cluster_id else []
+    return list(FORMATS)[: 1 + v3 + v4] if cluster_id else []
 
 
 def own_release(enabled: Collection[str]) -> meta_pb2.Release:

@@ -89,6 +89,7 @@ RULES: Mapping[str, Rule] = {
     "Admin/Elections": _READ,
     "Admin/AddPeer": _ACT,
     "Admin/PromotePeer": _ACT,
+    "Admin/SwapVoters": _ACT,
     "Admin/RemovePeer": _ACT,
     "Admin/TransferLeader": _ACT,
     "Admin/SplitRegion": _ACT,

@@ -170,4 +170,4 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
         assert {one["role"] for one in status["processes"]} == {"coordinator", "meta-root", "store"}
         for one in status["processes"]:
             assert (one["release"], one["formats"]) == (nokv.__version__, list(FORMATS))
-        assert status["enabled"] and status["format"] == "cluster-v3"
+        assert [one["format"] for one in status["formats"] if not one["enabled"]] == ["cluster-v4"]

@@ -44,7 +44,7 @@ from nokv.raft.types import (
 from nokv.raftstore import localmeta
 from nokv.raftstore.kv.collected import decode_collected, decode_kept, encode_collected, encode_kept
 from nokv.raftstore.kv.parts import PartJoiner
-from nokv.raftstore.membership.plan import decode_change, encode_change, plan_promotion
+from nokv.raftstore.membership.plan import decode_change, encode_change, plan_promotion, plan_swap
 from nokv.raftstore.merge.plan import MergeEntry, MergeStep, RegionMerge, decode_merge_entry, encode_merge_entry
 from nokv.raftstore.snapshot import (
     SnapshotFile,
@@ -523,6 +523,7 @@ def reference_stream(data: bytes) -> bool:
 
 def local_records() -> list[bytes]:
     change = plan_promotion(REGION, 201)
+    swap = plan_swap(REGION, [REGION.peer(201).store_id], 201)
     applied = localmeta.ApplyState(1, 2, 3, True, ConfState((1, 2), (3,)))
     collected = encode_collected(1 << 60)
     event = localmeta.encode_event(change.event(change.apply_to(REGION)))
@@ -530,6 +531,8 @@ def local_records() -> list[bytes]:
         localmeta.encode_region(REGION),
         localmeta.encode_applied(applied),
         encode_change(change),
+        encode_change(swap),
+        localmeta.encode_event(swap.event(swap.apply_to(REGION))),
         collected,
         encode_kept(Horizon(1 << 60, (RangeHistory(b"a", b"b", 5), RangeHistory(b"job:", b"", 7)))),
         event,

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
+from tests.sim.cluster.moves import MOVE_MUTANTS, MoveSim
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.percolator import PERCOLATOR_MUTANTS, PercolatorSim
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
@@ -95,6 +96,11 @@ def _run_repair(seed: int, mutant: str) -> ClusterReport:
         return RepairSim(seed).run()
 
 
+def _run_moves(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, MOVE_MUTANTS):
+        return MoveSim(seed).run()
+
+
 SYSTEMS = {
     "raft": System(_run_raft, tuple(MUTANTS), draws_knobs=False),
     "control": System(_run_control, tuple(CONTROL_MUTANTS)),
@@ -102,6 +108,7 @@ SYSTEMS = {
     "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
     "percolator": System(_run_percolator, tuple(PERCOLATOR_MUTANTS)),
     "liveness": System(_run_liveness, tuple(LIVENESS_MUTANTS), draws_knobs=False),
+    "moves": System(_run_moves, tuple(MOVE_MUTANTS), draws_knobs=False),
     "repair": System(_run_repair, tuple(REPAIR_MUTANTS), draws_knobs=False),
     "watch": System(run_watch, tuple(WATCH_MUTANTS)),
 }

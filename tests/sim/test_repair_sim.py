@@ -23,7 +23,6 @@ FOUND_BY = {
 }
 FOUND_AS = {
     "unreachable_means_lost": "which has a majority",
-    "departure_not_recorded": "has replicas again",
     "lost_stores_serve_on": "still runs",
 }
 

@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Protocol
 
-from nokv.control import FORMAT_V3, FORMATS, no_rolling_upgrade
+from nokv.control import FORMAT_V2, FORMAT_V3, FORMAT_V4, FORMATS, no_rolling_upgrade
 from nokv.errors import Busy, MemberRefused, NoKVError, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.client import RootClient
 from nokv.metaroot.events import ClusterNamed, RootEvent, RootJoined, RootLeft, RootPeer
@@ -340,7 +340,11 @@ class MemberNode:
             first_revision=node.machine.first_revision,
             cluster_id=node.machine.state.cluster_id,
             format=FORMAT_VERSION,
-            release=own_release(formats_on(node.machine.state.cluster_id, v3=node.machine.state.format_v3)),
+            release=own_release(
+                formats_on(
+                    node.machine.state.cluster_id, v3=node.machine.state.format_v3, v4=node.machine.state.format_v4
+                )
+            ),
             standing=standing,
             reason=self.reason,
             directory=me.directory,
@@ -443,11 +447,14 @@ class MemberNode:
         if not (asked or node.machine.state.cluster_id or self._driver.record.founders):
             return
         answers = await self._statuses(others)
-        if len(answers) < len(others) or any(answer.format < FORMAT_VERSION for answer in answers):
+        if len(answers) < len(others) or not all(answer.format for answer in answers):
             return
         state, record = node.machine.state, self._driver.record
-        v3 = bool(record.founders) and _all_support(FORMAT_V3, answers)  # a new cluster begins with the newest format
-        events: list[RootEvent] = [] if state.cluster_id else [ClusterNamed(self._new_cluster_id(), format_v3=v3)]
+        # A new cluster begins with the newest format.
+        v3, v4 = (bool(record.founders) and _all_support(name, answers) for name in (FORMAT_V3, FORMAT_V4))
+        events: list[RootEvent] = []
+        if not state.cluster_id:
+            events.append(ClusterNamed(self._new_cluster_id(), format_v3=v3, format_v4=v4))
         found = [RootPeer(node.node_id, record.peer_id, self._address, record.directory)]
         found += [RootPeer(a.node_id, a.peer_id, node.address(a.node_id), a.directory) for a in answers]
         # A member that has only just started is recorded next time. One that lost its disk calls Join itself.
@@ -478,22 +485,22 @@ class MemberNode:
         if name not in FORMATS:
             raise UsageError(f"there is no format {name[:64]!r}", hint=f"this release has: {', '.join(FORMATS)}")
         await self._node.barrier()
-        if name == FORMAT_V3:
-            await self._enable_v3()
+        if name != FORMAT_V2:
+            await self._enable_later_format(name)
             return
         async with self._changing:
             await self._assign_cluster_id(asked=True)
         if not self._node.machine.state.cluster_id:
             raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs release 0.1.0")
 
-    async def _enable_v3(self) -> None:
+    async def _enable_later_format(self, name: str) -> None:
         cluster_id, others = self._node.machine.state.cluster_id, self._host.others()
         if not cluster_id:
-            raise PreconditionFailed(f"{FORMAT_V3} stays off: the cluster has no id yet")
+            raise PreconditionFailed(f"{name} stays off: the cluster has no id yet")
         answers = await self._statuses(others)
-        if len(answers) < len(others) or not _all_support(FORMAT_V3, answers):
-            raise PreconditionFailed(f"{FORMAT_V3} stays off: a meta-root is silent, or runs an earlier release")
-        await self._node.append([ClusterNamed(cluster_id, format_v3=True)])
+        if len(answers) < len(others) or not _all_support(name, answers):
+            raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs an earlier release")
+        await self._node.append([ClusterNamed(cluster_id, format_v3=name == FORMAT_V3, format_v4=name == FORMAT_V4)])
 
     async def join(self, root: RootPeer, *, empty: bool) -> RootPeer:
         """As the leader, record the new address of a member or, if `empty`, give it a peer id for an empty log."""

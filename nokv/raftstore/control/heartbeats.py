@@ -65,7 +65,9 @@ class Heartbeats:
         self._allowed = allowed
         self._report = report
         self._refused = refused
-        self._leader_reports = LeaderReports(store.sizes.of, load_of=store.loads.of)
+        self._leader_reports = LeaderReports(
+            store.sizes.of, load_of=store.loads.of, is_measured=store.sizes.is_measured
+        )
         self._views: frozenset[str] = frozenset()  # the view ids of the coordinators that have received every report
         self._known_addresses: object = None
         self._missed = 0  # consecutive failed heartbeats
@@ -138,6 +140,8 @@ class Heartbeats:
             store.other_stores.learn_addresses(dict(control.addresses))
         for store_id, incarnation in sorted(control.lost_starts.items()):
             store.other_stores.learn_start(store_id, incarnation)
+        if control.format_v4 and not store.meta.format_v4():
+            store.meta.save_format_v4()
         self._operations.reported(len(report.outcomes))
         self._operations.run(operations)
         if not self._views.issuperset(control.views.values()):

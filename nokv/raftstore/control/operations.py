@@ -18,8 +18,8 @@ from nokv.raftstore.membership.plan import MembersMissing
 
 __all__ = ["OperationRunner"]
 
-CHANGES = ("add-learner", "promote", "remove-peer", "split")
-"""The operations that change the members or the range of a region. They finish asynchronously."""
+CHANGES = ("add-learner", "promote", "swap-voters", "remove-peer")
+"""The operations that change the members of a region. They finish asynchronously."""
 SEEN_MAX = 4096
 OUTCOMES_MAX = 1024
 OUTCOMES = ("applied", "refused", "expired", "throttled", "stale", "unknown", "duplicate", "unreported")
@@ -87,9 +87,9 @@ class OperationRunner:
         """Record the end of a membership change.
 
         After a temporary error, such as a learner that is still receiving its data, no outcome is recorded. The change
-        is then tried again when the coordinator resends the operation. A split is not, because it may have happened.
+        is then tried again when the coordinator resends the operation.
         """
-        if operation.kind != "split" and isinstance(error, (MembersMissing, Busy, EpochNotMatch, Unavailable)):
+        if isinstance(error, (MembersMissing, Busy, EpochNotMatch, Unavailable)):
             self._seen.pop(operation.operation_id, None)
             self.last_refusal = str(error)
             return

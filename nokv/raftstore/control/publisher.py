@@ -23,7 +23,7 @@ from nokv.metaroot.events import (
     RegionSplitCommitted,
 )
 from nokv.raftstore.diagnostics import PublishState, TopologyOutcome
-from nokv.raftstore.membership.plan import MembershipChange
+from nokv.raftstore.membership.plan import ChangeKind, MembershipChange
 from nokv.raftstore.merge.plan import MergePlan
 from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort
 from nokv.raftstore.tasks import outcome_of, wait_until
@@ -108,12 +108,14 @@ class EventPublishing:
         """Publish the plan of a change of `region`, propose the change, and return the region's new descriptor.
 
         A change of the members goes ahead even if no coordinator answers, because the region's own log decides. A split
-        or merge needs its plan, which is cancelled if it fails. Any error except Indeterminate means no change.
+        or merge needs its plan, which is cancelled if it fails. The plan of a swap is its first entry. Any error
+        except Indeterminate means no change.
         """
         store, changes_range = self._store, not isinstance(change, MembershipChange)
         deadline_ns = store.now_ns() + int(timeout_s * PROPOSAL_SHARE * 1e9)
         try:
-            await self.publish_planned(change, region, needed=changes_range)
+            if not (isinstance(change, MembershipChange) and change.kind is ChangeKind.BEGIN_SWAP):
+                await self.publish_planned(change, region, needed=changes_range)
             timeout_ms = max((deadline_ns - store.now_ns()) // 1_000_000, 1)
             return await outcome_of(partial(store.topology.propose, change, region.region_id, timeout_ms))
         except NoKVError as error:

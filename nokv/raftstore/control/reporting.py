@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from nokv.control import LeaderReport
 from nokv.raftstore.control.loads import IDLE, RegionLoad
-from nokv.region import RegionEpoch
+from nokv.region import Region
 
 if TYPE_CHECKING:
     from nokv.raftstore.peer import StorePeer
@@ -41,12 +41,14 @@ class LeaderReports:
         size_of: Callable[[int], RegionSize],
         per_heartbeat: int = PER_HEARTBEAT,
         load_of: Callable[[int], RegionLoad] = lambda _: IDLE,
+        is_measured: Callable[[Region], bool] = lambda _: True,
     ) -> None:
         self._size_of = size_of
         self._load_of = load_of
+        self._is_measured = is_measured
         self._per_heartbeat = per_heartbeat
-        self._told: dict[int, tuple[int, RegionEpoch, int, RegionLoad]] = {}
-        """Maps a region id to its last reported (term, epoch, bytes, load). The oldest report comes first."""
+        self._told: dict[int, LeaderReport] = {}
+        """Maps a region id to its last report. The oldest report comes first."""
         self._repeats = 0  # the number of regions that some coordinator has not received yet
         self._beats = 0  # heartbeats since the regions were last examined
         self._state: object = None  # the state at that time, if all of its reports were delivered
@@ -81,19 +83,20 @@ class LeaderReports:
 
     def _is_news(self, peer: StorePeer) -> bool:
         told = self._told.get(peer.region_id)
-        if told is None or told[0] != peer.term or told[1] != peer.region.epoch:
+        if told is None or told.term != peer.term or told.region.epoch != peer.region.epoch:
             return True
-        if told[3] != self._load_of(peer.region_id):  # the reported load only changes in steps
+        if told.unmeasured and self._is_measured(peer.region):
             return True
-        change = abs(self._size_of(peer.region_id)[0] - told[2])
-        return change >= SIZE_STEP and change * 8 >= told[2]
+        if (told.reads_per_s, told.writes_per_s) != self._load_of(peer.region_id):  # It only changes in steps.
+            return True
+        change = abs(self._size_of(peer.region_id)[0] - told.used_bytes)
+        return change >= SIZE_STEP and change * 8 >= told.used_bytes
 
     def told(self, reports: Sequence[LeaderReport]) -> None:
         for report in reports:
             if self._told.pop(report.region.region_id, None) is not None and self._repeats:
                 self._repeats -= 1
-            load = RegionLoad(report.reads_per_s, report.writes_per_s)
-            self._told[report.region.region_id] = (report.term, report.region.epoch, report.used_bytes, load)
+            self._told[report.region.region_id] = report
 
     def _report(self, peer: StorePeer) -> LeaderReport | None:
         """Build the report of a region. Return None if the peer has lost the leadership in the meantime."""
@@ -101,4 +104,12 @@ class LeaderReports:
         if leader is None or not (peer.hosted and peer.is_leader):
             return None
         size, load = self._size_of(peer.region_id), self._load_of(peer.region_id)
-        return LeaderReport(peer.region, leader, peer.term, peer.applied.index, *size, *load)
+        return LeaderReport(
+            peer.region,
+            leader,
+            peer.term,
+            peer.applied.index,
+            *size,
+            *load,
+            unmeasured=not self._is_measured(peer.region),
+        )

@@ -6,12 +6,13 @@ membership/plan.py computes the new descriptor, and applier.py applies it. Every
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import WriteBatch
+from nokv.control import FORMAT_V4
 from nokv.errors import Busy, NoKVError, PreconditionFailed, ReadOnly
 from nokv.metaroot.events import (
     RegionBootstrapped,
@@ -30,11 +31,13 @@ from nokv.raftstore.membership.plan import (
     plan_addition,
     plan_promotion,
     plan_removal,
+    plan_swap,
     successor,
 )
+from nokv.raftstore.membership.swaps import Swaps
 from nokv.raftstore.merge.plan import MergePlan
 from nokv.raftstore.split.plan import RegionSplit
-from nokv.region import Peer, Region, RegionEpoch, RegionState
+from nokv.region import Peer, PeerRole, Region, RegionEpoch, RegionState
 
 if TYPE_CHECKING:
     from nokv.raftstore.applier import AppliedChange, AppliedMerge, AppliedSplit
@@ -65,15 +68,19 @@ class RegionTopology:
         self._children = children
         self._merges = merges
         self._region_changed = region_changed
+        self.swaps = Swaps(store, self.hand_over)
 
     # -- membership ---------------------------------------------------------------------------------------------------
-    def plan_addition(self, region_id: int, peer: Peer, address: str = "") -> MembershipChange:
-        """Plan the addition of `peer` as a learner.
+    def plan_addition(
+        self, region_id: int, peer: Peer, address: str = "", destination: Collection[int] = ()
+    ) -> MembershipChange:
+        """Plan the addition of `peer` as a learner. With cluster-v4, the descriptor records the move's `destination`.
 
         Like every plan, it is checked against the applied descriptor of the local replica, which must be the leader. A
         NoKVError says why the change is not possible.
         """
-        return self._plan(region_id, lambda mine: plan_addition(mine.region, peer, address))
+        recorded = destination if self._store.meta.format_v4() else ()
+        return self._plan(region_id, lambda mine: plan_addition(mine.region, peer, address, recorded))
 
     def plan_promotion(self, region_id: int, peer_id: int) -> MembershipChange:
         def decide(mine: StorePeer) -> MembershipChange:
@@ -92,9 +99,29 @@ class RegionTopology:
 
         return self._plan(region_id, decide)
 
+    def plan_swap(self, region_id: int, store_ids: Collection[int], conf_version: int) -> MembershipChange:
+        def decide(mine: StorePeer) -> MembershipChange:
+            if not self._store.meta.format_v4():
+                raise PreconditionFailed(f"a swap of voters needs the format {FORMAT_V4}", hint="nokv upgrade status")
+            region, members = mine.region, self.members(mine)
+            if region.epoch.conf_version != conf_version:
+                raise Busy(f"the members of region {region_id} have changed meanwhile")
+            change = plan_swap(region, store_ids, mine.peer_id)
+            for peer in region.peers:
+                if peer.store_id in store_ids and peer.role is PeerRole.LEARNER:
+                    self._check_caught_up(mine, peer.peer_id)
+                    if not any(member.active for member in members if member.peer_id == peer.peer_id):
+                        raise Busy(f"learner {peer.peer_id} on store {peer.store_id} does not answer")
+            check_majority(region, change, members)
+            return change
+
+        return self._plan(region_id, decide)
+
     def _plan(self, region_id: int, decide: Callable[[StorePeer], MembershipChange]) -> MembershipChange:
         with self._admitting(region_id):
             mine = self._leading(region_id)
+            if mine.region.former_voters:
+                raise Busy(f"region {region_id} is swapping its voters")
             change = decide(mine)
             if mine.pending_change is not None or not mine.serves_own_term:
                 raise Busy(f"region {region_id}: another membership change is in flight, or the leader is new")
@@ -278,6 +305,7 @@ class RegionTopology:
             self._replicas.remove_peer(peer, region)
             return
         self._region_changed(peer)
+        self.swaps.follow(peer)
         if peer.is_leader:
             self._publish(peer.region_id, region.epoch, applied.event)
 

@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from nokv.control import LOST_TOKEN_PREFIX, StoreRecord
+from nokv.control import StoreRecord
 from nokv.region import Region, RegionEpoch
 
 __all__ = ["StartVerdict", "StoreIdentity", "in_the_way", "judge", "owner_may_live"]
@@ -60,8 +60,7 @@ def judge(identity: StoreIdentity, record: StoreRecord, heartbeat_number: int = 
     """Compare a directory's identity, and the number of its last heartbeat, with what the cluster remembers."""
     if identity.cluster_id and identity.cluster_id != record.cluster_id:
         return StartVerdict.WRONG_CLUSTER
-    token = record.token.removeprefix(LOST_TOKEN_PREFIX)  # A store that was declared lost has forgotten nothing.
-    if record.incarnation and token not in (identity.token, identity.next_token):
+    if record.incarnation and record.token not in (identity.token, identity.next_token):
         return StartVerdict.FORGOT
     if heartbeat_number < record.heartbeat_number:
         return StartVerdict.FORGOT

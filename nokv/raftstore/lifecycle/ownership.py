@@ -11,19 +11,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from nokv.control import (
-    DRAINS_TOKEN_SUFFIX,
-    FORMAT_V3,
-    LOST_TOKEN_PREFIX,
-    StoreRecord,
-    declared_lost,
-    no_rolling_upgrade,
-)
+from nokv.control import FORMAT_V3, StoreRecord, declared_lost, no_rolling_upgrade
 from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
-from nokv.metaroot.events import StoreStarted
+from nokv.metaroot import legacy
+from nokv.metaroot.events import StoreDrainSet, StoreStarted
 from nokv.raftstore.lifecycle.identity import StartVerdict, in_the_way, judge, owner_may_live
 from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
-from nokv.region import PeerRole, Region, StoreState
+from nokv.region import Region, StoreState
 
 if TYPE_CHECKING:
     from nokv.raftstore.peer_stores import PeerStores
@@ -52,6 +46,7 @@ class StoreIdClaim:
         self.identity = store.meta.identity()
         self.heartbeat_number = store.meta.heartbeat_number()
         self.removed: list[Region] = []
+        self._recorded_drains = False
         self.done = False
         self.allowed = False
         self.waits_for = "no coordinator has confirmed that this directory is the store's newest"
@@ -78,8 +73,7 @@ class StoreIdClaim:
             )
         if not self.allowed and not await self._owner_is_gone(record):
             return
-        is_lost = record.token.startswith(LOST_TOKEN_PREFIX)
-        if self.allowed and is_lost and store.hosted():
+        if self.allowed and record.lost and store.hosted():
             raise declared_lost(store.store_id)
         if self.allowed and verdict is StartVerdict.FORGOT:
             if judge(self.identity, replace(record, heartbeat_number=0)) is StartVerdict.GO:
@@ -101,29 +95,42 @@ class StoreIdClaim:
         lost: list[LostReplica] = []
         if not self.allowed:
             self.removed = self._removed(known)
-            if is_lost:
+            if record.lost:
                 self.removed += self._superseded(known)
             if verdict is StartVerdict.FORGOT or not store.meta.all_regions():
                 lost = self._forgotten([region for region in known if region.peer_on(store.store_id) is not None])
                 store.children.forget_gaps()
+        token = self._make_token()
         # Save this before asking the meta-root. Once it has granted the token, nothing else shows that these replicas
         # are lost.
-        self.identity = self.identity.asking(self._make_token() + (DRAINS_TOKEN_SUFFIX if store.drains else ""))
+        self.identity = self.identity.asking(legacy.draining_token(token) if store.drains and not record.v4 else token)
         store.lost.add(*lost)
         store.meta.save_identity(self.identity)
-        number = record.incarnation + (record.token != self.identity.next_token)
+        number = record.incarnation + (record.lost or record.token != self.identity.next_token)
         try:
-            await self._control.publish(StoreStarted(store.store_id, number, self.identity.next_token, store.address))
+            await self._publish_start(number, format_v4=record.v4)
         except MemberRefused as error:
             raise Unavailable(f"another process starts as store {store.store_id} now: {error}") from None
         self.identity = self.identity.granted(record.cluster_id, number)
         store.meta.save_identity(self.identity)
         if not store.meta.format_v3():
             store.meta.save_format_v3()
+        if record.v4 and not store.meta.format_v4():
+            store.meta.save_format_v4()
         self.done = self.allowed = True
         self.waits_for = ""
         for replica in lost:
             logger.warning("%s", replica.text)
+
+    async def _publish_start(self, number: int, *, format_v4: bool) -> None:
+        store, token = self._store, self.identity.next_token
+        started = StoreStarted(store.store_id, number, token, store.address)
+        drains = legacy.says_drains(token) or (format_v4 and store.drains)
+        if format_v4:
+            await self._control.publish_all([started, StoreDrainSet(store.store_id, drains)])
+        else:
+            await self._control.publish(started)
+        self._recorded_drains = drains
 
     async def check_regions(self) -> list[Region]:
         """Return the regions that the meta-root knows.
@@ -191,8 +198,8 @@ class StoreIdClaim:
 
     @property
     def is_drain_recorded(self) -> bool:
-        """True if the granted token says correctly whether the store drains."""
-        return self.identity.token.endswith(DRAINS_TOKEN_SUFFIX) == self._store.drains
+        """True if the rooted log says correctly whether the store drains."""
+        return self._recorded_drains == self._store.drains
 
     def renew(self) -> None:
         """Request a new incarnation for the running process, so that an earlier copy of its directory counts as old."""
@@ -257,7 +264,7 @@ class StoreIdClaim:
         for region in newest.values():
             own = region.peer_on(store.store_id)
             mine = here.get(region.region_id)
-            if own is None or (mine is None and own.role is PeerRole.LEARNER):
+            if own is None or (mine is None and not region.may_have_voted(own)):
                 continue
             if mine is not None and len(region.peers) == 1:
                 logger.warning("region %d has no other replica: this older copy of it is served", region.region_id)

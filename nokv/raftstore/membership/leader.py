@@ -11,7 +11,7 @@ Everything runs on one event loop.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakValueDictionary
 
@@ -38,7 +38,7 @@ def _now() -> float:
 
 
 class MemberChanges:
-    """Adds, promotes and removes the members of the regions that this store leads."""
+    """Adds, promotes, swaps and removes the members of the regions that this store leads."""
 
     def __init__(self, store: RegionStore, peers: PeerStores, ids: ControlPort, publishing: EventPublishing) -> None:
         self._store = store
@@ -51,14 +51,22 @@ class MemberChanges:
         """Return the lock to hold during a change of the region, so that the next change is planned on its result."""
         return self._region_locks.setdefault(region_id, asyncio.Lock())
 
-    async def add(self, region_id: int, peer: Peer, address: str = "", timeout_s: float = CHANGE_TIMEOUT_S) -> Region:
+    async def add(
+        self,
+        region_id: int,
+        peer: Peer,
+        address: str = "",
+        timeout_s: float = CHANGE_TIMEOUT_S,
+        *,
+        destination: Collection[int] = (),
+    ) -> Region:
         """Add `peer` to the region as a learner, and return the new descriptor, as `promote` and `remove` do.
 
         `address` is the address of the peer's store, in case this store does not know it. Failures are raised as
         NoKVError.
         """
         store, deadline = self._store, _now() + timeout_s
-        change = store.topology.plan_addition(region_id, peer, address)
+        change = store.topology.plan_addition(region_id, peer, address, destination)
         address = address or store.address_of(peer.store_id)
         if not address:
             raise PreconditionFailed(f"the address of store {peer.store_id} is not known", hint="give store_address")
@@ -79,20 +87,34 @@ class MemberChanges:
         change = await self.heard(lambda: plan(region_id, peer_id), timeout_s)
         return await self._carry_out(change, region_id, deadline)
 
+    async def swap(
+        self, region_id: int, store_ids: Collection[int], conf_version: int, timeout_s: float = CHANGE_TIMEOUT_S
+    ) -> Region:
+        """Begin to make the replicas on these stores the only voters, if the region still has this `conf_version`."""
+        plan, deadline = self._store.topology.plan_swap, _now() + timeout_s
+        change = await self.heard(lambda: plan(region_id, store_ids, conf_version), timeout_s)
+        return await self._carry_out(change, region_id, deadline)
+
     async def step(self, operation: StoreOperation) -> None:
         """Carry out a membership operation of the coordinator.
 
-        This does nothing if the region is already in the requested state, because the operation was resent or an
-        operator made the change first.
+        This does nothing if the members have changed since the step was chosen, because the operation was resent or
+        an operator made a change first.
         """
         region_id, store_id, peer_id = operation.region_id, operation.target_store, operation.target_peer_id
         async with self.lock(region_id):
-            peer = self._store.router.hosted(region_id).region.peer_on(store_id)
+            region = self._store.router.hosted(region_id).region
+            if 0 < operation.conf_version < region.epoch.conf_version:
+                return
+            peer = region.peer_on(store_id)
             match operation.kind:
                 case "add-learner" if peer is None:
                     if not self._store.address_of(store_id):
                         raise Unavailable(f"the address of store {store_id} has not come yet")
-                    await self.add(region_id, Peer(await self._ids.alloc_id(), store_id, PeerRole.LEARNER))
+                    learner = Peer(await self._ids.alloc_id(), store_id, PeerRole.LEARNER)
+                    await self.add(region_id, learner, destination=operation.destination)
+                case "swap-voters":
+                    await self.swap(region_id, operation.destination, operation.conf_version)
                 case "promote" if peer is None or peer.role is PeerRole.LEARNER:
                     await self.promote(region_id, peer_id)
                 case "remove-peer" if peer is not None and peer.peer_id == peer_id:

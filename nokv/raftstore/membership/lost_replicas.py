@@ -26,7 +26,7 @@ from typing import Protocol
 
 from nokv.region import PeerRole, Region
 
-__all__ = ["LossReason", "LostReplica", "LostReplicas", "RebuildStep", "next_step"]
+__all__ = ["LossReason", "LostReplica", "LostReplicas", "RebuildStep", "is_missed", "next_step"]
 
 
 class LossReason(Enum):
@@ -136,6 +136,13 @@ class RebuildStep(Enum):
     DONE = "rebuilt"
     LEFT = "removed by a coordinator or an operator"
     STUCK = "no other voter has the data"
+
+
+def is_missed(region: Region, peer_id: int) -> bool:
+    """Return True if the region would lack a replica without this peer. It can do without the learners of a move."""
+    peer = region.peer(peer_id)
+    is_moving = bool(region.destination or region.former_voters)
+    return peer is not None and (peer.role is PeerRole.VOTER or not is_moving)
 
 
 def next_step(region: Region, store_id: int, lost: LostReplica, *, hosted_peer: int) -> RebuildStep:

@@ -1,15 +1,14 @@
 """Membership changes of a region, and their encoding in the context of a Raft configuration entry. Pure.
 
 This module computes the descriptor that results from a change. The encoding is described in
-docs/internals/formats/localmeta.md,
-"Membership change". A change names the `conf_version` that it was planned on. If the region has another one when the
-entry is applied, every replica ignores the change.
+docs/internals/formats/localmeta.md, "Membership change". A change names the `conf_version` that it was planned on. If
+the region has another one when the entry is applied, every replica ignores the change.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
@@ -21,10 +20,13 @@ from nokv.metaroot.events import (
     PeerRemovalPlanned,
     PeerRemoved,
     RootEvent,
+    SwapBegun,
+    SwapEnded,
     addition_id,
     removal_id,
+    swap_id,
 )
-from nokv.raft import ConfChangeKind
+from nokv.raft import ConfChange, ConfChangeKind, ConfChangeTransition, ConfChangeV2, SingleChange
 from nokv.region import Peer, PeerRole, Region
 
 __all__ = [
@@ -39,6 +41,8 @@ __all__ = [
     "plan_addition",
     "plan_promotion",
     "plan_removal",
+    "plan_swap",
+    "plan_swap_end",
     "successor",
 ]
 
@@ -47,21 +51,36 @@ class ChangeKind(Enum):
     ADD_LEARNER = "add-learner"
     PROMOTE = "promote"
     REMOVE = "remove"
+    BEGIN_SWAP = "begin-swap"
+    END_SWAP = "end-swap"
 
 
-_NUMBERS = {ChangeKind.ADD_LEARNER: 1, ChangeKind.PROMOTE: 2, ChangeKind.REMOVE: 3}
+_NUMBERS = {
+    ChangeKind.ADD_LEARNER: 1,
+    ChangeKind.PROMOTE: 2,
+    ChangeKind.REMOVE: 3,
+    ChangeKind.BEGIN_SWAP: 4,
+    ChangeKind.END_SWAP: 5,
+}
 _KINDS = {number: kind for kind, number in _NUMBERS.items()}
+_RAFT_KINDS = {
+    ChangeKind.ADD_LEARNER: ConfChangeKind.ADD_LEARNER,
+    ChangeKind.PROMOTE: ConfChangeKind.ADD_VOTER,
+    ChangeKind.REMOVE: ConfChangeKind.REMOVE,
+    ChangeKind.END_SWAP: ConfChangeKind.UPDATE,
+}
 _HEAD = struct.Struct("<BBBQQQHH")
-_VERSION = 1
+_STORE_ID = struct.Struct("<Q")
+_DESTINATION_MAX = 64
 _TEXT_BYTES_MAX = 4096
 CAUGHT_UP_ENTRIES = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """The addition, promotion or removal of one peer.
+    """The addition, promotion or removal of one peer, or the beginning or the end of a swap of voters (swaps.py).
 
-    `peer` is the peer after the change or, for a removal, before it.
+    `peer` is the peer after the change or, for a removal, before it. For a swap, it is the leader that proposes it.
     """
 
     kind: ChangeKind
@@ -69,20 +88,55 @@ class MembershipChange:
     conf_version: int
     transition_id: str
     address: str = ""
+    destination: tuple[int, ...] = ()
+    """The stores that are to have the voters, for BEGIN_SWAP and for a learner that is a part of a move."""
 
-    @property
-    def conf_change_kind(self) -> ConfChangeKind:
-        if self.kind is ChangeKind.REMOVE:
-            return ConfChangeKind.REMOVE
-        return ConfChangeKind.ADD_LEARNER if self.kind is ChangeKind.ADD_LEARNER else ConfChangeKind.ADD_VOTER
+    def entry(self, region: Region) -> ConfChange | ConfChangeV2:
+        """Return the proposal for the Raft log of `region`."""
+        if self.kind is not ChangeKind.BEGIN_SWAP:
+            return ConfChange(_RAFT_KINDS[self.kind], self.peer.peer_id, encode_change(self))
+        kinds = {PeerRole.VOTER: ConfChangeKind.ADD_VOTER, PeerRole.LEARNER: ConfChangeKind.ADD_LEARNER}
+        changed = [peer for peer in self.apply_to(region).peers if peer not in region.peers]
+        changes = tuple(SingleChange(kinds[peer.role], peer.peer_id) for peer in changed)
+        return ConfChangeV2(changes, ConfChangeTransition.JOINT_EXPLICIT, encode_change(self))
+
+    def removals(self, region: Region) -> list[ConfChange]:
+        """Return the changes that Raft must apply after the entry. It could not take several in one simple entry."""
+        gone = _demoted(region) if self.kind is ChangeKind.END_SWAP else []
+        return [ConfChange(ConfChangeKind.REMOVE, peer.peer_id) for peer in gone]
 
     def apply_to(self, region: Region) -> Region:
-        others = tuple(peer for peer in region.peers if peer.peer_id != self.peer.peer_id)
+        changed = region.with_peers(tuple(self._peers_after(region)))
+        if self.kind is ChangeKind.BEGIN_SWAP:
+            former_voters = tuple(peer.peer_id for peer in region.peers if peer.role is PeerRole.VOTER)
+            return replace(changed, destination=(), former_voters=former_voters)
+        return replace(changed, destination=self._destination_of(changed), former_voters=())
+
+    def _peers_after(self, region: Region) -> list[Peer]:
+        match self.kind:
+            case ChangeKind.ADD_LEARNER:
+                return [*region.peers, self.peer]
+            case ChangeKind.PROMOTE:
+                return [self.peer if peer.peer_id == self.peer.peer_id else peer for peer in region.peers]
+            case ChangeKind.REMOVE:
+                return [peer for peer in region.peers if peer.peer_id != self.peer.peer_id]
+            case ChangeKind.BEGIN_SWAP:
+                return [
+                    replace(peer, role=PeerRole.VOTER if peer.store_id in self.destination else PeerRole.LEARNER)
+                    for peer in region.peers
+                ]
+            case ChangeKind.END_SWAP:
+                return [peer for peer in region.peers if peer not in _demoted(region)]
+
+    def _destination_of(self, changed: Region) -> tuple[int, ...]:
+        """Return the destination after this change. One that leads away from the destination takes the move back."""
+        voters, store_id = changed.voter_stores(), self.peer.store_id
+        if self.destination or not changed.destination or len(voters) == len(changed.peers):
+            return self.destination
         if self.kind is ChangeKind.REMOVE:
-            return region.with_peers(others)
-        if self.kind is ChangeKind.PROMOTE:  # keeps its place in the list
-            return region.with_peers(tuple(self.peer if p.peer_id == self.peer.peer_id else p for p in region.peers))
-        return region.with_peers((*others, self.peer))
+            is_progress = self.peer.role is PeerRole.LEARNER and store_id not in changed.destination
+            return changed.destination if is_progress else tuple(sorted(voters))
+        return changed.destination if store_id in changed.destination else tuple(sorted(voters | {store_id}))
 
     def planned(self, region: Region) -> RootEvent:
         target = self.apply_to(region)
@@ -93,12 +147,20 @@ class MembershipChange:
     def event(self, region: Region) -> RootEvent:
         """Return the terminal event of this change. `region` is the descriptor after the change."""
         region = replace(region, state=region.state.RUNNING)
+        if self.kind is ChangeKind.BEGIN_SWAP:
+            return SwapBegun(self.transition_id, region)
+        if self.kind is ChangeKind.END_SWAP:
+            return SwapEnded(self.transition_id, region)
         if self.kind is ChangeKind.REMOVE:
             return PeerRemoved(self.transition_id, self.peer, region)
         return PeerAdded(self.transition_id, self.peer, region)
 
 
-def plan_addition(region: Region, peer: Peer, address: str = "") -> MembershipChange:
+def _demoted(region: Region) -> list[Peer]:
+    return [peer for peer in region.peers if peer.role is PeerRole.LEARNER and peer.peer_id in region.former_voters]
+
+
+def plan_addition(region: Region, peer: Peer, address: str = "", destination: Collection[int] = ()) -> MembershipChange:
     """Plan to add `peer` as a learner. Like the other plans, this raises PreconditionFailed if it is not possible."""
     if peer.peer_id <= 0 or peer.store_id <= 0:
         raise PreconditionFailed("peer id and store id are positive numbers")
@@ -106,9 +168,13 @@ def plan_addition(region: Region, peer: Peer, address: str = "") -> MembershipCh
         raise PreconditionFailed(f"peer {peer.peer_id} is a member of region {region.region_id} already")
     if region.peer_on(peer.store_id) is not None:
         raise PreconditionFailed(f"store {peer.store_id} has a peer of region {region.region_id} already")
+    if len(destination) > _DESTINATION_MAX or (destination and peer.store_id not in destination):
+        raise PreconditionFailed(f"a move has at most {_DESTINATION_MAX} stores, including that of its new replica")
     learner = replace(peer, role=PeerRole.LEARNER)
     name = addition_id(region, learner)
-    return MembershipChange(ChangeKind.ADD_LEARNER, learner, region.epoch.conf_version, name, address)
+    return MembershipChange(
+        ChangeKind.ADD_LEARNER, learner, region.epoch.conf_version, name, address, tuple(sorted(set(destination)))
+    )
 
 
 def plan_promotion(region: Region, peer_id: int) -> MembershipChange:
@@ -130,6 +196,23 @@ def plan_removal(region: Region, peer_id: int, *, leader_peer_id: int) -> Member
             f"peer {peer_id} leads region {region.region_id}", hint="transfer the leadership first"
         )
     return MembershipChange(ChangeKind.REMOVE, known, region.epoch.conf_version, removal_id(region, known))
+
+
+def plan_swap(region: Region, store_ids: Collection[int], leader_peer_id: int) -> MembershipChange:
+    """Plan to make the replicas on these stores the voters, and to remove the other voters."""
+    for store_id in store_ids:
+        if region.peer_on(store_id) is None:
+            raise PreconditionFailed(f"store {store_id} has no replica of region {region.region_id}")
+    if not store_ids or set(store_ids) == region.voter_stores():
+        raise PreconditionFailed(f"a swap must change the voters of region {region.region_id}, and keep at least one")
+    leader, version = _member(region, leader_peer_id), region.epoch.conf_version
+    name, destination = swap_id(region.region_id, version), tuple(sorted(set(store_ids)))
+    return MembershipChange(ChangeKind.BEGIN_SWAP, leader, version, name, destination=destination)
+
+
+def plan_swap_end(region: Region, leader_peer_id: int) -> MembershipChange:
+    leader, version = _member(region, leader_peer_id), region.epoch.conf_version
+    return MembershipChange(ChangeKind.END_SWAP, leader, version, swap_id(region.region_id, version - 1))
 
 
 def _member(region: Region, peer_id: int) -> Peer:
@@ -190,13 +273,18 @@ def check_majority(region: Region, change: MembershipChange, members: Sequence[M
     )
 
 
+def _version_of(change: MembershipChange) -> int:
+    """Return 2 for a change that needs the format cluster-v4, and otherwise 1."""
+    return 2 if change.destination or change.kind in (ChangeKind.BEGIN_SWAP, ChangeKind.END_SWAP) else 1
+
+
 def encode_change(change: MembershipChange) -> bytes:
     name, address = change.transition_id.encode(), change.address.encode()
     if len(name) > _TEXT_BYTES_MAX or len(address) > _TEXT_BYTES_MAX:
         raise PreconditionFailed("the name or address of the change is too long")
     body = (
         _HEAD.pack(
-            _VERSION,
+            _version_of(change),
             _NUMBERS[change.kind],
             change.peer.role is PeerRole.VOTER,
             change.peer.peer_id,
@@ -207,6 +295,7 @@ def encode_change(change: MembershipChange) -> bytes:
         )
         + name
         + address
+        + b"".join(map(_STORE_ID.pack, change.destination))
     )
     return body + struct.pack("<I", crc32c(body))
 
@@ -216,17 +305,18 @@ def decode_change(data: bytes) -> MembershipChange:
     if len(data) < _HEAD.size + 4 or struct.unpack("<I", data[-4:])[0] != crc32c(data[:-4]):
         raise Corruption("malformed membership change")
     version, number, voter, peer_id, store_id, conf_version, name_size, address_size = _HEAD.unpack_from(data)
-    if (
-        version != _VERSION
-        or number not in _KINDS
-        or voter > 1
-        or len(data) != _HEAD.size + name_size + address_size + 4
-    ):
+    text_end = _HEAD.size + name_size + address_size
+    stores, rest = divmod(len(data) - 4 - text_end, _STORE_ID.size)
+    if number not in _KINDS or voter > 1 or rest or not 0 <= stores <= _DESTINATION_MAX:
         raise Corruption("malformed membership change")
-    text = data[_HEAD.size : -4]
+    text = data[_HEAD.size : text_end]
     try:
         name, address = text[:name_size].decode(), text[name_size:].decode()
     except UnicodeDecodeError as error:
         raise Corruption("malformed membership change: not text") from error
     peer = Peer(peer_id, store_id, PeerRole.VOTER if voter else PeerRole.LEARNER)
-    return MembershipChange(_KINDS[number], peer, conf_version, name, address)
+    destination = tuple(store_id for (store_id,) in _STORE_ID.iter_unpack(data[text_end:-4]))
+    change = MembershipChange(_KINDS[number], peer, conf_version, name, address, destination)
+    if version != _version_of(change):
+        raise Corruption("malformed membership change: wrong version", expected=_version_of(change), found=version)
+    return change

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from nokv.errors import NoKVError, RegionNotFound, Unavailable
-from nokv.raftstore.membership.lost_replicas import LostReplica, RebuildStep, next_step
+from nokv.raftstore.membership.lost_replicas import LostReplica, RebuildStep, is_missed, next_step
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
@@ -55,8 +55,8 @@ class ReplicaRebuilder:
     async def _step(self, lost: LostReplica) -> None:
         store, region_id = self._store, lost.region_id
         known = await self._truth.region_known(region_id)
-        if known is not None and known.peer(lost.peer_id) is not None:
-            store.lost.asked(region_id)  # the region has not been removed from this store
+        if known is not None and is_missed(known, lost.peer_id):
+            store.lost.asked(region_id)
         try:
             region, leader = await self._leader(region_id, known)
         except NoKVError:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from nokv.errors import Corruption, PreconditionFailed
 from nokv.raft import Message, MessageType
 from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
-from nokv.region import Peer, PeerRole, Region
+from nokv.region import Peer, Region
 
 if TYPE_CHECKING:
     from nokv.raftstore.context import StoreContext
@@ -91,7 +91,7 @@ class UninitializedPeers:
             return
         if store.router.overlapping(region):
             return
-        if (by_leader and peer.role is PeerRole.LEARNER) or self._children.is_new(region):
+        if (by_leader and not region.may_have_voted(peer)) or self._children.is_new(region):
             self.announced(region.region_id, peer_id)
         elif by_leader:
             replica = LostReplica(region.region_id, peer_id, LossReason.EMPTY)

@@ -362,11 +362,20 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 hint="add it as a learner, then promote it",
             )
         async with changes.lock(request.region_id):
-            return _membership(await changes.add(request.region_id, peer, request.store_address, _timeout_s(context)))
+            return _membership(
+                await changes.add(
+                    request.region_id, peer, request.store_address, _timeout_s(context), destination=request.destination
+                )
+            )
 
     async def PromotePeer(self, request: admin_pb2.PromotePeerRequest, context: Any) -> admin_pb2.MembershipResponse:
         async with (changes := self._node.changes).lock(request.region_id):
             return _membership(await changes.promote(request.region_id, request.peer_id, _timeout_s(context)))
+
+    async def SwapVoters(self, request: admin_pb2.SwapVotersRequest, context: Any) -> admin_pb2.MembershipResponse:
+        async with (changes := self._node.changes).lock(request.region_id):
+            region = await changes.swap(request.region_id, request.store_ids, request.conf_version, _timeout_s(context))
+        return _membership(region)
 
     async def RemovePeer(self, request: admin_pb2.RemovePeerRequest, context: Any) -> admin_pb2.MembershipResponse:
         async with (changes := self._node.changes).lock(request.region_id):
@@ -449,6 +458,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             mode=self._node.mode,
             used_bytes=size.used_bytes,
             keys=size.keys,
+            format_v4=self._store.meta.format_v4(),
         )
         active = {member.peer_id: member.active for member in self._store.topology.members(peer)}
         for peer_id, progress in status.progress.items():
@@ -609,7 +619,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         store, diagnostics = self._store, self._store.diagnostics
         response = admin_pb2.ExecutionStatusResponse(store_id=store.store_id, mode=self._node.mode)
         response.cluster_id = self._node.link.cluster_id
-        response.release.CopyFrom(own_release(formats_on(self._node.link.cluster_id, v3=self._store.meta.format_v3())))
+        enabled = formats_on(
+            self._node.link.cluster_id, v3=self._store.meta.format_v3(), v4=self._store.meta.format_v4()
+        )
+        response.release.CopyFrom(own_release(enabled))
         response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
         response.problems.extend(filter(None, [*self._node.link.problems(), self._node.link.heartbeats.problem]))
         if (tls := self._node.tls) is not None:

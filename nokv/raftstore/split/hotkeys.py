@@ -1,4 +1,4 @@
-"""Chooses where to split a busy region, so that each part gets a share of its load. Pure.
+"""Chooses where to split a busy region, so that each part gets half of its load. Pure.
 
 For about a second the leader samples the keys that clients ask for (leader.py), and the region is split at their
 median. A split does not help if one key has most of the load. Nor does it help if the load moves, as when keys are
@@ -44,10 +44,9 @@ class KeyNotes:
         self._bytes += sum(map(len, keys))
 
 
-def load_middle(keys: Sequence[bytes], upper_percent: int = 50) -> tuple[bytes, str]:
+def load_middle(keys: Sequence[bytes]) -> tuple[bytes, str]:
     """Choose a split key from a non-empty sample of keys, given in the order of their arrival.
 
-    The upper part gets about `upper_percent` of the load, which must be from 1 to 50.
     Return (the first key of the upper part, ""), or (the median, the reason why a split would not help).
     """
     ordered, count = sorted(keys), len(keys)
@@ -61,4 +60,4 @@ def load_middle(keys: Sequence[bytes], upper_percent: int = 50) -> tuple[bytes, 
         lower = sum(key < middle for key in half)
         if 8 * min(lower, len(half) - lower) < len(half):
             return middle, "its load moves on from key to key"
-    return max(middle, ordered[count * (100 - upper_percent) // 100]), ""
+    return middle, ""

@@ -123,24 +123,11 @@ class Splitter:
                     await self._split_load(peer)
                     checks[region_id] = 0
 
-    async def split_off(self, region_id: int, share_percent: int) -> None:
-        """Split off an upper part with this share of the region's load, which a coordinator wants to move."""
-        if not 1 <= share_percent <= 50:
-            raise PreconditionFailed(f"the upper part gets 1 to 50 % of the load, not {share_percent} %")
-        if not (self._store.options.split_above_bytes or self._store.options.split_above_ops):
-            raise PreconditionFailed("automatic splits are turned off on this store")
-        peer = self._store.router.hosted(region_id)
-        version = peer.region.epoch.version
-        if self._may_split_load(peer):
-            await self._split_load(peer, share_percent)
-        if peer.region.epoch.version == version:
-            raise PreconditionFailed(f"the load of region {region_id} cannot be divided now")
-
     def _may_split_load(self, peer: StorePeer) -> bool:
         rested = self._hot_until_ns.get(peer.region_id, 0) <= self._store.now_ns()
-        return rested and peer.requests.note is None and self._may_grow_apart(peer)
+        return rested and self._may_grow_apart(peer)
 
-    async def _split_load(self, peer: StorePeer, upper_percent: int = 50) -> None:
+    async def _split_load(self, peer: StorePeer) -> None:
         region, notes = peer.region, KeyNotes()
         peer.requests.note = notes.note
         try:
@@ -149,7 +136,7 @@ class Splitter:
             peer.requests.note = None
         if len(notes.keys) < NOTED_MIN:
             return  # the load has gone
-        key, problem = load_middle(notes.keys, upper_percent)
+        key, problem = load_middle(notes.keys)
         operations = f"{sum(self._store.loads.of(region.region_id)):,} operations a second"
         if problem:
             self._hot_until_ns[region.region_id] = self._store.now_ns() + HOT_REST_NS

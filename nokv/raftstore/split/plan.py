@@ -65,7 +65,7 @@ class RegionSplit:
             return None
         epoch = replace(region.epoch, version=region.epoch.version + 1)
         peers = tuple(Peer(peer_id, store_id, roles[store_id]) for store_id, peer_id in self.peers)
-        child = Region(self.child_id, self.key, region.end_key, epoch, peers)
+        child = Region(self.child_id, self.key, region.end_key, epoch, peers, destination=region.destination)
         return replace(region, end_key=self.key, epoch=epoch), child
 
     def planned(self, region: Region) -> RegionSplitPlanned:

@@ -59,6 +59,11 @@ class RegionSizes:
     def of(self, region_id: int) -> RegionSize:
         return self._known.get(region_id, NOTHING)
 
+    def is_measured(self, region: Region) -> bool:
+        """Return True if `of` has a size for the region's present range."""
+        seen = self._seen.get(region.region_id)
+        return seen is not None and seen[1] == region.epoch.version
+
     def tick(self) -> None:
         self._ticks += 1
         if self._ticks % CHECK_TICKS == 1 and not self._checking:

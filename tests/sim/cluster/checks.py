@@ -31,7 +31,7 @@ from nokv.metaroot.events import (
 from nokv.mvcc import FAMILY_WRITE
 from nokv.mvcc.steps import scan_locks
 from nokv.raftstore.kv.digest import region_digest
-from nokv.region import PeerRole, Region, RegionState
+from nokv.region import Region, RegionState
 from tests.sim.values import Violation
 
 if TYPE_CHECKING:
@@ -67,9 +67,12 @@ def confirmed_leaders(stores: list[StoreProcess]) -> list[tuple[StoreProcess, St
     for store, peer in hosted(stores):
         if not peer.serves_own_term:
             continue
-        voters = [each.peer_id for each in peer.region.peers if each.role is PeerRole.VOTER]
-        with_it = sum(terms.get((peer.region_id, voter), peer.term + 1) <= peer.term for voter in voters)
-        if with_it * 2 > len(voters):
+        with_it = {
+            each.store_id
+            for each in peer.region.peers
+            if terms.get((peer.region_id, each.peer_id), peer.term + 1) <= peer.term
+        }
+        if peer.region.has_majority(with_it):
             found.append((store, peer))
     return found
 

@@ -111,11 +111,19 @@ class Operator:
             await self.call(store, "TransferLeader", request)
 
     async def _move(self, store: StoreProcess, peer: StorePeer) -> None:
-        """Take the next step of a replica move: add a learner, promote it, or remove another voter."""
+        """Take the next step of a replica move: add a learner, swap it for a voter or promote it, or remove a voter."""
         region = peer.region
         learners = [each for each in region.peers if each.role is PeerRole.LEARNER]
         free = [each for each in self.sim.stores if each.serves and region.peer_on(each.node_id) is None]
-        if learners:
+        if learners and self.rng.random() < 0.6:
+            voters = sorted(region.voter_stores())
+            request = admin_pb2.SwapVotersRequest(
+                region_id=region.region_id,
+                store_ids=[learners[0].store_id, *self.rng.sample(voters, min(2, len(voters)))],
+                conf_version=region.epoch.conf_version,
+            )
+            await self.call(store, "SwapVoters", request)
+        elif learners:
             await self.promote(store, region, learners[0])
         elif len(region.peers) > 3 or (not free and len(region.peers) > 2 and self.rng.random() < 0.3):
             gone = self.rng.choice([each for each in region.peers if each.peer_id != peer.peer_id])

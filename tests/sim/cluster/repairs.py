@@ -22,7 +22,6 @@ from itertools import count
 from typing import Any
 
 import nokv
-from nokv.control import LOST_TOKEN_PREFIX
 from nokv.coordinator.node import CoordinatorNode
 from nokv.coordinator.placement import voters_of
 from nokv.errors import NoKVError, PreconditionFailed
@@ -99,6 +98,9 @@ class RepairSim(ClusterSim):
         if writer.done():
             writer.result()
         writer.cancel()
+        await self._check_writes()
+
+    async def _check_writes(self) -> None:
         found = {key async for key, _ in self._client().scan(timeout_s=WAIT_S)}
         if missing := (self.everywhere | self.acknowledged) - found:
             raise Violation(f"acknowledged writes are lost: {sorted(missing)}")
@@ -127,8 +129,7 @@ class RepairSim(ClusterSim):
         return [store for store in self.stores if store not in self.lost]
 
     def _has_majority(self, region: Region) -> bool:
-        voters = {peer.store_id for peer in voters_of(region)}
-        return 2 * sum(store.node_id in voters for store in self._survivors()) > len(voters)
+        return region.has_majority({store.node_id for store in self._survivors()})
 
     # -- the accident -------------------------------------------------------------------------------------------------
     async def _accident(self) -> None:
@@ -259,7 +260,7 @@ class RepairSim(ClusterSim):
     async def _let_lost_stores_return(self) -> None:
         """Connect each store that was declared lost to some members. It must stop, and may then be started again."""
         for store in list(self.lost):
-            if not self.checker.state.incarnations[store.node_id].token.startswith(LOST_TOKEN_PREFIX):
+            if not self.checker.state.incarnations[store.node_id].lost:
                 continue
             if store.up:
                 peers = {one.store_id for peer in store.hosted() for one in voters_of(peer.region) if peer.is_leader}
@@ -316,17 +317,6 @@ def _heartbeats_ignored(collect: Any) -> Any:
     return only_answers
 
 
-def _moved_by_the_command(advance: Any) -> Any:
-    """Let the command move the replicas itself, and record nothing that the balancer could see."""
-
-    async def move(repair: Repair) -> str:
-        state, progress = await repair.look()
-        await repair._take_steps(state, progress.possible)
-        return "regions are left" if progress.possible else ""
-
-    return move
-
-
 def _nobody_fenced(heartbeat: Any) -> Any:
     def accept(node: CoordinatorNode, report: Any) -> Any:
         return heartbeat(node, replace(report, incarnation=0))
@@ -336,6 +326,5 @@ def _nobody_fenced(heartbeat: Any) -> Any:
 
 REPAIR_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "unreachable_means_lost": ((Recovery, "_evidence", _heartbeats_ignored),),
-    "departure_not_recorded": ((Repair, "_advance", _moved_by_the_command),),
     "lost_stores_serve_on": ((CoordinatorNode, "store_heartbeat", _nobody_fenced),),
 }

@@ -24,7 +24,7 @@ from tests.sim.values import Violation
 __all__ = ["Checker", "TailChecker"]
 
 
-FOLDABLE = frozenset({EventKind.ALLOCATOR_FENCED, EventKind.LEASE_RENEWED})
+FOLDABLE = frozenset({EventKind.ALLOCATOR_FENCED, EventKind.LEASE_RENEWED, EventKind.HOLDS_ANNOUNCED})
 """The kinds of event that a later one of the same kind may supersede."""
 
 

@@ -13,7 +13,6 @@ SECOND_NS = 1_000_000_000
 
 def test_the_first_holder_is_the_one_at_the_safe_point():
     rng, point, known = Random(1), SafePoint(), Holders()
-    point.begin(fresh=True, now_ns=0)
     for time_ms in range(300, 200_000, 300):
         timestamp, now_ns, for_ms = compose(time_ms), time_ms * 1_000_000, rng.choice([1, 1, HOLD_MS, 40_000])
         point.hold(timestamp, for_ms, now_ns)

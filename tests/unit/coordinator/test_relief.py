@@ -8,11 +8,9 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from nokv.control import LeaderReport, OperationOutcome, StoreReport
-from nokv.coordinator.scheduler import Operation
-from nokv.metaroot.events import RegionSplitCommitted
+from nokv.control import LeaderReport, StoreReport
 from nokv.raftstore.control.loads import told_rate
-from nokv.region import Peer, Region, RegionEpoch
+from nokv.region import Region
 from tests import counts
 from tests.counts import sampled
 from tests.unit.coordinator.test_replicas import MB, World
@@ -28,7 +26,6 @@ class LoadedWorld(World):
     follower_cost: float = 0.45
     batching: float = 0.0
     """Each further store with busy leaders adds this fraction to the cost of an operation."""
-    can_split: bool = True
     rate: float = 0.0
     costs: Counter[int] = field(default_factory=Counter)
     measured: dict[tuple[int, int], float] = field(default_factory=dict)  # (region, leader) -> its smoothed rate
@@ -36,13 +33,6 @@ class LoadedWorld(World):
 
     def leading(self) -> int:
         return len({self.leaders[region_id] for region_id in self.shares})
-
-    def run(self, seconds: int) -> int:
-        """Let time pass, and return the number of operations that the scheduler has issued in it."""
-        issued = self.scheduler.issued
-        for _ in range(seconds):
-            self.second()
-        return self.scheduler.issued - issued
 
     def second(self) -> None:
         self.costs, factor = Counter(), 1 + self.batching * (self.leading() - 1)
@@ -71,27 +61,6 @@ class LoadedWorld(World):
         self.view.region_heartbeat(report, now_ns)
         self.scheduler.leader_reported(number, store_id, now_ns)
 
-    def carry_out(self, operation: Operation, store_id: int) -> None:
-        if operation.kind != "split":
-            super().carry_out(operation, store_id)
-        elif self.can_split:
-            self.split(self.view.truth.region(operation.region_id), operation.step.share_percent / 100)
-        else:
-            self.outcomes.setdefault(store_id, []).append(OperationOutcome(operation.operation_id, "unknown"))
-
-    def split(self, region: Region, share: float) -> None:
-        assert 0 < share <= 0.5
-        old, new = region.region_id, max(self.sizes) + 1
-        key = region.start_key + bytes([47 - region.epoch.version])
-        epoch = RegionEpoch(conf_version=region.epoch.conf_version, version=region.epoch.version + 1)
-        peers = tuple(Peer(new * 10_000 + peer.store_id, peer.store_id) for peer in region.peers)
-        child = Region(new, key, region.end_key, epoch, peers)
-        self.truth(RegionSplitCommitted(f"split/{new}", replace(region, end_key=key, epoch=epoch), child))
-        self.leaders[new], self.terms[new] = self.leaders[old], 1
-        self.shares[new], self.sizes[new] = self.shares[old] * share, int(self.sizes[old] * share)
-        self.shares[old] -= self.shares[new]
-        self.sizes[old] -= self.sizes[new]
-
     def grow(self, stores: int) -> None:
         while len(self.stores) < stores:
             self.join()
@@ -109,33 +78,21 @@ def three_stores(regions: int = 1, seed: int = 0, **options) -> LoadedWorld:
     return world
 
 
-@pytest.mark.parametrize(("stores", "regions"), [(3, 1), (5, 1), (6, 2), (8, 2), (9, 3), (12, 4)])
-def test_a_saturated_region_becomes_one_for_every_three_stores(stores: int, regions: int) -> None:
+def test_a_single_saturated_region_is_left_alone() -> None:
     world = three_stores()
-    world.run(30)
-    world.grow(stores)
-    world.run(200)
-    assert len(world.regions()) == regions
-    assert world.rate >= 0.9 * regions * CAPACITY
-    assert world.run(100) == 0
-
-
-@pytest.mark.parametrize(("demand", "regions"), [(0.7, 1), (1.1, 2)])
-def test_splitting_ends_with_the_saturation(demand: float, regions: int) -> None:
-    world = three_stores(demand=demand * CAPACITY)
-    world.grow(9)
-    world.run(200)
-    assert (len(world.regions()), world.rate) == (regions, world.demand)
+    world.grow(6)
+    assert world.run(200) == 0
 
 
 def test_a_short_peak_moves_no_data() -> None:
-    world = three_stores(demand=1_000)
-    world.grow(6)
-    for world.demand, seconds in ((1_000, 30), (1e9, 10), (1_000, 30)):
-        assert world.run(seconds) == 0
+    world = two_small_busy_regions()
+    moves = world.moves
+    for world.demand, seconds in ((1e9, 10), (1_000, 30)):
+        world.run(seconds)
+    assert world.moves == moves
 
 
-def test_small_busy_regions_move_although_the_bytes_are_even() -> None:
+def two_small_busy_regions() -> LoadedWorld:
     world = three_stores(4)
     world.sizes = {1: MB, 2: MB, 3: 500 * MB, 4: 500 * MB}
     world.shares, world.demand = {1: 0.5, 2: 0.5}, 1_000
@@ -143,35 +100,31 @@ def test_small_busy_regions_move_although_the_bytes_are_even() -> None:
         world.join()
     world.run(100)
     assert len(world.costs) == 3
+    return world
+
+
+def test_small_busy_regions_move_although_the_bytes_are_even() -> None:
+    world = two_small_busy_regions()
     world.demand = 1e9
     world.run(150)
     assert (len(world.costs), len(world.regions())) == (6, 4)
 
 
 def test_replicas_stay_in_different_zones() -> None:
-    world = three_stores(zones=("a", "b", "c"))
+    world = three_stores(2, zones=("a", "b", "c"))
     world.zones = ("a",)
     world.grow(9)
-    assert world.run(100) == 0
-
-
-def test_a_store_that_cannot_split_is_asked_again_after_a_pause() -> None:
-    world = three_stores(can_split=False)
-    world.grow(6)
-    assert world.run(80) > 0
-    world.can_split = True
-    assert world.run(200) == 0
-    world.run(150)
-    assert world.rate == 2 * CAPACITY
+    world.run(100)
+    assert all({world.stores[store] for store in region.stores()} == {"a", "b", "c"} for region in world.regions())
 
 
 def test_leaders_spread_although_a_copy_does_not_end() -> None:
-    world = three_stores()
+    world = three_stores(2)
     world.grow(6)
     for _ in range(150):
         world.behind = dict.fromkeys(range(1_000, 1_010), 10)
         world.second()
-    assert (world.moves, world.leading()) == (1, 2)
+    assert world.moves > 0 and world.leading() == 2
 
 
 def test_leaders_stay_spread_where_that_pays() -> None:
@@ -209,8 +162,7 @@ def test_any_cluster_that_triples_gets_faster_and_comes_to_rest(seed: int) -> No
     world.run(rng.randrange(100))
     world.forget()
     world.settle(900)
-    assert world.rate >= 1.4 * before
-    assert len(world.regions()) <= regions + 4
+    assert world.rate >= min(1.4 * before, 0.75 * CAPACITY / max(world.shares.values()))  # One region has one leader.
     moves = world.moves
     world.run(300)
     assert world.moves == moves

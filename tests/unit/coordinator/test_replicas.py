@@ -7,22 +7,22 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from nokv.control import LOST_TOKEN_PREFIX, LeaderReport, OperationOutcome, StoreReport
+from nokv.control import LeaderReport, OperationOutcome, StoreReport
 from nokv.coordinator.disks import Disk
-from nokv.coordinator.placement import Candidate, balance_step, replica_step, step_towards
+from nokv.coordinator.placement import Candidate, Move, balancing_move, needed_move
 from nokv.coordinator.replicas import DORMANT_NS
 from nokv.coordinator.scheduler import Operation, Scheduler
 from nokv.coordinator.view import ClusterView
 from nokv.metaroot.events import (
     ClusterNamed,
-    PeerAdded,
-    PeerRemoved,
     RegionBootstrapped,
     RootEvent,
     StoreJoined,
     StoreLeft,
+    StoreLost,
     StoreStarted,
 )
+from nokv.raftstore.membership import plan
 from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
 from tests import counts
 from tests.counts import sampled
@@ -52,36 +52,38 @@ def candidates_of(text: str) -> dict[int, Candidate]:
     return candidates
 
 
+def stores_of(move: Move | None) -> str | None:
+    return move and " ".join(map(str, sorted(move.stores)))
+
+
 @pytest.mark.parametrize(
-    ("members", "stores", "step"),
+    ("members", "stores", "wanted"),
     [
         ("1 2 3", "1 2 3", None),
         ("1 2 3", "1 2 3 4", None),
-        ("1 2 3", "1 2 3! 4", "add-learner 4"),  # a store is gone
+        ("1 2 3", "1 2 3! 4", "1 2 4"),  # a store is gone
         ("1 2 3", "1 2 3? 4", None),  # silent, and may come back
-        ("1 2 3", "1 2 3> 490 510", "add-learner 5"),  # the emptiest takes over
+        ("1 2 3", "1 2 3> 490 510", "1 2 5"),  # the emptiest takes over
         ("1 2 3", "1 2 3> 4> 5?", None),  # No store can take it.
-        ("1 2 3 4l", "1 2 3! 4", "promote 4"),
-        ("1 2 3 4", "1 2 3! 4", "remove-peer 3"),
-        ("1 2 3 4", "150 260 370 410", "remove-peer 3"),  # the fullest
-        ("1 2 3 4", "190 260 370 410", "transfer-leader 4"),  # It leads, so leadership moves to the emptiest first.
-        ("1 2 3 4", "150 2? 370 410", "remove-peer 2"),
-        ("1 2 3 4l", "1 2 3 4!", "remove-peer 4"),
-        ("1 2 3 4l", "1 2 3 4?", None),
-        ("1 2 3 4 5l", "1 2 3 4 5", "remove-peer 5"),
+        ("1 2 3", "1 2! 3> 4", "1 3 4"),
+        ("1 2 3", "1> 2> 3> 4 5 6", "4 5 6"),
+        ("1 2 3 4l", "1 2 3! 4", "1 2 4"),
+        ("1 2 3 4", "1 2 3! 4", "1 2 4"),
+        ("1 2 3 4", "150 260 370 410", "1 2 4"),  # the fullest
+        ("1 2 3 4", "150 2? 370 410", "1 3 4"),
+        ("1 2 3 4l", "1 2 3 4!", "1 2 3"),
+        ("1 2 3 4l", "1 2 3 4?", "1 2 3"),
         ("1", "1 2 3", None),  # a promotion is still to begin
         ("1 2l", "1 2 3", None),
-        ("1 2", "1 2 3", "add-learner 3"),
-        ("1 2 3", "1a 2a 3b 4c", "add-learner 4"),  # one replica a zone
-        ("1 2 3 4", "1a10 2a90 3b99 4c", "remove-peer 2"),
+        ("1 2", "1 2 3", "1 2 3"),
+        ("1 2 3", "1a10 2a90 3b 4c", "1 3 4"),  # one replica a zone
+        ("1 2 3 4", "1a10 2a90 3b99 4c", "1 3 4"),
         ("1 2 3", "1a 2a 3b 4b", None),  # two zones for three replicas
-        ("1 2 3", "1a 2b 3c> 4a0 5c90", "add-learner 5"),
+        ("1 2 3", "1a 2b 3c> 4a0 5c90", "1 2 5"),
     ],
 )
-def test_the_next_step_of_a_region(members: str, stores: str, step: str | None) -> None:
-    found = replica_step(region_of(members), 1, candidates_of(stores), 3)
-    assert (None if found is None else f"{found.kind} {found.store_id}") == step
-    assert found is None or found.reason
+def test_the_stores_that_a_region_needs(members: str, stores: str, wanted: str | None) -> None:
+    assert stores_of(needed_move(region_of(members), candidates_of(stores), 3)) == wanted
 
 
 @pytest.mark.parametrize(
@@ -100,8 +102,8 @@ def test_a_person_who_types_commands_is_left_alone(
     members: str, stores: str, settled: bool, abandoned: bool, acts: bool
 ) -> None:
     candidates = candidates_of(stores)
-    step = replica_step(region_of(members), 1, candidates, 3, settled=settled, abandoned=abandoned)
-    assert (step is not None) is acts
+    move = needed_move(region_of(members), candidates, 3, settled=settled, abandoned=abandoned)
+    assert (move is not None) is acts
 
 
 @pytest.mark.parametrize(
@@ -117,54 +119,54 @@ def test_a_person_who_types_commands_is_left_alone(
     ],
 )
 def test_a_move_brings_two_stores_nearer_to_each_other(stores: str, move: tuple[int, int] | None) -> None:
-    found = balance_step(region_of("1 2 3"), 10 * MB, candidates_of(stores), 0)
-    assert (None if found is None else (found[1], found[0].store_id)) == move
+    found = balancing_move(region_of("1 2 3"), 10 * MB, candidates_of(stores), 0)
+    assert (found and tuple(sorted(found.stores ^ {1, 2, 3}))) == move
 
 
 ROOMY, TIGHT, FULL = (Disk(free * MB, 10_000 * MB) for free in (9_000, 600, 200))
 
 
 @pytest.mark.parametrize(
-    ("members", "disks", "step"),
+    ("members", "disks", "wanted"),
     [
-        ("1 2 3", {3: FULL}, "add-learner 4"),
+        ("1 2 3", {3: FULL}, "1 2 4"),
         ("1 2 3", {3: FULL, 4: TIGHT}, None),  # The region would nearly fill store 4 too.
         ("1 2 3", {3: TIGHT}, None),
-        ("1 2 3 4l", {3: FULL}, "promote 4"),
-        ("1 2 3 4", {2: FULL}, "remove-peer 2"),
-        ("1 2 3 4l", {4: FULL}, "remove-peer 4"),
-        ("1 2 3 4l", {4: Disk(300 * MB, 10_000 * MB)}, "remove-peer 4"),  # Store 4 refuses the snapshot.
+        ("1 2 3 4l", {3: FULL}, "1 2 4"),
+        ("1 2 3 4", {2: FULL}, "1 3 4"),
+        ("1 2 3 4l", {4: FULL}, "1 2 3"),
+        ("1 2 3 4l", {4: Disk(300 * MB, 10_000 * MB)}, "1 2 3"),  # Store 4 refuses the snapshot.
     ],
 )
-def test_replicas_leave_full_disks_and_go_only_where_they_fit(members, disks, step):
+def test_replicas_leave_full_disks_and_go_only_where_they_fit(members, disks, wanted):
     candidates = {number: Candidate(number, disk=disks.get(number, ROOMY)) for number in (1, 2, 3, 4)}
-    found = replica_step(region_of(members), 1, candidates, 3, weight=100 * MB)
-    assert (found and f"{found.kind} {found.store_id}") == step
+    found = needed_move(region_of(members), candidates, 3, weight=100 * MB)
+    assert stores_of(found) == wanted
 
 
 @pytest.mark.parametrize(
-    ("hosts", "zones", "step"),
+    ("hosts", "zones", "wanted"),
     [
-        ("aabc", "    ", "add-learner 4"),
+        ("aabc", "    ", "2 3 4"),
         ("aabb", "    ", None),
         ("aaaa", "    ", None),
-        ("aaaa", "xxyz", "add-learner 4"),  # Labels count, also on one machine.
-        ("aabc", "xxyy", "add-learner 4"),  # Where zones must be shared, machines need not be.
-        ("aabc", "xyzx", "add-learner 4"),
+        ("aaaa", "xxyz", "2 3 4"),  # Labels count, also on one machine.
+        ("aabc", "xxyy", "2 3 4"),  # Where zones must be shared, machines need not be.
+        ("aabc", "xyzx", "2 3 4"),
     ],
 )
-def test_the_machine_is_the_default_zone(hosts, zones, step):
+def test_the_machine_is_the_default_zone(hosts, zones, wanted):
     candidates = {
         number: Candidate(number, zone.strip(), host=host)
         for number, (host, zone) in enumerate(zip(hosts, zones, strict=True), 1)
     }
-    found = replica_step(region_of("1 2 3"), 1, candidates, 3)
-    assert (found and f"{found.kind} {found.store_id}") == step
+    found = needed_move(region_of("1 2 3"), candidates, 3)
+    assert stores_of(found) == wanted
 
 
 def test_a_recovered_region_gets_replicas_again():
     recovered = replace(region_of("1"), epoch=RegionEpoch(1_005, 1))
-    assert replica_step(recovered, 1, candidates_of("1 2 3"), 3).kind == "add-learner"
+    assert stores_of(needed_move(recovered, candidates_of("1 2 3"), 3)) == "1 2 3"
 
 
 # -- whole clusters ---------------------------------------------------------------------------------------------------
@@ -190,9 +192,13 @@ class World:
     index: int = 0
     peer_ids: int = 1_000
     moves: int = 0
+    automatic: bool = True
+    format_v4: bool = True
+    copy_s: tuple[int, int] = (1, 10)
 
     def __post_init__(self) -> None:
         self.view = ClusterView()
+        self.truth(ClusterNamed("c", format_v3=True, format_v4=self.format_v4))
         self.forget()
 
     def forget(self) -> None:
@@ -200,7 +206,7 @@ class World:
         view = ClusterView()
         view.reset(self.view.truth.copy())
         self.view, self.era = view, self.era + 1
-        self.scheduler = Scheduler(replicas=self.wanted, grace_ms=30_000)
+        self.scheduler = Scheduler(replicas=self.wanted * self.automatic, grace_ms=30_000)
 
     def truth(self, *events: RootEvent) -> None:
         self.index += 1
@@ -240,8 +246,7 @@ class World:
 
     def has_majority(self, region: Region, away: set[int]) -> bool:
         """Return True if a majority of the region's voters are not in `away`."""
-        voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
-        return 2 * sum(peer.store_id not in away for peer in voters) > len(voters)
+        return region.has_majority(region.stores() - away)
 
     def kill(self) -> bool:
         living = [s for s in self.stores if s not in self.dead | self.drains]
@@ -257,10 +262,12 @@ class World:
         now_ns = self.now * 1_000_000_000
         for region in self.regions():
             assert self.has_majority(region, self.dead), f"region {region.region_id} lost its majority"
-            if self.leaders[region.region_id] in self.dead or region.peer_on(self.leaders[region.region_id]) is None:
+            if self.leaders[region.region_id] not in region.voter_stores() - self.dead:
                 voters = [p.store_id for p in region.peers if p.role is PeerRole.VOTER and p.store_id not in self.dead]
                 self.leaders[region.region_id] = self.rng.choice(voters)
                 self.terms[region.region_id] += 1
+            if region.former_voters:
+                self.change(region, plan.plan_swap_end(region, region.peers[0].peer_id))
         for store_id in self.stores:
             if store_id in self.dead:
                 continue
@@ -311,24 +318,36 @@ class World:
             if there is not None and there.role is PeerRole.VOTER and target not in self.dead:
                 self.leaders[region.region_id] = target
                 self.terms[region.region_id] += 1
+        elif operation.conf_version != region.epoch.conf_version:
+            return
         elif operation.kind == "add-learner":
-            if there is None and target not in self.dead:
-                self.peer_ids += 1
-                self.moves += 1
-                learner = Peer(self.peer_ids, target, PeerRole.LEARNER)
-                self.behind[learner.peer_id] = self.rng.randint(1, 10)
-                self.truth(PeerAdded(f"add/{self.index}", learner, region.with_peers((*region.peers, learner))))
+            if target not in self.dead:
+                self.add_learner(region, target, operation.step.destination if self.format_v4 else ())
+        elif operation.kind == "remove-peer":
+            leader = region.peer_on(store_id)
+            self.change(region, plan.plan_removal(region, operation.target_peer_id, leader_peer_id=leader.peer_id))
         elif operation.kind == "promote":
-            if there is not None and there.role is PeerRole.LEARNER and there.peer_id not in self.behind:
-                voter = Peer(there.peer_id, target)
-                changed = region.with_peers(tuple(voter if peer is there else peer for peer in region.peers))
-                if self.has_majority(changed, self.dead):
-                    self.truth(PeerAdded(f"promote/{self.index}", voter, changed))
-        elif operation.kind == "remove-peer" and there is not None and there.peer_id == operation.target_peer_id:
-            assert target != store_id, "a leader does not remove itself"
-            changed = region.with_peers(tuple(peer for peer in region.peers if peer is not there))
-            if self.has_majority(changed, self.dead):
-                self.truth(PeerRemoved(f"remove/{self.index}", there, changed))
+            if there.peer_id not in self.behind:
+                self.change(region, plan.plan_promotion(region, there.peer_id))
+        elif not any(peer.peer_id in self.behind for peer in region.peers):
+            self.change(region, plan.plan_swap(region, operation.step.destination, region.peers[0].peer_id))
+
+    def add_learner(self, region: Region, store_id: int, destination: tuple[int, ...] = ()) -> None:
+        self.peer_ids += 1
+        self.moves += 1
+        self.behind[self.peer_ids] = self.rng.randint(*self.copy_s)
+        self.change(region, plan.plan_addition(region, Peer(self.peer_ids, store_id), "", destination))
+
+    def change(self, region: Region, change: plan.MembershipChange) -> None:
+        if self.has_majority(changed := change.apply_to(region), self.dead):
+            self.truth(change.event(changed))
+
+    def run(self, seconds: int) -> int:
+        """Let time pass, and return the number of operations that the scheduler has issued in it."""
+        issued = self.scheduler.issued
+        for _ in range(seconds):
+            self.second()
+        return self.scheduler.issued - issued
 
     def loads(self) -> dict[int, int]:
         found = {store: 0 for store in self.stores if store not in self.dead | self.drains}
@@ -368,7 +387,9 @@ class World:
 def test_a_cluster_comes_to_rest_with_everything_in_its_place(seed: int) -> None:
     """Stores join, die and drain, data grows, coordinators are replaced, and messages are lost."""
     rng = random.Random(seed)
-    world = World(rng, wanted=rng.choice([3, 3, 5]), zones=() if seed % 3 else ("a", "b", "c", "d", "e"))
+    world = World(
+        rng, wanted=rng.choice([3, 3, 5]), zones=() if seed % 3 else ("a", "b", "c", "d", "e"), format_v4=seed % 4 != 1
+    )
     for _ in range(world.wanted):
         world.join()
     world.bootstrap(rng.randint(40, 60), 60 * MB)
@@ -408,7 +429,7 @@ def test_a_fourth_store_gets_its_share_and_no_replica_moves_twice() -> None:
     world.settle(2_000)
     world.check()
     assert world.moves <= 32  # 30 of 120 replicas are its share
-    assert world.scheduler.ended.keys() <= {"done", "expired"}
+    assert world.scheduler.ended.keys() <= {"done", "expired", "overtaken"}  # A swap may move the leader.
 
 
 @pytest.mark.sample(1)
@@ -483,24 +504,87 @@ def test_a_lost_store_is_replaced_without_a_grace_period() -> None:
         world.join()
     world.bootstrap(2, 60 * MB)
     world.dead.add(1)
-    world.truth(ClusterNamed("c"), StoreStarted(1, 1, LOST_TOKEN_PREFIX + "token", world.store(1).address))
+    world.truth(StoreStarted(1, 1, "token", world.store(1).address), StoreLost(1, 2))
     world.settle(500)
     assert all({peer.store_id for peer in region.peers} == {2, 3, 4} for region in world.regions())
 
 
-@pytest.mark.parametrize(
-    ("members", "stores", "step"),
-    [
-        ("1 2 3", {1, 2, 3}, None),
-        ("1 2 3", {1, 4, 5}, "add-learner 4"),
-        ("1 2 3 4l", {1, 4, 5}, "promote 4"),
-        ("1 2 3 4", {1, 4, 5}, "remove-peer 2"),  # one replica at a time
-        ("1 2 3 4", {3, 4, 5}, "remove-peer 2"),  # the leader goes last
-        ("1 3 4 5", {3, 4, 5}, "transfer-leader 3"),
-        ("1 2 3 4l", {1, 2, 3}, "remove-peer 4"),  # an interrupted move is taken back
-        ("1", {2}, "add-learner 2"),
-    ],
-)
-def test_steps_to_the_stores_that_a_person_names(members: str, stores: set[int], step: str | None) -> None:
-    found = step_towards(region_of(members), 1, stores)
-    assert (found and f"{found.kind} {found.store_id}") == step
+def manual_world(*, format_v4: bool = True) -> World:
+    """Return a world with one region on three of five stores, whose coordinator runs without `--replicas`."""
+    world = World(random.Random(1), automatic=False, format_v4=format_v4, copy_s=(20, 20))
+    for _ in range(5):
+        world.join()
+    world.bootstrap(1, 60 * MB)
+    return world
+
+
+def roles(world: World) -> str:
+    (region,) = world.regions()
+    return " ".join(sorted(f"{peer.store_id}{'l' * (peer.role is PeerRole.LEARNER)}" for peer in region.peers))
+
+
+@pytest.mark.parametrize(("format_v4", "forgets"), [(True, False), (True, True), (False, False)])
+@pytest.mark.parametrize(("dead", "result"), [(set(), "1 2 4"), ({4}, "1 2 3")])
+def test_the_move_of_an_undone_drain_is_finished_or_taken_back(format_v4, forgets, dead, result) -> None:
+    world = manual_world(format_v4=format_v4)
+    world.copy_s = (1_000, 1_000) if dead else world.copy_s
+    world.drains.add(3)
+    world.run(10)
+    assert roles(world) == "1 2 3 4l"
+    world.drains, world.dead = set(), dead
+    if forgets:
+        world.forget()
+    world.run(60)
+    assert roles(world) == result
+
+
+@pytest.mark.parametrize(("destination", "result"), [((3, 4, 5), "3 4 5"), ((3, 4, 9), "1 2 3"), ((), "1 2 3 4l")])
+def test_an_interrupted_move_ends_and_the_learner_of_an_expansion_is_left_alone(destination, result) -> None:
+    world = manual_world()
+    world.add_learner(world.regions()[0], 4, destination)
+    world.run(60)
+    assert roles(world) == result
+
+
+@dataclass
+class LargeWorld(World):
+    """A world of large regions, whose copies and measurements take long, and whose replicas differ in size."""
+
+    copy_s: tuple[int, int] = (10, 40)
+    measure_s: int = 40
+    spread: float = 0.1
+    measured_at: dict[tuple[int, int], int] = field(default_factory=dict)  # by (region, term)
+    targets: list[int] = field(default_factory=list)
+
+    def report(self, region: Region, store_id: int, now_ns: int) -> None:
+        number, term = region.region_id, self.terms[region.region_id]
+        unmeasured = self.now < self.measured_at.setdefault(
+            (number, term), self.now + self.rng.randint(0, self.measure_s)
+        )
+        factor = 1 + self.spread * ((number + store_id) % 3 - 1)
+        size = (0, 0) if unmeasured else (int(self.sizes[number] * factor), 1)
+        report = LeaderReport(region, region.peer_on(store_id), term, 0, *size, unmeasured=unmeasured)
+        self.view.region_heartbeat(report, now_ns)
+        self.scheduler.leader_reported(number, store_id, now_ns)
+
+    def with_load(self, report: StoreReport) -> StoreReport:
+        return replace(report, cpu_percent=10)
+
+    def add_learner(self, region: Region, store_id: int, destination: tuple[int, ...] = ()) -> None:
+        self.targets.append(store_id)
+        super().add_learner(region, store_id, destination)
+
+
+@pytest.mark.counted
+@pytest.mark.parametrize("seed", sampled(range(counts.count(4, 8, 200)), 4))
+def test_the_balancer_takes_no_move_of_a_large_region_back(seed: int) -> None:
+    world = LargeWorld(random.Random(seed))
+    for _ in range(3):
+        world.join()
+    world.bootstrap(20, 0)
+    world.sizes = {number: world.rng.randint(100, 512) * MB for number in world.sizes}
+    world.run(seed % 2 * 50)  # Without this pause, the regions are as unmeasured as after a split.
+    world.join()
+    world.settle(2_000)
+    assert set(world.targets) == {4}
+    assert max(world.loads().values()) <= 1.25 * min(world.loads().values())

@@ -5,6 +5,8 @@ from random import Random
 from nokv.coordinator import positions
 from nokv.coordinator.positions import BOUND_BYTES_MAX, RANGES_MAX
 from nokv.coordinator.safepoint import HOLD_MS_MAX, LAG_RETENTIONS_MAX, SafePoint
+from nokv.metaroot.events import HoldTimes
+from nokv.metaroot.legacy import decode_holds, encode_holds
 from nokv.raftstore.kv.horizons import highest_in, lowest_in
 
 ALL_KEYS = [(b"", b"")]
@@ -14,14 +16,14 @@ TS = 1 << 18  # one millisecond of a timestamp
 
 def test_it_follows_the_newest_timestamp_while_nobody_reads():
     point = SafePoint()
-    point.begin(fresh=True, now_ns=0)
+    point.begin(HoldTimes(), 0)
     assert point.advance(5000 * TS, 0) == 5000 * TS
     assert point.advance(9000 * TS, 0) == 9000 * TS
 
 
 def test_a_reader_holds_it_back_until_its_hold_ends():
     point = SafePoint()
-    point.begin(fresh=True, now_ns=0)
+    point.begin(HoldTimes(), 0)
     assert point.hold(5000 * TS, 1000, 0)
     assert point.advance(9000 * TS, 999 * MS) == 5000 * TS
     assert point.hold(5000 * TS, 1000, 999 * MS)  # renewed
@@ -32,7 +34,7 @@ def test_a_reader_holds_it_back_until_its_hold_ends():
 
 def test_who_names_no_time_gets_the_longest():
     point = SafePoint()
-    point.begin(fresh=True, now_ns=0)
+    point.begin(HoldTimes(), 0)
     point.hold(5 * TS, 0, 0)
     assert point.advance(9000 * TS, (HOLD_MS_MAX - 1) * MS) == 5 * TS
     assert point.advance(9000 * TS, HOLD_MS_MAX * MS) == 9000 * TS
@@ -40,7 +42,7 @@ def test_who_names_no_time_gets_the_longest():
 
 def test_a_new_holder_names_none_before_its_predecessors_promises_have_ended():
     point = SafePoint()
-    point.begin(fresh=False, now_ns=7 * MS)
+    point.begin(decode_holds(0), 7 * MS)
     assert point.advance(9000 * TS, HOLD_MS_MAX * MS) == 0
     assert point.hold(3 * TS, 20, HOLD_MS_MAX * MS)  # A reader from before the hand-over renews here.
     assert point.advance(9000 * TS, (HOLD_MS_MAX + 7) * MS) == 3 * TS
@@ -49,7 +51,7 @@ def test_a_new_holder_names_none_before_its_predecessors_promises_have_ended():
 def test_no_promise_is_broken_whatever_the_order():
     for seed in range(50):
         random, point, promised = Random(seed), SafePoint(), {}
-        point.begin(fresh=True, now_ns=0)
+        point.begin(HoldTimes(), 0)
         now = newest = named = 0
         for _ in range(300):
             now += random.randrange(200) * MS
@@ -70,13 +72,13 @@ def test_no_promise_is_broken_whatever_the_order():
 
 def test_the_position_of_a_watcher_is_held_for_the_retention_and_across_a_hand_over():
     point, hour_ms = SafePoint(3600), 3_600_000
-    point.begin(fresh=True, now_ns=0)
+    point.begin(HoldTimes(), 0)
     point.hold_position(5000 * TS, ALL_KEYS, 3600, 5000 * TS, 0)
     assert point.advance(9000 * TS, (hour_ms - 1) * MS) == 5000 * TS
     assert point.kept_for_watchers_s(9000 * TS, (hour_ms - 1) * MS) == 4
 
     successor = SafePoint(3600)
-    successor.begin(fresh=False, now_ns=0, longest_hold_s=point.longest_hold_s(0))
+    successor.begin(decode_holds(encode_holds(point.hold_times(0), 0)), 0)
     assert successor.advance(9000 * TS, (hour_ms - 1) * MS) == 0
     for one in (point, successor):
         assert one.advance(9000 * TS, hour_ms * MS) == 9000 * TS
@@ -85,7 +87,7 @@ def test_the_position_of_a_watcher_is_held_for_the_retention_and_across_a_hand_o
 
 def test_a_position_below_the_safe_point_stops_it():
     point = SafePoint()
-    point.begin(fresh=True, now_ns=0)
+    point.begin(HoldTimes(), 0)
     point.advance(9000 * TS, 0)
     point.hold_position(5000 * TS, ALL_KEYS, 60, 9000 * TS, 0)
     assert point.advance(20_000 * TS, 59_000 * MS) == 9000 * TS
@@ -119,11 +121,11 @@ def test_a_successor_with_a_lower_retention_waits_only_for_the_readers():
     point, successor = SafePoint(86_400), SafePoint(5)
     point.hold(TS, 75_000, 0)
     point.hold_position(TS, ALL_KEYS, 86_400, TS, 0)
-    successor.begin(fresh=False, now_ns=0, longest_hold_s=point.longest_hold_s(0))
+    successor.begin(decode_holds(encode_holds(point.hold_times(0), 0)), 0)
     assert successor.advance(9000 * TS, 75_000 * MS) == 0
     assert successor.kept_for_watchers_s(9000 * TS, 75_000 * MS) == 75
     assert successor.advance(9000 * TS, 90_000 * MS) == 9000 * TS
-    successor.begin(fresh=False, now_ns=0, longest_hold_s=86_400)  # as release 0.5.0 says it
+    successor.begin(decode_holds(86_400), 0)  # as release 0.5.0 says it
     assert successor.unknown_for_ns(0) == HOLD_MS_MAX * MS
 
 
@@ -139,14 +141,14 @@ def test_the_announced_duration_covers_every_hold_for_any_successor():
             else:
                 point.hold_position(TS, ALL_KEYS, for_s := random.choice([75, 300, 900]), TS, now_ns)
                 watchers_ns = max(watchers_ns, now_ns + for_s * 1000 * MS)
-            wanted_s = point.longest_hold_s(now_ns, announced_s)
+            wanted_s = encode_holds(point.hold_times(now_ns), announced_s)
             if wanted_s > announced_s or random.random() < 0.3:  # Only a greater value is announced at once.
                 announced_s = wanted_s
-            assert point.longest_hold_s(now_ns, announced_s) <= announced_s, seed
+            assert encode_holds(point.hold_times(now_ns), announced_s) <= announced_s, seed
             assert now_ns + announced_s * 1000 * MS >= max(readers_ns, watchers_ns), seed  # for release 0.5.0
             for retention_s, until_ns in ((1, readers_ns), (900, watchers_ns)):
                 successor = SafePoint(retention_s)
-                successor.begin(fresh=False, now_ns=now_ns, longest_hold_s=announced_s)
+                successor.begin(decode_holds(announced_s), now_ns)
                 assert now_ns + successor.unknown_for_ns(now_ns) >= until_ns, seed
 
 

@@ -273,7 +273,7 @@ async def test_a_standby_takes_over_and_answers_before(tmp_path: Path) -> None:
         async def handed_over() -> bool:
             """The new holder serves before it closes the hand-over."""
             kinds = [r.kind for r in await root.read(1) if r.kind >= EventKind.LEASE_GRANTED]
-            ignored = (EventKind.LEASE_RENEWED, EventKind.HANDOFF_REATTACHED)
+            ignored = (EventKind.LEASE_RENEWED, EventKind.HOLDS_ANNOUNCED, EventKind.HANDOFF_REATTACHED)
             steps = [k for k in kinds[kinds.index(EventKind.LEASE_SEALED) :] if k not in ignored]
             return steps[:4] == [
                 EventKind.LEASE_SEALED,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nokv.control import LeaderReport, OperationOutcome, StoreOperation, StoreReport
-from nokv.coordinator.placement import ADD_LEARNER
+from nokv.coordinator.moves import ADD_LEARNER
 from nokv.coordinator.scheduler import Operation
 from nokv.coordinator.view import ClusterView
 from nokv.coordinator.wire import (

@@ -1,17 +1,15 @@
 """The stores that `nokv store replace` and `nokv region replicate` choose for each region."""
 
-from dataclasses import replace
-
 import pytest
 
 from nokv.coordinator.disks import Disk
-from nokv.coordinator.placement import ADD_LEARNER, PROMOTE, TRANSFER_LEADER, Candidate, replica_step
+from nokv.coordinator.placement import Candidate, needed_move
 from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.view import Route
 from nokv.operator.repair import Goal, assess, default_replicas
 from nokv.operator.witness import ClusterState
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
-from nokv.region import Peer, PeerRole, Region
+from nokv.region import Region
 from tests.unit.coordinator.test_replicas import region_of
 
 MB = 1_000_000
@@ -40,31 +38,10 @@ def plan(members, goal, running, *, disks=None):
 
 
 def stores_after(region, candidates, request):
-    leader_store = region.peers[0].store_id
-    for _ in range(20):
-        step = replica_step(
-            region,
-            leader_store,
-            candidates,
-            request.replicas,
-            weight=SIZE,
-            successor=request.successor,
-            automatic=False,
-        )
-        if step is None:
-            return sorted(peer.store_id for peer in region.peers)
-        if step.kind == TRANSFER_LEADER:
-            leader_store = step.store_id
-            continue
-        assert step.store_id != leader_store
-        peers = [peer for peer in region.peers if peer.store_id != step.store_id]
-        if step.kind == ADD_LEARNER:
-            candidates[step.store_id].receive(SIZE)
-            peers.append(Peer(900 + step.store_id, step.store_id, PeerRole.LEARNER))
-        elif step.kind == PROMOTE:
-            peers.append(Peer(step.peer_id, step.store_id))
-        region = replace(region, peers=tuple(peers))
-    raise AssertionError(f"the steps of {region} do not end")
+    move = needed_move(region, candidates, request.replicas, weight=SIZE, successor=request.successor, automatic=False)
+    for store_id in move.stores - region.stores():
+        candidates[store_id].receive(SIZE)
+    return sorted(move.stores)
 
 
 @pytest.mark.parametrize(

@@ -130,4 +130,4 @@ def test_the_formats_go_on_once_every_store_with_a_replica_answers(cluster, monk
     enabled, new = [], reporting("9", BOTH)
     monkeypatch.setattr(upgrade, "enable_format", lambda _roots, name, _tls: enabled.append(name))
     assert cluster(new, None, new).finish() == "store-2 does not answer at 2" and not enabled
-    assert cluster(new, new, None).finish() == "" and enabled == BOTH
+    assert cluster(new, new, None).finish() == "" and enabled == ["cluster-v2", "cluster-v3"]

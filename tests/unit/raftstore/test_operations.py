@@ -93,13 +93,12 @@ def test_uncollected_outcomes_are_bounded(store: Store) -> None:
     assert store.runner.counts["unreported"] == 10
 
 
-@pytest.mark.parametrize(("kind", "attempts"), [("promote", 2), ("split", 1)])
-def test_only_a_split_is_not_repeated_after_an_unknown_outcome(store: Store, kind: str, attempts: int) -> None:
+def test_a_change_is_repeated_after_an_unknown_outcome(store: Store) -> None:
     begun = []
 
     def change(operation, done):
         begun.append(operation)
         done(Unavailable("the leader has changed"))
 
-    OperationRunner(store.transfer, store.clock, change=change).run([store.operation(1, kind=kind)] * 2)
-    assert len(begun) == attempts
+    OperationRunner(store.transfer, store.clock, change=change).run([store.operation(1, kind="promote")] * 2)
+    assert len(begun) == 2

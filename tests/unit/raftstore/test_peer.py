@@ -33,7 +33,7 @@ from nokv.raftstore.applier import AppliedChange
 from nokv.raftstore.kv.requests import KvRequest
 from nokv.raftstore.kv.writes import SUCCESSOR_NS
 from nokv.raftstore.localmeta import ApplyState, LocalMeta
-from nokv.raftstore.membership.plan import encode_change, plan_addition, plan_removal
+from nokv.raftstore.membership.plan import plan_addition, plan_removal
 from nokv.raftstore.peer import StorePeer
 from nokv.region import Peer, PeerRole, Region, RegionState
 
@@ -264,7 +264,7 @@ def test_members_change_once(store: OneStore) -> None:
     outcomes: list[tuple[NoKVError | None, Region | None]] = []
     store.peer.propose_change(change, 100, lambda error, region: outcomes.append((error, region)))
     # a duplicate, for the old epoch.
-    store.propose_change(1, ConfChange(change.conf_change_kind, 301, encode_change(change)))
+    store.propose_change(1, change.entry(store.peer.region))
     store.commit()
     grown = REGION.with_peers((*VOTERS, learner))
     assert outcomes == [(None, grown)]
@@ -289,7 +289,7 @@ def test_a_change_that_came_second(store: OneStore) -> None:
 def test_a_replica_that_is_removed_leaves_a_tombstone(store: OneStore) -> None:
     change = plan_removal(REGION, 101, leader_peer_id=201)
     store.lead(201)
-    store.propose_change(1, ConfChange(change.conf_change_kind, 101, encode_change(change)))
+    store.propose_change(1, change.entry(store.peer.region))
     store.commit()
     (applied,) = store.applied
     assert applied.region.state is RegionState.TOMBSTONE

@@ -13,6 +13,7 @@ from nokv.client.txn.commit import Committer
 from nokv.coordinator.safepoint import SafePoint
 from nokv.coordinator.tso import TsoAllocator
 from nokv.errors import Indeterminate
+from nokv.metaroot.legacy import decode_holds, encode_holds
 from nokv.mvcc import requests as mvcc_requests
 from nokv.mvcc.requests import (
     Prewrite,
@@ -118,15 +119,14 @@ def test_small_neighbours_merge_unless_they_are_written():
 
 def test_the_fence_tells_a_successor_how_long_to_wait_and_to_keep_old_versions():
     holds, tso = SafePoint(), TsoAllocator(window_ms=3000)
-    holds.begin(fresh=True, now_ns=0)
     tso.begin(1, 0, 10_000)
-    tso.extend(tso.next_fence(0, 10_000, holds.longest_hold_s(0)))
+    tso.extend(tso.next_fence(0, 10_000, encode_holds(holds.hold_times(0), 0)))
     assert (physical_ms(tso.fence), logical(tso.fence)) == (13_000, 15)
     holds.hold(compose(10_000), 75_000, 0)
-    fence = tso.next_fence(0, 10_000, holds.longest_hold_s(0))
+    fence = tso.next_fence(0, 10_000, encode_holds(holds.hold_times(0), 0))
     assert fence > tso.fence and logical(fence) == 75
 
-    holds.begin(fresh=False, now_ns=0, longest_hold_s=logical(fence))
+    holds.begin(decode_holds(logical(fence)), 0)
     assert [holds.advance(fence, seconds * SECOND_NS) for seconds in (74, 75)] == [0, fence]
     for wall_ms, wait_s in ((11_000, 2), (0, 3), (20_000, 0)):
         successor = TsoAllocator(window_ms=3000)

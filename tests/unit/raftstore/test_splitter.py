@@ -12,13 +12,12 @@ import grpc
 import pytest
 
 from nokv.control import StoreOperation
-from nokv.errors import PreconditionFailed, Unavailable
+from nokv.errors import Unavailable
 from nokv.metaroot.events import RegionSplitCancelled, RegionSplitCommitted, RegionSplitPlanned, RootEvent
 from nokv.pb import admin_pb2
 from nokv.raftstore.split import leader
 from nokv.raftstore.split.leader import Splitter
 from nokv.raftstore.split.sizes import region_size
-from tests.unit.raftstore.test_hotkeys import request
 from tests.unit.raftstore.test_node import PLAIN, Client, Cluster, MemoryControl, seed
 
 MIDDLE = b"key-01000"
@@ -187,20 +186,3 @@ async def test_a_large_region_is_split_before_a_coordinator_adds_a_replica(clust
     assert await ended is None
     (grown,) = [region for region in node.regions() if region.peer_on(3)]
     assert len(node.regions()) > 1 and region_size(node.db, grown).used_bytes <= limit
-
-
-async def test_a_coordinator_has_a_share_of_the_load_split_off(cluster: Cluster, hurried: None) -> None:
-    node, keys = cluster.nodes[1], [b"key-%05d" % number for number in range(1_500, 2_000, 25)]
-    for above_bytes, share_percent, reason in [(0, 25, "turned off"), (1, 0, "1 to 50"), (1, 25, "cannot be divided")]:
-        node.store.options = replace(node.store.options, split_above_bytes=above_bytes)
-        with pytest.raises(PreconditionFailed, match=reason):
-            await node.splitter.split_off(1, share_percent)
-
-    node.operations.run([StoreOperation(1, "split", 1, 0, share_percent=25)])
-    requests = node.store.router.hosted(1).requests
-    async with asyncio.timeout(10):
-        while requests.note is None:
-            await asyncio.sleep(0)
-    requests.note(request(False, reads=keys * 2))
-    await node.wait_until(lambda: node.operations.counts["applied"] == 1, 10, "the split has not ended")
-    assert node.regions()[0].end_key == b"key-01875"

@@ -20,7 +20,7 @@ from nokv.operator.truth import Truth, members, read_stopped_truth, read_truth, 
 
 __all__ = ["root", "root_options"]
 
-ROUTINE_KINDS = ("lease-renewed", "allocator-fenced")
+ROUTINE_KINDS = ("lease-renewed", "allocator-fenced", "holds-announced")
 
 COMMANDS = {
     "log": ("nokv.cli.commands.cluster.root:log", "Print the events of the rooted log."),

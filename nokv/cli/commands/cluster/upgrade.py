@@ -157,11 +157,11 @@ def restart(directory: str, waiter: Waiter, output: str) -> None:
 def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, waiter: Waiter, output: str) -> None:
     """Enable FORMAT permanently. This is refused until every process supports it.
 
-    A cluster enables cluster-v2 and cluster-v3 by itself once all its processes run this release.
+    A new cluster has all formats. An upgraded one enables those before cluster-v4 by itself.
 
     \b
     Example:
-      nokv upgrade enable cluster-v3 --db 10.0.0.1:2379
+      nokv upgrade enable cluster-v4 --db 10.0.0.1:2379
     """
 
     def agreed() -> bool:
