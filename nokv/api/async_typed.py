@@ -52,7 +52,7 @@ class _AsyncView(View[K, V]):
             data = await txn.get(stored, family=family)
             if data is None:
                 return popped(key, None, default)
-            value = self.value_of(data)
+            value = self._value_at(stored, data)
             txn.delete(stored, family=family)
             return value
 
@@ -79,9 +79,9 @@ class _AsyncView(View[K, V]):
             found = await self.raw.get(stored)
             if found is None:
                 raise
-            return self.value_of(found)
+            return self._value_at(stored, found)
         found = await self.raw.setdefault(stored, encoded, ttl=ttl)
-        return cast(V, default) if found is encoded else self.value_of(found)
+        return cast(V, default) if found is encoded else self._value_at(stored, found)
 
     async def _atomically(self, step: Callable[[Any, Any], Awaitable[Any]], blocking: Callable[[Any], Any]) -> Any:
         """Run `step` in a transaction of a cluster. A directory runs `blocking` instead, with one thread switch."""
@@ -99,13 +99,15 @@ class _AsyncView(View[K, V]):
     async def get(self, key: K, default: V | D) -> V | D: ...
     async def get(self, key: K, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        found = await self.raw.get(self.key_bytes(key))
-        return default if found is None else self.value_of(found)
+        stored = self.key_bytes(key)
+        found = await self.raw.get(stored)
+        return default if found is None else self._value_at(stored, found)
 
     async def get_many(self, keys: Iterable[K]) -> list[V | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        found = await self.raw.get_many([self.key_bytes(key) for key in keys])
-        return [None if item is None else self.value_of(item) for item in found]
+        stored = [self.key_bytes(key) for key in keys]
+        found = await self.raw.get_many(stored)
+        return [None if item is None else self._value_at(at, item) for at, item in zip(stored, found, strict=True)]
 
     def scan(
         self,
@@ -183,8 +185,9 @@ class AsyncTyped(_AsyncView[K, V]):
 
     async def get_versioned(self, key: K) -> tuple[V | None, int]:
         """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
-        found = await self.raw.get_versioned(self.key_bytes(key))
-        return (None if found[0] is None else self.value_of(found[0]), found[1])
+        stored = self.key_bytes(key)
+        found = await self.raw.get_versioned(stored)
+        return (None if found[0] is None else self._value_at(stored, found[0]), found[1])
 
     async def ttl(self, key: K) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""

@@ -77,7 +77,7 @@ class _Decoding(Generic[K, V]):
             key, end = self._bound_of(change.key), None if change.end is None else self._bound_of(change.end)
         else:
             key, end = view._key_of(change.key), None
-        value = None if change.value is None else view.value_of(change.value)
+        value = None if change.value is None else view._value_at(change.key, change.value)
         return TypedChange(change.kind, key, value, change.sequence, end, change, view.key_bytes)
 
     def _bound_of(self, data: bytes) -> Any:

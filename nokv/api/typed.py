@@ -62,16 +62,38 @@ class View(Generic[K, V]):
 
     def value_of(self, data: bytes) -> V:
         """Decode a value. Raise Corruption if the codec does not accept it."""
-        value: V = _decoded(self._decode_value, data, "value")
-        return value
+        return self._value_at(None, data)
 
     def pair_of(self, pair: tuple[bytes, bytes]) -> tuple[K, V]:
         """Decode a key and its value."""
-        return self._key_of(pair[0]), self.value_of(pair[1])
+        return self._key_of(pair[0]), self._value_at(pair[0], pair[1])
 
     def _key_of(self, data: bytes) -> K:
-        key: K = _decoded(self._decode_key, data, "key")
+        try:
+            key: K = self._decode_key(data)
+        except (TypeError, ValueError) as error:
+            raise self._undecodable("key", data, data, error) from error
         return key
+
+    def _value_at(self, key: bytes | None, data: bytes) -> V:
+        try:
+            value: V = self._decode_value(data)
+        except (TypeError, ValueError) as error:
+            raise self._undecodable("value", key, data, error) from error
+        return value
+
+    def _undecodable(self, what: str, key: bytes | None, data: bytes, error: Exception) -> Corruption:
+        """Return the error for a row that a codec refuses, with its stored `key` and the way to remove it."""
+        message = f"a stored {what} is something else than typed() was told: {data[:40]!r} ({error})"
+        hint = "`raw` reads it as bytes; keep different kinds in different families"
+        if key is not None:
+            if what == "value":
+                try:
+                    message += f", at the key {self._decode_key(key)!r:.200}"
+                except (TypeError, ValueError):
+                    message += f", at the key {key[:200]!r}"
+            hint = f"view.raw.delete({key!r}) removes the row, and {hint}"
+        return Corruption(message, hint=hint)
 
     def _pairs(
         self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], options: Mapping[str, object]
@@ -115,16 +137,6 @@ class View(Generic[K, V]):
 def _refused(item: object, what: str, error: Exception) -> UsageError:
     message = f"{item!r:.100} cannot be stored as this kind of {what}: {error}"
     return UsageError(message, hint="see what typed() was given")
-
-
-def _decoded(decode: Callable[[bytes], Any], data: bytes, what: str) -> Any:
-    try:
-        return decode(data)
-    except (TypeError, ValueError) as error:
-        raise Corruption(
-            f"a stored {what} is something else than typed() was told: {data[:40]!r} ({error})",
-            hint="`raw` reads it as bytes; keep different kinds in different families",
-        ) from error
 
 
 class _FamilyWithin:
@@ -193,10 +205,11 @@ class Typed(View[K, V], MutableMapping[K, V]):
         pair = pair_for_copy(self, key)
         if pair is not None:
             return cast(V, pair[1])
-        data = self.raw.get(self.key_bytes(key))
+        stored = self.key_bytes(key)
+        data = self.raw.get(stored)
         if data is None:
             raise NotFound(f"no key {key!r}")
-        return self.value_of(data)
+        return self._value_at(stored, data)
 
     def __setitem__(self, key: K, value: V) -> None:
         if copies:
@@ -249,7 +262,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
             data = txn.get(stored, **family)
             if data is None:
                 return default
-            value = self.value_of(data)
+            value = self._value_at(stored, data)
             txn.delete(stored, **family)
             return value
 
@@ -277,7 +290,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
         def keep(txn: Any, **family: Any) -> V:
             data = txn.get(stored, **family)
             if data is not None:
-                return self.value_of(data)
+                return self._value_at(stored, data)
             txn.put(stored, self.value_bytes(default), ttl=ttl, **family)
             return cast(V, default)
 
@@ -321,13 +334,15 @@ class Typed(View[K, V], MutableMapping[K, V]):
     def get(self, key: K, default: V | D) -> V | D: ...
     def get(self, key: K, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        found = self.raw.get(self.key_bytes(key))
-        return default if found is None else self.value_of(found)
+        stored = self.key_bytes(key)
+        found = self.raw.get(stored)
+        return default if found is None else self._value_at(stored, found)
 
     def get_many(self, keys: Iterable[K]) -> list[V | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        found = self.raw.get_many([self.key_bytes(key) for key in keys])
-        return [None if item is None else self.value_of(item) for item in found]
+        stored = [self.key_bytes(key) for key in keys]
+        found = self.raw.get_many(stored)
+        return [None if item is None else self._value_at(at, item) for at, item in zip(stored, found, strict=True)]
 
     def scan(
         self,
@@ -380,8 +395,9 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def get_versioned(self, key: K) -> tuple[V | None, int]:
         """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
-        found = self.raw.get_versioned(self.key_bytes(key))
-        return (None if found[0] is None else self.value_of(found[0]), found[1])
+        stored = self.key_bytes(key)
+        found = self.raw.get_versioned(stored)
+        return (None if found[0] is None else self._value_at(stored, found[0]), found[1])
 
     def ttl(self, key: K) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""

@@ -206,21 +206,24 @@ def _typed_types(head: str) -> str:
     return re.sub(rf"\b({'|'.join(TYPED)})\b", lambda found: TYPED[found[1]], head)
 
 
-def _decoded(annotation: ast.expr, data: str) -> str:
-    """Return the expression that decodes `data`, which has this annotation in the protocol."""
+def _decoded(annotation: ast.expr, data: str, key: str) -> str:
+    """Return the expression that decodes `data`, which has this annotation in the protocol and is stored at `key`."""
     match annotation:
         case ast.Name("Key"):
             return f"self._key_of({data})"
         case ast.Name("Value"):
-            return f"self.value_of({data})"
+            return f"self._value_at({key}, {data})"
         case _ if not re.search(r"\b(Key|Value)\b", _text(annotation)):
             return data
         case ast.BinOp(left, ast.BitOr(), ast.Constant(None) | ast.Name("D") as absent):
-            return f"{'None' if _text(absent) == 'None' else 'default'} if {data} is None else {_decoded(left, data)}"
+            default = "None" if _text(absent) == "None" else "default"
+            return f"{default} if {data} is None else {_decoded(left, data, key)}"
         case ast.Subscript(ast.Name("list"), item):
-            return f"[{_decoded(item, 'item')} for item in {data}]"
+            if key == "None":
+                return f"[{_decoded(item, 'item', key)} for item in {data}]"
+            return f"[{_decoded(item, 'item', 'at')} for at, item in zip({key}, {data}, strict=True)]"
         case ast.Subscript(ast.Name("tuple"), ast.Tuple(parts)):
-            return f"({', '.join(_decoded(part, f'{data}[{at}]') for at, part in enumerate(parts))})"
+            return f"({', '.join(_decoded(part, f'{data}[{at}]', key) for at, part in enumerate(parts))})"
     raise ValueError(f"a typed view cannot decode {_text(annotation)}: add a case to _decoded")
 
 
@@ -255,8 +258,13 @@ def typed_view(method: Method, *, awaited: bool = False, collects: bool = False)
         body, returns, awaited = [call, "return DONE"], "Done", False
     else:
         call = "await " * awaited + call
-        result = _decoded(ast.parse(method.returns, mode="eval").body, "found")
-        body = _returning(call, method) if result == "found" else [f"found = {call}", f"return {result}"]
+        encodings = ENCODED["Iterable[Key]"].format("keys"), ENCODED["Key"].format("key")
+        keys = next((encoding for encoding in encodings if encoding in call), "")
+        result = _decoded(ast.parse(method.returns, mode="eval").body, "found", "stored" if keys else "None")
+        if "stored" in result:
+            body = [f"stored = {keys}", f"found = {call.replace(keys, 'stored')}", f"return {result}"]
+        else:
+            body = _returning(call, method) if result == "found" else [f"found = {call}", f"return {result}"]
 
     def retype(head: str) -> str:
         return _typed_types(head if returns is None else f"{head.rpartition(' -> ')[0]} -> {returns}:")

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
+from nokv.cli import neighbours
 from nokv.cli.commands.data import edit, keys
 from nokv.cli.connections import connection_of, connections_path
 from nokv.cli.editable import from_editable, to_editable
@@ -84,6 +85,26 @@ def test_other_prefixes_of_the_plain_family_are_no_model(script, capsys):
     assert not capsys.readouterr().err
     script("put order:2 hello")
     assert "a JSON object" in capsys.readouterr().err
+
+
+def test_a_long_script_checks_some_puts_and_still_parses_all(script, monkeypatch, capsys):
+    monkeypatch.setattr(neighbours, "CHECKED_FIRST", 1)
+    monkeypatch.setattr(neighbours, "CHECKED_EVERY", 3)
+    numbers = script.session.target.data().typed(key=str, value=int)
+    numbers.put_many(dict.fromkeys("abcde", 0))
+    for line in ("put a 1", "put b int(1)", "put c 1", "put d 1", "put e 1"):
+        script(line)
+    assert numbers["b"] == 1 and capsys.readouterr().err.count("warning") == 2
+
+
+@pytest.mark.parametrize(
+    "read", [lambda view: list(view.scan()), lambda view: view.get("tea"), lambda view: view.get_many(["a", "tea"])]
+)
+def test_a_typed_view_names_the_row_that_it_cannot_read(script, read):
+    script("put tea 450 --family f")
+    with pytest.raises(nokv.Corruption, match="at the key 'tea'") as raised:
+        read(family_of(script).typed(key=str, value=int))
+    assert "view.raw.delete(b'tea')" in raised.value.hint
 
 
 def test_a_put_does_not_need_its_neighbours(script, monkeypatch):
