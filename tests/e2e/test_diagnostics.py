@@ -219,6 +219,7 @@ def test_the_stores_are_diagnosed_without_a_coordinator(operator: Operator) -> N
             assert f"warning  {operator.address}" in ok(*words, *at)
         for name in ("stores", "execution"):
             assert len(json.loads(ok(name, "--json", *at))["stores"]) == 3
+        assert len(json.loads(ok("regions", "--json", *at))["regions"]) == 2
     finally:
         operator.change("cluster", "start", "coordinator-1")
     operator.wait_until_healthy()

@@ -27,8 +27,8 @@ __all__ = ["blockers", "elections", "hot", "release", "slow"]
 KEY_CHARS_MAX = 60
 TOGETHER_MS = 5000
 """Equal leader changes of several regions within this time share one line."""
-OLD_HOLD_MS = 120_000
-"""`blockers` says how to release the hold at the safe point if it is older than this."""
+OLD_SNAPSHOT_MS = 120_000
+"""`blockers` says how to release a snapshot that is older than this. Even a healthy watcher has an old position."""
 _HOLDERS = {"read": "a recent read", "snapshot": "a snapshot", "timestamp": "a timestamp", "watcher": "a watcher"}
 
 _Report = TypeVar("_Report", bound=Mapping[str, object])
@@ -215,10 +215,9 @@ def _blockers_text(report: Blockers, limit: int) -> str:
     lines.append(table(["kind", "age", "client", "holds"], rows) if rows else "no locks, snapshots or watchers")
     if hidden := len(locks) + len(snapshots) + len(watchers) - len(shown):
         lines.append(f"and {counted(hidden, 'younger one')}; --limit shows more")
-    holder = None if report["safe_point"] is None else report["safe_point"]["held_by"]
-    if holder is not None and holder["age_ms"] > OLD_HOLD_MS:
-        option = " --watchers" if holder["kind"] == "watcher" else ""
-        lines.append(f"if the oldest hold is not needed: release {quoted(holder['client'])}{option}")
+    for held in report["snapshots"][:1]:
+        if held["age_ms"] > OLD_SNAPSHOT_MS:
+            lines.append(f"if the oldest {held['kind']} was forgotten: release {quoted(held['client'])}")
     return "\n".join(lines)
 
 

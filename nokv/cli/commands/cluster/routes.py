@@ -8,7 +8,7 @@ import click
 
 from nokv.cli.output import bound, emit, note, output_option, table
 from nokv.cli.selection import locate
-from nokv.cli.target import Target, current_tls, target_options
+from nokv.cli.target import Target, current_processes, current_tls, target_options
 from nokv.errors import RetryError, Unavailable
 from nokv.keyspace import intersection, own_ranges
 
@@ -38,7 +38,7 @@ def regions(target: Target, output: str) -> None:
     else:
         from nokv.operator import views
 
-        payload = views.regions(target.coordinators, current_tls())
+        payload = views.regions(target.coordinators, current_tls(), current_processes("store"))
         if target.family is not None:
             payload["regions"] = _covering(target, payload["regions"])
     emit("regions", payload, output, _text)
