@@ -135,7 +135,7 @@ def expand(page: Page, cluster: LocalCluster) -> None:
         screenshot(page, "expansion", whole=False)
         expanding.result()
     expect(page.locator("#migration")).to_contain_text(re.compile("finished.*store-2: votes.*store-3: votes"))
-    expect(page.locator("#events")).to_contain_text("Region 1 has a voter on store-3")
+    expect(page.locator("#events")).to_contain_text("Region 1 has its new voters")
     expect(page.locator("#regions .replica")).to_have_count(3)
 
 

@@ -67,7 +67,7 @@ def complete_status(upgrade: Upgrade) -> dict | None:
     status = upgrade.status()
     answered = [one for one in status["processes"] if one["release"]]
     roles = {one["role"] for one in answered}
-    return status if len(answered) == len(status["processes"]) == len(roles) * len(NODES) else None
+    return status if len(answered) == len(status["processes"]) >= len(roles) * len(NODES) else None
 
 
 def refusal(command: str) -> str:
@@ -92,10 +92,27 @@ def check_replicas(coordinators: list[str]) -> None:
     until(compared, "the replicas of every region are compared")
 
 
+def drain(store_id: int) -> None:
+    """Move all replicas off a store, and wait until each region has three voters and nothing else."""
+
+    def waits_for() -> str:
+        for region in json.loads(call("regions", "--json").stdout)["regions"]:
+            if [peer["voter"] and peer["store_id"] != store_id for peer in region["peers"]] != [True] * 3:
+                return f"region {region['id']} has {region['peers']}"
+        return ""
+
+    until(lambda: call("store", "drain", store_id).returncode == 0, "the store drains")
+    Waiter(180, 1.0).until(waits_for)
+
+
+def rooted_kinds() -> set[str]:
+    return {row["kind"] for row in json.loads(ok("root", "log", "--json"))["rows"]}
+
+
 class Machines:
     def __init__(self, top: Path, old: Path, patch: pytest.MonkeyPatch) -> None:
         self._top, self._old, self._patch = top, old, patch
-        self._free = free_ports(18)
+        self._free = free_ports(22)
         self._ports: dict[tuple[int, str], int] = {}
         self._running: dict[tuple[int, str], subprocess.Popen[bytes]] = {}
 
@@ -148,8 +165,14 @@ class Machines:
             self.run(commands, node)
         upgrade.wait_healthy(Waiter(120))
         status = until(partial(complete_status, upgrade), "every process answers")
-        assert status["enabled"]
+        assert [one["format"] for one in status["formats"] if not one["enabled"]] == ["cluster-v4"]
         return {one["release"] for one in status["processes"]}
+
+    def add_store(self, node: int) -> None:
+        """Start a store of this release on a further machine."""
+        (self._top / f"ca/node-{node}").symlink_to("node-1")
+        self.run(["ln -sfn /opt/nokv/new /opt/nokv/current", "systemctl start nokv-store"], node)
+        self.wait_ready()
 
     def _exec_start(self, unit: str, node: int) -> list[str]:
         settings = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "nokv.env").read_text(), re.MULTILINE))
@@ -357,6 +380,7 @@ def test_a_cluster_of_0_3_needs_a_stop_although_it_has_every_format(machines: Ma
 def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:
     before, forward = blocks("A rolling upgrade")
     (back,) = blocks("Back to the release before")
+    ((enable,),) = blocks("Switching the new format on")
     machines.run(before)
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
     upgrade = Upgrade(coordinators, load_tls("ca/admin"))
@@ -373,14 +397,28 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     ):
         assert roll(forward, 1, 2) == {previous, nokv.__version__}
         db.family("users", create=True).put(b"b", b"Ada")
+        assert f"runs release {previous}" in refusal(enable)
+        machines.add_store(4)
+        drain(3)
         assert roll(forward, 3) == {nokv.__version__}
+        ok("store", "drain", 3, "--undo")
+        drain(4)
         db.put(b"large", LARGE)
         db.compact()
+        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 4)
         assert roll(back, *NODES) == {previous}
         assert (db.get(b"large"), db.family("users").get(b"b")) == (LARGE, b"Ada")
+        machines.run(["ln -sfn /opt/nokv/new /opt/nokv/current", "systemctl restart nokv-store"], 4)
         assert roll(forward, *NODES) == {nokv.__version__}
+        assert "swap-begun" not in rooted_kinds()
+        machines.run([enable])
+        ok("store", "drain", 4, "--undo")
+        drain(3)
+        assert {"swap-begun", "store-drain-set", "replicas-wanted", "holds-announced"} <= rooted_kinds()
     check_replicas(coordinators)
     run_as_the_container_would(machines, upgrade)
+    machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
+    assert "cluster-v4 is on" in machines.last_words(3, "nokv-store")
 
 
 def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:

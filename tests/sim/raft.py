@@ -237,6 +237,7 @@ class RaftSim:
             max_inflight_msgs=self.options.inflight,
             async_storage_writes=self.options.asynchronous,
             step_down_on_removal=self.options.step_down,
+            commit_in_votes=self.options.step_down,  # Stores use both.
             skip_bcast_commit=self.options.skip_bcast_commit,
             thrifty=self.options.thrifty,
             tell_commit_in_pauses=self.options.tell_commit_in_pauses,

@@ -141,6 +141,8 @@ def _change_text(change: TopologyRow, regions: list[RegionRow]) -> str:
             return f"merge region {source} into region {target}"
         case ["add-peer", _, peer, role, _]:
             return f"add {stores.get(peer, f'peer {peer}')} as {role}"
+        case ["swap-voters", *_]:
+            return "swap voters"
         case ["remove-peer", _, peer, _]:
             return f"remove {stores.get(peer, f'peer {peer}')}"
     return change["kind"]

@@ -167,7 +167,8 @@ def _merge_text(payload: Merge) -> str:
 def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wait_s: float, output: str) -> None:
     """Move REGION so that it has exactly one replica on each STORE, while clients keep working.
 
-    An old replica is removed only after a new one has the data. After an interrupt, the same command resumes.
+    The old replicas are removed once all new ones have the data. After an interrupt, the coordinator finishes the
+    move. To take it back, name the old stores.
     Coordinators that run with --replicas may move the region again later to balance the stores.
     """
     from nokv.operator.health import region_json

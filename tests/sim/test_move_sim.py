@@ -1,0 +1,32 @@
+"""Losses at each stage of a move in simulated clusters, and planted bugs that must be found."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.cluster.moves import CASES, MOVE_MUTANTS, MoveSim
+from tests.sim.seeds import first_found
+from tests.sim.values import Violation
+
+SEEDS = 1_000
+FOUND_AS = {"voter_added_before_removal": "takes no write", "new_leader_ignores_swap": "a swap does not end"}
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "first", [pytest.param(first, marks=pytest.mark.long(ci=first == 0)) for first in range(0, SEEDS, len(CASES))]
+)
+def test_seeds(first: int) -> None:
+    for seed in range(first, first + len(CASES)):
+        try:
+            MoveSim(seed).run()
+        except Violation as violation:
+            pytest.fail(f"{violation}\nreplay: python -m tests.sim moves --seeds {seed}:{seed + 1}")
+
+
+@pytest.mark.long(ci=False)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", MOVE_MUTANTS)
+def test_planted_bugs_are_found(name: str) -> None:
+    found = first_found("moves", name, range(CASES.index(("joint", "zone")), SEEDS, len(CASES)))
+    assert FOUND_AS[name] in found.violation, found
