@@ -135,11 +135,11 @@ async def test_keys_that_expire_late_stay(steps):
     assert await command(steps, "EXISTS " + " ".join(map(str, range(300, 600)))) == 300
 
 
-async def test_writing_a_key_again_after_its_removal_is_no_further_use(steps):
-    await one_each_second(steps, "SET a 1", "GET a", "SET b 1")
-    for _ in range(9):
-        assert await evict(steps, "allkeys-lfu", 1) == "a"
-        await command(steps, "SET b 1")
+async def test_an_evicted_key_comes_back_without_its_count_of_uses(steps):
+    await command(steps, "SET b 1", *["GET b"] * 100)
+    assert await evict(steps, "allkeys-lfu", 1) == ""
+    await command(steps, "SET a 1", "GET a", "SET b 1")
+    assert await evict(steps, "allkeys-lfu", 1) == "a"
 
 
 async def test_the_first_eviction_of_a_large_database_does_not_wait_for_a_whole_lap(steps, monkeypatch):

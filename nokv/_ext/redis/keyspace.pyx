@@ -367,6 +367,14 @@ cdef class UseTable:
         record_key_use(self, digest, now_ms, uses)
         return 0
 
+    def forget_count(self, bytes head_row not None):
+        """Let an evicted key begin as a new one, unless another key has used one of its slots since."""
+        cdef uint64_t digest = digest_of(head_row)
+        cdef uint64_t* first = &self.slots[first_index(digest, self.mask)]
+        cdef uint64_t* second = &self.slots[second_index(digest, self.mask)]
+        if first[0] == second[0]:
+            first[0] = second[0] = new_slot(first[0] >> 8, 0)
+
     def key_ranks(self, list head_rows not None, int64_t now_ms, bint by_count, peer_ranks):
         """Return the rank of each key. It is a number from 0 to 255, and lower ones are evicted first.
 

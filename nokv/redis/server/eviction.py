@@ -139,6 +139,9 @@ class Eviction:
         results = await self.database.run_all([partial(remove, group) for group in groups])
         removed = [victim for result in results for victim in result]
         self.database.state.evicted_keys += len(removed)
+        if (uses := self.database.state.uses) is not None:
+            for victim in removed:
+                uses.forget_count(victim.row)
         return removed
 
     def _remove_key(self, call: Call, victim: Victim, spares_written: bool) -> bool:
