@@ -25,8 +25,8 @@ GROWTH_MAX = 1.5
 NOISE = {"instructions": 2_000_000, "bytes written": 64 << 10, "syncs": 3, "peak memory": 4 << 20}
 """A difference up to this size does not count, because a timer that fires once more can cause it."""
 
-# The checkout comes last in the path, so that each interpreter imports its own NoKV.
-START = "import sys, nokv; sys.path.append(sys.argv[1]); from bench.cost_programs import main; main(sys.argv[2])"
+# Each interpreter imports its own NoKV before it sees the checkout.
+START = "import sys, nokv; sys.path.insert(0, sys.argv[1]); from bench.cost_programs import main; main(sys.argv[2])"
 
 
 def run(command: list[str], program: str, variables: dict[str, str]) -> dict[str, int]:
