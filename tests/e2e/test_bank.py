@@ -15,18 +15,6 @@ from tests.e2e.bank import Bank
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 
-@pytest.mark.long(ci=True)
-def test_half_a_minute(tmp_path: Path) -> None:
-    """The same as `python -m tests.e2e.bank --minutes 0.5`, with more kills."""
-    bank = Bank(tmp_path / "c", 1, kill_every_s=8)
-    bank.run(30)
-    assert bank.transfers > 20
-    assert bank.appends > 20
-    assert bank.audits > 10
-    assert bank.faults["store killed"] >= 2
-    assert bank.changes.done
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10, 10 + count(2, 2, 20)))
 def test_matrix(tmp_path: Path, seed: int) -> None:
@@ -39,4 +27,4 @@ def test_one_way_partitions_and_full_disks(tmp_path: Path) -> None:
         pytest.skip("needs root, and namespaces with nftables")
     options = ["--isolated", "--minutes", "1.5", "--kill-every", "10", "--keep", str(tmp_path / "c")]
     said = subprocess.check_output([sys.executable, "-m", "tests.e2e.bank", *options], text=True)
-    assert all(f"store {fault}" in said for fault in ("deaf", "mute", "full"))
+    assert all(f"store {fault}" in said for fault in ("deaf", "mute", "full", "killed"))

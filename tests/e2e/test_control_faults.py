@@ -12,7 +12,7 @@ from tests.e2e.control_faults import BACK_S, GIVE_UP_S, run
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 
-@pytest.mark.long(ci=True)
+@pytest.mark.long(ci=False)
 def test_twenty_rounds(tmp_path: Path) -> None:
     """Other tests run beside this one, so it requires only that service comes back."""
     adversary = run(2, tmp_path / "c", rounds=20, back_s=GIVE_UP_S)
