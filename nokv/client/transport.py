@@ -108,7 +108,7 @@ class StreamTracer(Protocol):
 
 
 class _Pending:
-    __slots__ = ("deadline", "doubt_s", "future", "parts", "sent", "silence_s", "since", "timer", "write")
+    __slots__ = ("deadline", "doubt_s", "future", "parts", "sent", "silence_s", "since", "timer", "waits")
 
     def __init__(
         self,
@@ -117,14 +117,14 @@ class _Pending:
         deadline: float,
         silence_s: float,
         doubt_s: float,
-        write: bool,
+        waits: bool,
     ) -> None:
         self.future = future
         self.since = since
         self.deadline = deadline
         self.silence_s = silence_s
         self.doubt_s = doubt_s
-        self.write = write
+        self.waits = waits
         self.sent = False
         self.parts: list[bytes] | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -144,6 +144,7 @@ class StoreStream:
     ) -> None:
         self.address = address
         self.messages_sent = 0
+        self.fastest_s = math.inf  # the shortest time that an answer has taken
         self.connected = False
         self.cluster_v3 = False  # the store has said that this format is on
         self.lost = False  # the connection looks alive but is dead, so a new stream needs a new one
@@ -175,12 +176,13 @@ class StoreStream:
         silence_s: float = TIMEOUT_S_MAX * 1e6,
         doubt_s: float = math.inf,
         more: bool = False,
+        waits: bool = False,
     ) -> asyncio.Future[Reply]:
         """Queue a request, set its `request_id`, and return the future of its reply.
 
         The future fails with Silent at the deadline, or when the stream has been silent for `silence_s`. Before
         that, it may fail with Overdue. A caller that cancels it must call `forget`. `more` says that other requests
-        follow in this event-loop iteration.
+        follow in this event-loop iteration, and `waits` that the store may keep this one waiting on purpose.
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
         if self._broken:
@@ -193,7 +195,7 @@ class StoreStream:
         if self._tracer is not None:
             self._tracer.submitted(self.address, group)
         now = self._loop.time()
-        pending = self._waiting[group.request_id] = _Pending(future, now, deadline, silence_s, doubt_s, group.write)
+        pending = self._waiting[group.request_id] = _Pending(future, now, deadline, silence_s, doubt_s, waits)
         due = now + (silence_s if silence_s < doubt_s else doubt_s)
         if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
@@ -206,11 +208,11 @@ class StoreStream:
         return future
 
     def is_stalled(self, silence_s: float) -> bool:
-        """Return True if requests pile up behind a write, and the store has answered nothing for this long."""
+        """Return True if requests pile up, and the store has answered nothing for this long."""
         if len(self._waiting) < 2 or self._heard > (since := self._loop.time() - silence_s):
             return False
         older = itertools.takewhile(lambda pending: pending.since <= since, self._waiting.values())
-        return any(pending.write for pending in older)
+        return any(not pending.waits for pending in older)
 
     def _send_now(self, pending: _Pending, group: RegionCommands) -> bool:
         """Try to send the only pending request at once, as it cannot share a message. Return True if it was sent."""
@@ -420,6 +422,8 @@ class StoreStream:
                     continue
                 results = b"".join(pending.parts)
             del self._waiting[reply.request_id]
+            if self._heard - pending.since < self.fastest_s:
+                self.fastest_s = self._heard - pending.since
             if pending.timer is not None:
                 pending.timer.cancel()
             if not pending.future.done():

@@ -23,8 +23,10 @@ COMMIT_NS = 1_000_000_000
 """They should also be finished within this time, which matters if the followers are slower than the leader."""
 MEASURE_NS = 400_000_000
 """The speed of the store is averaged over about this time."""
-REQUEST_BYTES = 1024
+REQUEST_BYTES = 2048
 """The cost of a write is its size, plus this much for the request or for each transaction step in it."""
+KEY_BYTES = 64
+"""Each key of a plain write adds this much."""
 ROOM_BYTES_MIN = 256 << 10
 ROOM_BYTES_FIRST = 1 << 20
 ROOM_BYTES_MAX = 64 << 20
@@ -197,4 +199,6 @@ class WriteBacklog:
 
 
 def _cost(request: KvRequest) -> int:
-    return len(request.commands) + (REQUEST_BYTES if request.step is None else REQUEST_BYTES * (request.count or 1))
+    if request.step is None:
+        return len(request.commands) + REQUEST_BYTES + KEY_BYTES * request.count
+    return len(request.commands) + REQUEST_BYTES * (request.count or 1)

@@ -31,8 +31,7 @@ async def offer(db, prefixes, count, per_s):
         await asyncio.sleep(number / per_s)
         pairs = {b"%s %d" % (prefix, number): VALUE for prefix in prefixes}
         try:
-            # Calls with different deadlines do not share a request.
-            await db.put_many(pairs, timeout_s=5 + number % 4 / 8)
+            await db.put_many(pairs, timeout_s=5)
         except Overloaded:
             return {}
         return pairs
@@ -43,10 +42,11 @@ async def offer(db, prefixes, count, per_s):
     return sum(map(bool, written))
 
 
-def test_a_burst_that_fits_into_its_timeout_succeeds():
+def test_a_burst_that_fits_into_its_timeout_succeeds(monkeypatch):
     async def script(stage):
         db = await stage.client()
         assert await offer(db, [A], 38, 1000) == 38
+        monkeypatch.undo()
         await db.put(A, b"later")
         assert not db.backend.sender.throttles
 
@@ -64,5 +64,27 @@ def test_lasting_overload_is_refused_in_the_client_while_the_store_keeps_working
         acknowledged = await load
         assert 8 / WRITE_S < acknowledged < 200
         assert db.backend.stats["attempts"] < 1.5 * acknowledged
+
+    play(script)
+
+
+def test_too_many_reads_wait_in_the_client():
+    async def script(stage):
+        db, store, loop = await stage.client(), stage.leader().node.store, asyncio.get_running_loop()
+        then, submit, free_s = db.at(await db.timestamp()), store.submit, loop.time() + 0.4
+
+        def submit_slowly(*request):
+            nonlocal free_s
+            free_s = max(free_s, loop.time()) + 0.04
+            loop.call_at(free_s, submit, *request)
+
+        async def read(number):
+            await asyncio.sleep(number / 75)
+            return await then.get(A, timeout_s=2)
+
+        store.submit = submit_slowly
+        outcomes = await asyncio.gather(*map(read, range(450)), return_exceptions=True)
+        assert outcomes[-150:].count(None) > 40
+        assert {type(one) for one in outcomes[-150:]} == {type(None), Overloaded}
 
     play(script)

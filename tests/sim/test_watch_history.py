@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from nokv.client.txn.holds import Hold
 from nokv.coordinator import safepoint
 from nokv.errors import FellBehind, PreconditionFailed
 from tests.sim.cluster.stage import play
@@ -52,6 +53,8 @@ def test_only_the_watched_keys_keep_their_changes(event, monkeypatch):
                 assert [pair async for pair in then.scan(prefix=key)] == [(key, change.value)]
             with pytest.raises(PreconditionFailed, match="too old"):
                 await db.at(position).get(watched[0][1].upper())
+            with pytest.raises(PreconditionFailed, match="too old"):  # only the first key of this range is watched
+                await db.backend.expiries(watched[0][1], b"1", Hold(position), db.backend.deadlines.deadline(None))
             with pytest.raises(FellBehind):
                 await anext(db.watch(prefix=key.upper(), family=family, after=position))
         swept = [peer for store in sim.stores for peer in store.hosted() if peer.region.contains(watched[0][1])]

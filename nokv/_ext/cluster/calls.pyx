@@ -96,7 +96,7 @@ def read_call(kind, find, list keys not None, double deadline):
 
 
 cpdef bint may_share_deadline(double deadline, double other, double now) noexcept:
-    """Return True if a call may share a request whose deadline is `other`: they differ by at most 50 ms and 5 % of what is left."""
+    """Return True if a call may share a wave whose deadline is `other`: they differ by at most 50 ms and 5 % of what is left."""
     cdef double apart_s = deadline - other if deadline > other else other - deadline
     return apart_s <= 0.05 and apart_s <= 0.05 * (deadline - now)
 
@@ -137,6 +137,7 @@ cdef class Request:
     cdef readonly object kind, route
     cdef readonly bint write
     cdef readonly double deadline
+    cdef double latest              # the latest deadline of a call
     cdef int code
     cdef Py_ssize_t size
     cdef bint spans
@@ -145,11 +146,13 @@ cdef class Request:
     def __cinit__(self, Call first not None):
         self.calls, self.kind, self.code, self.route = [first], first.kind, first.code, first.route
         self.write, self.spans = first.code >= WRITE, first.key_regions is not None
-        self.deadline, self.size = first.deadline, first.size
+        self.deadline, self.latest, self.size = first.deadline, first.deadline, first.size
 
     cdef bint add(self, Call call, double now) except -1:
         """Add a call of the same kind, and return False if it does not fit."""
-        if not may_share_deadline(call.deadline, self.deadline, now):
+        # The request gets the earliest deadline, which may cost a call half a second and a tenth of its time.
+        cdef double latest = max(self.latest, call.deadline)
+        if latest - min(self.deadline, call.deadline) > min(0.5, 0.1 * (latest - now)):
             return False
         if self.code == WRITE:
             if self.keys is None:
@@ -159,6 +162,7 @@ cdef class Request:
             self.keys.add(call.command[0])
         self.calls.append(call)
         self.size += call.size
+        self.latest = latest
         self.deadline = min(self.deadline, call.deadline)
         if call.key_regions is not None:
             self.spans = True

@@ -64,8 +64,8 @@ class Sender:
         self.cache = RouteCache()
         self.followers = FollowerReads(pool, deadlines.randrange)
         self.succession = Succession(pool, self.cache, self.group)
-        self.throttles: dict[str, Throttle] = {}
-        """The throttles of the stores that are behind, by their addresses."""
+        self.throttles: dict[tuple[str, bool], Throttle] = {}
+        """The throttles of the stores that are behind, by the address and by whether they are for writes."""
         self._seen_ts = 0
         self._locator = Locator(self.cache, control, deadlines, stats)
         self._next_voter: dict[int, int] = {}  # region id -> the candidate to try next while no leader is known
@@ -219,31 +219,36 @@ class Sender:
             group.answer_bytes_max = answer_bytes_max
         if read_ts and not write:
             group.passing = tuple(self.resolver.passing(read_ts))
-        throttle = self.throttles.get(address) if write else None
-        if write and throttle is None and self.pool.stream(address).is_stalled(STALLED_S):
-            throttle = self.throttles[address] = Throttle(address)
-        if throttle is None or is_exempt(commands):
+        throttle = self.throttles.get((address, write))
+        if throttle is None and self.pool.stream(address).is_stalled(STALLED_S):
+            throttle = self._slow_down(address, write=write)
+        if throttle is None or waits_s or (is_exempt(commands) if write else group.passing):
             return await self._exchange(route, address, group, deadline, more=more, waits_s=waits_s)
         return await self._exchange_in_turn(throttle, route, address, group, deadline)
+
+    def _slow_down(self, address: str, *, write: bool) -> Throttle:
+        if (address, write) not in self.throttles:
+            self.throttles[address, write] = Throttle(address, write=write)
+        return self.throttles[address, write]
 
     async def _exchange_in_turn(
         self, throttle: Throttle, route: Route, address: str, group: RegionCommands, deadline: float
     ) -> Reply:
-        """Like `_exchange`, for a write to a store that is behind."""
+        """Like `_exchange`, for a store that is behind."""
         region, size = route.region, len(group.commands)
         was_held = await throttle.enter(size, deadline)
         try:
             self.deadlines.check_open()
             known = self.cache.find(region.start_key) if was_held else route
             if known is None or known.leader != route.leader:
-                for other in route.addresses.values():  # the next leader must not get all held writes at once
-                    self.throttles.setdefault(other, Throttle(other))
+                for other in route.addresses.values():  # the next leader must not get all held requests at once
+                    self._slow_down(other, write=group.write)
                 raise Again(Unavailable(f"the route of region {region.region_id} has changed"), at_once=True)
             group.deadline_ms = timeout_ms(self.deadlines.left(deadline))
             return await self._exchange(route, address, group, deadline, more=True, throttle=throttle)
         finally:
-            if not throttle.is_needed and self.throttles.get(address) is throttle:
-                del self.throttles[address]
+            if not throttle.is_needed and self.throttles.get((address, group.write)) is throttle:
+                del self.throttles[address, group.write]
             throttle.leave(size)
 
     async def _exchange(
@@ -260,14 +265,16 @@ class Sender:
         """Send the request of `attempt` to the store at `address`, and learn from the outcome."""
         region, store_id, write, size = route.region, group.store_id, group.write, len(group.commands)
         self.stats["attempts"] += 1
-        stream = self.pool.stream(address)
+        stream, sent_s = self.pool.stream(address), 0.0 if throttle is None else self.deadlines.now()
         try:
             if write:
                 future = stream.submit(group, deadline=deadline, doubt_s=WRITE_DOUBT_S, more=more)
             else:
                 silence_s = self._silence_s.get(region.region_id, SILENCE_S) + waits_s
                 doubt_s = READ_DOUBT_S + waits_s if region.region_id in self._silence_s else math.inf
-                future = stream.submit(group, deadline=deadline, silence_s=silence_s, doubt_s=doubt_s, more=more)
+                future = stream.submit(
+                    group, deadline=deadline, silence_s=silence_s, doubt_s=doubt_s, more=more, waits=waits_s > 0
+                )
         except Busy as error:
             raise Again(error) from None
         try:
@@ -305,9 +312,9 @@ class Sender:
         if not stream.cluster_v3 and not write:
             raise _without_v3(address)
         if throttle is not None and (reply.waited_ms or not reply.error):
-            throttle.answered(size, reply.waited_ms)
-        elif reply.waited_ms >= BEHIND_MS and address not in self.throttles:
-            self.throttles[address] = Throttle(address, reply.waited_ms)
+            throttle.answered(size, reply.waited_ms / 1000, self.deadlines.now() - sent_s - stream.fastest_s)
+        elif reply.waited_ms >= BEHIND_MS:
+            self._slow_down(address, write=True)
         if reply.error and (refusal := error_of(reply)):
             if reply.waited_ms and refusal.kind == kv_pb2.REGION_ERROR_BUSY:
                 raise Again(overloaded(address))

@@ -21,8 +21,12 @@ __all__ = ["NOT_SENT", "Waves"]
 
 WAIT_S = 0.01
 """A wave holds back the next one for at most this long, because one of its calls may be waiting for a lock."""
-THROTTLED_WAIT_S = 0.05
-"""The same time for a store that is behind, which gains more from fewer and larger requests."""
+WAIT_S_MAX = 0.5
+"""That time grows up to this limit while answers are slow or missing, which gives the store fewer requests."""
+SLOW_S = 0.05
+"""An answer is slow if it takes this much longer than the network explains."""
+NETWORK_S_MAX = 0.2
+"""The fastest answer of a lane is taken for the delay of the network, up to this limit."""
 LINGER_S = 0.005
 """Maximum time for which an unlocking step waits to join the next wave. It waits only if calls come this often."""
 RIDE_S = 0.1
@@ -33,7 +37,7 @@ _FOLLOWER_READ = CallKind.FOLLOWER_READ  # faster to look up
 
 
 class _Lane:
-    __slots__ = ("answered_s", "busy", "due", "queue", "running", "sent_s", "timer", "under_way")
+    __slots__ = ("answered_s", "busy", "due", "fastest_s", "queue", "running", "sent_s", "timer", "under_way", "wait_s")
 
     def __init__(self) -> None:
         self.queue: list[Call] = []
@@ -44,6 +48,16 @@ class _Lane:
         self.busy = False  # the last call of a caller began less than LINGER_S after an answer
         self.due = False  # the next wave leaves at the end of this iteration
         self.timer: asyncio.TimerHandle | None = None
+        self.fastest_s = NETWORK_S_MAX
+        self.wait_s = WAIT_S
+
+    def ended(self, began_s: float, now_s: float) -> None:
+        """Note the end of a request. `wait_s` rises step by step and falls at once, so a lock hardly changes it."""
+        self.running, self.answered_s, took_s = self.running - 1, now_s, now_s - began_s
+        if took_s < self.fastest_s:
+            self.fastest_s = took_s
+        queued_s = took_s - self.fastest_s
+        self.wait_s = min(queued_s, 2 * self.wait_s, WAIT_S_MAX) if queued_s > SLOW_S else WAIT_S
 
 
 class Waves:
@@ -95,8 +109,7 @@ class Waves:
                 waits, until_s = lane.busy and not lane.running, now + LINGER_S
             else:
                 lane.busy = now - lane.answered_s < LINGER_S
-                wait_s = THROTTLED_WAIT_S if call.lane[0] in self._sender.throttles else WAIT_S
-                waits, until_s = bool(lane.under_way), lane.sent_s + wait_s
+                waits, until_s = bool(lane.under_way), lane.sent_s + lane.wait_s
             if not waits or len(lane.queue) >= CALLS_MAX:
                 self._flush_soon(lane)
             elif lane.timer is None:
@@ -150,8 +163,10 @@ class Waves:
         if not calls:
             return
         loop = asyncio.get_running_loop()
+        if lane.running > 1 and lane.answered_s < lane.sent_s and loop.time() - lane.answered_s > SLOW_S:
+            lane.wait_s = min(2 * lane.wait_s, WAIT_S_MAX)
         lane.sent_s, lane.under_way = loop.time(), set()
-        if calls[0].lane[0] in self._sender.throttles:
+        if calls[0].lane in self._sender.throttles:
             requests = [request for part in _exempt_and_others(calls) for request in requests_of(part, lane.sent_s)]
         else:
             requests = requests_of(calls, lane.sent_s)
@@ -163,12 +178,13 @@ class Waves:
     async def _run(self, lane: _Lane, request: Request, *, more: bool) -> None:
         results: list[Any] = []
         lane.running += 1
+        began_s = lane.sent_s
         try:
             results = await self._attempt(request, more)
         except Again as again:
             results = self._after(request, again)
         except NoKVError as error:
-            is_final = isinstance(error, Overloaded) and request.kind is CallKind.WRITE
+            is_final = isinstance(error, Overloaded) and request.kind <= CallKind.WRITE
             results = [copy(error) for _ in request.calls] if is_final else request.failed(error)
         except Exception as error:  # a bug must not leave the callers waiting forever
             results = [error] * len(request.calls)
@@ -186,7 +202,7 @@ class Waves:
             assert task is not None
             self._running.pop(task, None)
             lane.under_way.discard(task)
-            lane.running, lane.answered_s = lane.running - 1, self._deadlines.now()
+            lane.ended(began_s, self._deadlines.now())
             if lane.queue and not lane.under_way:
                 self._flush_soon(lane)  # after the callers that were just woken have added their next calls
 
