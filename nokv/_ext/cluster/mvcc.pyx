@@ -104,7 +104,8 @@ def split_versioned_key(bytes encoded not None):
     if PyBytes_GET_SIZE(encoded) < KEY_GROUP + 1 + TIMESTAMP_BYTES:
         raise Corruption(f"not a versioned key: {encoded[:64].hex()}")
     cdef Py_ssize_t n = PyBytes_GET_SIZE(encoded) - TIMESTAMP_BYTES
-    return decode_key(encoded[:n]), get_timestamp(<const uint8_t*>PyBytes_AS_STRING(encoded) + n)
+    cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(encoded)
+    return _decoded_key(data, n), get_timestamp(data + n)
 
 
 # -- records ----------------------------------------------------------------------------------------------------------

@@ -9,8 +9,9 @@ with the offset and the field. Encoding a value that the format cannot hold rais
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from cpython.object cimport Py_TYPE
-from cpython.ref cimport PyObject, Py_XDECREF
+from cpython.long cimport PyLong_AsLongAndOverflow
+from cpython.object cimport Py_TYPE, PyTypeObject
+from cpython.ref cimport PyObject, Py_INCREF, Py_XDECREF
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
@@ -25,12 +26,25 @@ from nokv.errors import Corruption
 
 cdef extern from "Python.h":
     int _PyBytes_Resize(PyObject** bytes, Py_ssize_t size) except -1
+    object PyType_GenericAlloc(PyTypeObject* cls, Py_ssize_t items)
+
+cdef extern from "structmember.h":
+    """#define nokv_slot_offset(descriptor) (((PyMemberDescrObject*)(descriptor))->d_member->offset)"""
+    Py_ssize_t slot_offset "nokv_slot_offset"(object descriptor) noexcept
+
+cdef enum:                      # the fields of an Entry
+    ENTRY_TERM, ENTRY_INDEX, ENTRY_KIND, ENTRY_DATA, ENTRY_FIELDS
+
+cdef enum:                      # the fields of a Message
+    MESSAGE_TYPE, MESSAGE_TO, MESSAGE_SENDER, MESSAGE_TERM, MESSAGE_LOG_TERM, MESSAGE_INDEX, MESSAGE_ENTRIES, MESSAGE_COMMIT
+    MESSAGE_VOTE, MESSAGE_SNAPSHOT, MESSAGE_REJECT, MESSAGE_REJECT_HINT, MESSAGE_CONTEXT, MESSAGE_RESPONSES, MESSAGE_FIELDS
 
 cdef enum:
     VERSION = 1
     BATCH_HEADER = 12           # version, 3 zero bytes, crc32c of the rest, count
     PAYLOAD_MAX = 67108864      # 64 MiB: one message batch or one log record
     DATA_MAX = 33554432         # 32 MiB: one entry, one snapshot's data
+    ENTRY_HEADER_MAX = 32       # three varints and the kind fit into this
     CONTEXT_MAX = 65536
     MEMBERS_MAX = 1024          # in each list of a ConfState
     MESSAGES_MAX = 131072       # in one batch
@@ -107,10 +121,11 @@ cdef class Out:
         take_reference(self.object)
         return 0
 
-    cdef int room(self, size_t n) except -1:
+    cdef inline int room(self, size_t n) except -1:
+        return 0 if self.capacity - self.used >= n else self.grow(n)
+
+    cdef int grow(self, size_t n) except -1:
         cdef size_t wanted
-        if self.capacity - self.used >= n:
-            return 0
         if n > self.limit or self.used + n > self.limit:
             raise ValueError("raft codec: the batch is too large")
         wanted = self.used + n
@@ -151,12 +166,20 @@ cdef inline int put_number(Out out, uint64_t value) except -1:
     return 0
 
 
-cdef int put_data(Out out, object data, size_t limit, str field) except -1:
+cdef int refuse_data(object data, size_t limit, str field) except -1:
     if type(data) is not bytes:
         raise ValueError(f"raft codec: {field} must be bytes, not {type(data).__name__}")
-    cdef size_t size = <size_t>PyBytes_GET_SIZE(data)
-    if size > limit:
-        raise ValueError(f"raft codec: {field} has {size} bytes, at most {limit} fit")
+    raise ValueError(f"raft codec: {field} has {len(data)} bytes, at most {limit} fit")
+
+
+cdef inline Py_ssize_t data_size(object data, size_t limit, str field) except -1:
+    if type(data) is not bytes or <size_t>PyBytes_GET_SIZE(data) > limit:
+        return refuse_data(data, limit, field)
+    return PyBytes_GET_SIZE(data)
+
+
+cdef int put_data(Out out, object data, size_t limit, str field) except -1:
+    cdef size_t size = data_size(data, limit, field)
     out.room(VARINT_SIZE_MAX + size)
     out.used += put_varint(out.data + out.used, size)
     memcpy(out.data + out.used, PyBytes_AS_STRING(data), size)
@@ -172,18 +195,40 @@ cdef inline int number_of(object member) except -1:
     return <int>value
 
 
-cdef uint64_t numeric(object value, str field) except? 18446744073709551615:
+cdef inline uint64_t numeric(object value, str field) except? 18446744073709551615:
+    """Convert the usual number without a `try`, which would cost more than the conversion."""
+    cdef int overflow
+    cdef long number = PyLong_AsLongAndOverflow(value, &overflow) if type(value) is int else -1
+    return <uint64_t>number if number >= 0 else unusual_numeric(value, field)
+
+
+cdef uint64_t unusual_numeric(object value, str field) except? 18446744073709551615:
     try:
         return value
     except (OverflowError, TypeError):
         raise ValueError(f"raft codec: {field} is {value!r}, not a number of 64 bits") from None
 
 
-cdef int put_entry(Out out, object entry) except -1:
-    put_number(out, numeric(entry.term, "entry.term"))
-    put_number(out, numeric(entry.index, "entry.index"))
-    put_byte(out, number_of(entry.kind))
-    put_data(out, entry.data, DATA_MAX, "entry.data")
+cdef int put_entries(Out out, _Slotted fields, object entries) except -1:
+    cdef uint64_t term, index
+    cdef size_t size
+    cdef int kind
+    cdef uint8_t* at
+    put_number(out, <uint64_t>len(entries))
+    for entry in entries:
+        term = numeric(fields.get(entry, ENTRY_TERM), "entry.term")
+        index = numeric(fields.get(entry, ENTRY_INDEX), "entry.index")
+        kind = number_of(fields.get(entry, ENTRY_KIND))
+        data = fields.get(entry, ENTRY_DATA)
+        size = data_size(data, DATA_MAX, "entry.data")
+        out.room(ENTRY_HEADER_MAX + size)
+        at = out.data + out.used
+        at += put_varint(at, term)
+        at += put_varint(at, index)
+        at[0] = <uint8_t>kind
+        at += 1 + put_varint(at + 1, size)
+        memcpy(at, PyBytes_AS_STRING(data), size)
+        out.used = <size_t>(at - out.data) + size
     return 0
 
 
@@ -281,25 +326,42 @@ cdef class Input:
 
 @cython.final
 cdef class _Slotted:
-    """Creates instances of a dataclass by filling their slots, which saves a Python call of `__init__` for each message and entry."""
+    """Reads and fills the slots of a dataclass by their position.
 
-    cdef object cls, allocate
-    cdef list slots
+    Looking up each attribute by its name, or calling `__init__`, would take longer than all the rest of the codec."""
 
-    def __cinit__(self, cls):
-        self.cls, self.allocate, self.slots = cls, cls.__new__, [getattr(cls, name) for name in cls.__slots__]
-        for slot in self.slots:
-            if not isinstance(slot, MemberDescriptorType):
+    cdef type cls
+    cdef tuple names
+    cdef Py_ssize_t[<int>MESSAGE_FIELDS] offsets
+
+    def __cinit__(self, type cls not None, int count):
+        self.cls, self.names = cls, tuple(cls.__slots__)
+        if len(self.names) != count or count > MESSAGE_FIELDS:
+            raise TypeError(f"{cls.__name__} has {len(self.names)} fields, not {count}")
+        for at, name in enumerate(self.names):
+            slot = getattr(cls, name)
+            if not isinstance(slot, MemberDescriptorType) or slot.__objclass__ is not cls:
                 raise TypeError(f"{slot!r} is not a slot of {cls.__name__}")
+            self.offsets[at] = slot_offset(slot)
 
-    cdef object new(self, tuple values):
-        if len(values) != len(self.slots):
-            raise TypeError(f"{self.cls.__name__} has {len(self.slots)} fields, not {len(values)}")
-        made = self.allocate(self.cls)
-        for at in range(len(values)):
-            slot = self.slots[at]
-            Py_TYPE(slot).tp_descr_set(slot, made, values[at])
-        return made
+    cdef inline PyObject** slot(self, object item, int field) noexcept:
+        return <PyObject**>(<char*><PyObject*>item + self.offsets[field])
+
+    cdef inline object get(self, object item, int field):
+        if Py_TYPE(item) == <PyTypeObject*>self.cls and self.slot(item, field)[0] != NULL:
+            return <object>self.slot(item, field)[0]
+        return self.get_by_name(item, field)
+
+    cdef object get_by_name(self, object item, int field):
+        return getattr(item, self.names[field])
+
+    cdef inline object new(self):
+        """Return an instance with empty slots. The caller fills each of them once."""
+        return PyType_GenericAlloc(<PyTypeObject*>self.cls, 0)
+
+    cdef inline void fill(self, object item, int field, object value) noexcept:
+        Py_INCREF(value)
+        self.slot(item, field)[0] = <PyObject*>value
 
 
 cdef class RaftCodec:
@@ -315,8 +377,8 @@ cdef class RaftCodec:
     def __init__(
         self, *, message, entry, snapshot, metadata, conf_state, hard_state, tuple message_types, tuple entry_kinds
     ):
-        self.message_class = _Slotted(message)
-        self.entry_class = _Slotted(entry)
+        self.message_class = _Slotted(message, MESSAGE_FIELDS)
+        self.entry_class = _Slotted(entry, ENTRY_FIELDS)
         self.snapshot_class = snapshot
         self.metadata_class = metadata
         self.conf_state_class = conf_state
@@ -330,55 +392,54 @@ cdef class RaftCodec:
         cdef Out out = Out()
         cdef Py_ssize_t entries = 0
         cdef int flags, kind
+        cdef _Slotted fields = self.message_class
         if len(messages) > MESSAGES_MAX:
             raise ValueError(f"raft codec: {len(messages)} messages, at most {MESSAGES_MAX} in one batch")
-        out.limit = min(bytes_max, <size_t>PAYLOAD_MAX) + 2 * VARINT_SIZE_MAX
+        out.limit = min(bytes_max, <size_t>PAYLOAD_MAX) + ENTRY_HEADER_MAX
         out.start(448 if len(messages) == 1 else 128 * len(messages) + 64)
         out.used = BATCH_HEADER
         for group_id, message in messages:
-            kind = number_of(message.type)
+            kind = number_of(fields.get(message, MESSAGE_TYPE))
             if kind >= len(self.message_types) or self.message_types[kind] is None:
                 raise ValueError(f"raft codec: {message.type!r} does not travel between processes")
-            if message.responses:
+            if fields.get(message, MESSAGE_RESPONSES):
                 raise ValueError("raft codec: responses do not travel between processes")
             flags = 0
-            if message.reject:
+            if fields.get(message, MESSAGE_REJECT):
                 flags |= FLAG_REJECT
-            if message.entries:
+            if fields.get(message, MESSAGE_ENTRIES):
                 flags |= FLAG_ENTRIES
-            if message.snapshot is not None:
+            if fields.get(message, MESSAGE_SNAPSHOT) is not None:
                 flags |= FLAG_SNAPSHOT
-            if message.context:
+            if fields.get(message, MESSAGE_CONTEXT):
                 flags |= FLAG_CONTEXT
-            if message.reject_hint:
+            if fields.get(message, MESSAGE_REJECT_HINT):
                 flags |= FLAG_REJECT_HINT
-            if message.vote:
+            if fields.get(message, MESSAGE_VOTE):
                 flags |= FLAG_VOTE
             put_byte(out, kind)
             put_byte(out, flags)
             put_number(out, numeric(group_id, "group_id"))
-            put_number(out, numeric(message.to, "message.to"))
-            put_number(out, numeric(message.sender, "message.sender"))
-            put_number(out, numeric(message.term, "message.term"))
-            put_number(out, numeric(message.log_term, "message.log_term"))
-            put_number(out, numeric(message.index, "message.index"))
-            put_number(out, numeric(message.commit, "message.commit"))
+            put_number(out, numeric(fields.get(message, MESSAGE_TO), "message.to"))
+            put_number(out, numeric(fields.get(message, MESSAGE_SENDER), "message.sender"))
+            put_number(out, numeric(fields.get(message, MESSAGE_TERM), "message.term"))
+            put_number(out, numeric(fields.get(message, MESSAGE_LOG_TERM), "message.log_term"))
+            put_number(out, numeric(fields.get(message, MESSAGE_INDEX), "message.index"))
+            put_number(out, numeric(fields.get(message, MESSAGE_COMMIT), "message.commit"))
             if flags & FLAG_REJECT_HINT:
-                put_number(out, numeric(message.reject_hint, "message.reject_hint"))
+                put_number(out, numeric(fields.get(message, MESSAGE_REJECT_HINT), "message.reject_hint"))
             if flags & FLAG_VOTE:
-                put_number(out, numeric(message.vote, "message.vote"))
+                put_number(out, numeric(fields.get(message, MESSAGE_VOTE), "message.vote"))
             if flags & FLAG_CONTEXT:
-                put_data(out, message.context, CONTEXT_MAX, "message.context")
+                put_data(out, fields.get(message, MESSAGE_CONTEXT), CONTEXT_MAX, "message.context")
             if flags & FLAG_SNAPSHOT:
                 put_metadata(out, message.snapshot.metadata)
                 put_data(out, message.snapshot.data, DATA_MAX, "snapshot.data")
             if flags & FLAG_ENTRIES:
-                entries += len(message.entries)
+                entries += len(fields.get(message, MESSAGE_ENTRIES))
                 if entries > ENTRIES_MAX:
                     raise ValueError(f"raft codec: more than {ENTRIES_MAX} entries in one batch")
-                put_number(out, <uint64_t>len(message.entries))
-                for entry in message.entries:
-                    put_entry(out, entry)
+                put_entries(out, self.entry_class, fields.get(message, MESSAGE_ENTRIES))
         if out.used > min(bytes_max, <size_t>PAYLOAD_MAX):
             raise ValueError(f"raft codec: {out.used} bytes, at most {min(bytes_max, <size_t>PAYLOAD_MAX)} in one batch")
         put_fixed32(out.data, VERSION)
@@ -440,24 +501,32 @@ cdef class RaftCodec:
         cdef list entries = []
         if flags & FLAG_ENTRIES:
             entries = self._entries(source, entries_total)
-        return group_id, self.message_class.new((
+        cdef tuple values = (
             message_type, to, sender, term, log_term, index, entries, commit, vote, snapshot,
             bool(flags & FLAG_REJECT), reject_hint, context, [],
-        ))
+        )
+        message = self.message_class.new()
+        for i in range(<uint64_t>MESSAGE_FIELDS):
+            self.message_class.fill(message, <int>i, values[i])
+        return group_id, message
 
     cdef list _entries(self, Input source, uint64_t* total):
         cdef uint64_t n = source.count(ENTRIES_MAX - total[0], 4, "entry count")
         cdef uint64_t i
         cdef int kind
         cdef list found = []
+        cdef _Slotted fields = self.entry_class
         total[0] += n
         for i in range(n):
-            term = source.number("entry.term")
-            index = source.number("entry.index")
+            entry = fields.new()
+            fields.fill(entry, ENTRY_TERM, source.number("entry.term"))
+            fields.fill(entry, ENTRY_INDEX, source.number("entry.index"))
             kind = source.byte("entry.kind")
             if kind >= len(self.entry_kinds) or self.entry_kinds[kind] is None:
                 raise source.error(f"entry.kind {kind}")
-            found.append(self.entry_class.new((term, index, self.entry_kinds[kind], source.data(DATA_MAX, "entry.data"))))
+            fields.fill(entry, ENTRY_KIND, self.entry_kinds[kind])
+            fields.fill(entry, ENTRY_DATA, source.data(DATA_MAX, "entry.data"))
+            found.append(entry)
         return found
 
     cdef object _metadata(self, Input source):
@@ -501,7 +570,7 @@ cdef class RaftCodec:
             first = i
             target = 0
             while i < n and i - first < ENTRIES_MAX and (i == first or target < RECORD_TARGET):
-                target += <size_t>len(entries[i].data) + 32
+                target += <size_t>len(self.entry_class.get(entries[i], ENTRY_DATA)) + ENTRY_HEADER_MAX
                 i += 1
             out.start(target + 64)
             put_byte(out, VERSION)
@@ -509,9 +578,7 @@ cdef class RaftCodec:
             put_number(out, numeric(group_id, "group_id"))
             if hard_state is not None and i == n:
                 put_hard_state(out, hard_state)
-            put_number(out, <uint64_t>(i - first))
-            for entry in entries[first:i]:
-                put_entry(out, entry)
+            put_entries(out, self.entry_class, entries[first:i])
             records.append((TYPE_ENTRIES, out.finish()))
         return records
 

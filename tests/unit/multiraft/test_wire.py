@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
@@ -268,6 +269,18 @@ def test_unknown_version_is_refused() -> None:
 def test_what_the_format_cannot_hold_is_refused(message: Message) -> None:
     with pytest.raises(ValueError, match="raft codec"):
         encode_messages([(1, message)])
+
+
+def test_only_the_exact_classes_are_read_by_the_position_of_their_slots() -> None:
+    def encoded(entry: object) -> bytes:
+        return encode_messages([(1, Message(MessageType.APP, entries=[entry]))])
+
+    entry = Entry(1, 1 << 63, EntryKind.NORMAL, b"data")
+    assert encoded(SimpleNamespace(term=True, index=1 << 63, kind=entry.kind, data=b"data")) == encoded(entry)
+    del entry.index
+    for wrong in (entry, None, b"data"):
+        with pytest.raises(AttributeError):
+            encoded(wrong)
 
 
 def test_many_tiny_entries_cannot_make_us_allocate_without_bound() -> None:
