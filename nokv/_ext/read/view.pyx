@@ -45,7 +45,7 @@ from nokv._ext.sst.pointread cimport find_records, missing_extent
 from nokv._ext.sst.records cimport prefetch_lines
 from nokv._ext.sst.residency cimport EXTENTS_MAX, Extent, is_missing_pages, may_wait, read_clock, wait_for_all
 from nokv._ext.base.ranges cimport RangeList, RangeSource, ranges_written
-from nokv._ext.sst.valuefile cimport read_value
+from nokv._ext.sst.valuefile cimport get_value, read_value
 from nokv._ext.read.version cimport Hint, Version
 
 from nokv._ext.sst.valuefile import request_values
@@ -292,7 +292,9 @@ cdef inline object _result(Store core, View view, int found, int kind, Slice* va
             raise Corruption("a stored value is malformed", found=kind)
         if not found:
             return default
-        return True if default is UNREAD else core.user_value(view, kind, value)
+        if default is UNREAD:
+            return True
+        return get_value(view.version.values, value) if kind_is_reference(kind) else copy_value(value)
     finally:
         release_block(pin)
 

@@ -1,9 +1,9 @@
 """Lets reads run side by side in a free-threaded Python. lock.h explains the engine lock, which all other code holds.
 
 Between `begin_reading` and `end_reading`, no thread runs code that needs the GIL, except other such readers. A reader must
-not call Python code, and must change nothing that they use, except the hints of sst/residency.pyx and a table's count of
-gets. So it handles only the common case, and otherwise leaves the work to the ordinary path. A reader that releases the GIL
-has the lock afterwards.
+not call Python code, and must change nothing that they use, except hints and counters: those of sst/residency.pyx and
+sst/blockcache.pyx, and a table's count of gets. So it handles only the common case, and otherwise leaves the work to the
+ordinary path. A reader that releases the GIL has the lock afterwards.
 """
 
 from libc.stdint cimport uint64_t

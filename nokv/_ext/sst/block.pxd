@@ -14,7 +14,7 @@ zstd block takes the GIL while it does. Never call one while holding a lock that
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
-from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, Home, cache_find
+from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, DecodedFrames, Home, cache_find
 from nokv._ext.base.codec cimport get_fixed32
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_CORRUPT, CURSOR_OK, Slice
@@ -99,6 +99,7 @@ cdef struct TableData:                  # the fields that every get reads come f
     uint64_t dictionary_size
     int64_t error_offset                # of the first damage found, or -1
     const char* error_reason
+    DecodedFrames decoded               # its groups of zstd that are in the cache
 
 cdef struct Entry:
     uint32_t key_size

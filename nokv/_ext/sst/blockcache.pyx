@@ -1,13 +1,23 @@
-"""The block cache for table formats 1 and 2: a list of expanded blocks from newest to oldest, guarded by the GIL.
+"""The block cache: a list of blocks from newest to oldest, guarded by the GIL.
 
-A table has one `Home` for each block, so a lookup is one load and a hit moves nothing. When the cache exceeds its capacity, it
-walks the list from the old end. A block that was used since the last walk gets a second chance, and any other is evicted.
+A block is an expanded block of table format 1 or 2, or a frame of zstd that a get has decoded: a group of format 4, or a value
+of a value file. All other data is read from the page cache. Hash indexes in memory (memoryindex.pxd) share the capacity.
+
+A hit only marks the block's `Home`. When the cache exceeds its capacity, it walks the list from the old end. A block that was
+used since the last walk gets a second chance, and any other is evicted.
+
+A table of format 1 or 2 has a `Home` for each block. Frames are too many for that, so each file has a hash table of those that
+are cached. Scans and compactions neither add nor mark frames. A full cache admits only a random few of the frames that miss.
+A popular one soon gets in, while gets that are spread over far more data seldom pay for a copy and an eviction.
 
 A point read borrows a block and copies the value before it releases the GIL, so it needs no reference count. An evicted block
 is therefore freed only when the next block is added, or by the last cursor that holds it.
 """
 
-from libc.stdlib cimport calloc, free
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdlib cimport calloc, free, malloc
+
+from nokv._ext.runtime.lock cimport is_reading
 
 cdef extern from *:
     """
@@ -17,11 +27,33 @@ cdef extern from *:
         void* volatile piece = malloc(4u << 20);
         free(piece);
     }
+
+    #define nokv_load_relaxed(number) __atomic_load_n(number, __ATOMIC_RELAXED)
+    #define nokv_store_relaxed(number, value) __atomic_store_n(number, value, __ATOMIC_RELAXED)
+    #define nokv_increment(number) ((void)__atomic_add_fetch(number, 1, __ATOMIC_RELAXED))
     """
+    uint64_t nokv_load_relaxed(const uint64_t* number) noexcept nogil
+    void nokv_store_relaxed(uint64_t* number, uint64_t value) noexcept nogil
+    void nokv_increment(uint64_t* number) noexcept nogil
     void nokv_keep_freed_memory() noexcept nogil
 
 cdef enum:
     FIRST_HITS = 8                      # a directory counts as warm if this many first reads find their pages in memory
+    SECOND_CHANCES_MAX = 1024           # for one addition, which would otherwise walk the whole list if all blocks are in use
+    FRAME_BYTES_MAX = 4 << 20           # a frame is copied with the GIL, which takes about a millisecond for this size
+    FRAME_DIVISOR = 8                   # a frame takes at most one in this many bytes of the capacity
+    BUCKETS_PER_FRAME_MAX = 4
+
+cdef uint64_t ADMIT_EVERY = 16          # a full cache admits one in this many frames, on average
+_KNOBS = {"ADMIT_EVERY": <size_t>&ADMIT_EVERY}
+
+cdef struct Frame:                      # its contents follow it
+    CachedBlock block
+    DecodedFrames* owner
+    Home home
+    Frame* next                         # in its bucket
+    uint64_t offset                     # in the file
+    size_t size                         # of the contents
 
 # Until a process has freed a large allocation, glibc returns all freed memory to the system at once, and each page
 # costs a fault when the next blocks need it. Afterwards glibc keeps up to twice that size.
@@ -69,29 +101,50 @@ cdef void leave(CacheData* cache, CachedBlock* block) noexcept nogil:
     cache.used -= block.size
 
 
-cdef CachedBlock* cache_add(CacheData* cache, Home* home, CachedBlock* made) noexcept nogil:
-    cdef CachedBlock* block = home.block
-    nokv_assert_gil()
-    if block != NULL:
-        free(made)
-        return block
-    empty_limbo(cache)
-    made.home = home
-    made.references = 1
-    home.block = made
+cdef void enter(CacheData* cache, Home* home, CachedBlock* block) noexcept nogil:
+    block.home = home
+    block.references = 1
+    home.block = block
     home.touched = False
-    link_newest(cache, made)
-    cache.used += made.size
+    link_newest(cache, block)
+
+
+cdef void evict(CacheData* cache) noexcept nogil:
+    """Move blocks to limbo until the others fit."""
+    cdef CachedBlock* block
+    cdef int chances = SECOND_CHANCES_MAX
     while cache.used > cache.capacity and cache.oldest != NULL:
         block = cache.oldest
-        if block.home.touched:
+        if block.home.touched and chances:
+            chances -= 1
             block.home.touched = False
             unlink(cache, block)
             link_newest(cache, block)
         else:
-            leave(cache, block)         # this may be `made` itself, which the caller can still borrow from limbo
+            leave(cache, block)
+            if block.count == 0:
+                leave_bucket(<Frame*>block)
             block.older = cache.limbo
             cache.limbo = block
+
+
+cdef void cache_reserve(CacheData* cache, size_t size) noexcept nogil:
+    nokv_assert_gil()
+    cache.used += size
+    evict(cache)
+    empty_limbo(cache)
+
+
+# -- blocks of formats 1 and 2 ----------------------------------------------------------------------------------------
+cdef CachedBlock* cache_add(CacheData* cache, Home* home, CachedBlock* made) noexcept nogil:
+    nokv_assert_gil()
+    if home.block != NULL:
+        free(made)
+        return home.block
+    empty_limbo(cache)
+    enter(cache, home, made)
+    cache.used += made.size
+    evict(cache)                        # this may evict `made` itself, which the caller can still borrow from limbo
     return made
 
 
@@ -107,8 +160,131 @@ cdef void cache_forget(CacheData* cache, Home* homes, size_t count) noexcept nog
             release_block(block)
 
 
+# -- frames of zstd ---------------------------------------------------------------------------------------------------
+cdef CachedBlock* find_decoded(CacheData* cache, const DecodedFrames* frames, uint64_t offset, Slice* contents) noexcept nogil:
+    nokv_assert_gil()
+    cdef Frame* frame = find_frame(frames, offset)
+    if frame == NULL:
+        return NULL
+    count_lookup(&cache.hits)
+    if not frame.home.touched:          # Readers that run side by side all store the same value.
+        frame.home.touched = True
+    contents[0] = Slice(<const uint8_t*>(frame + 1), frame.size)
+    return &frame.block
+
+
+cdef bint admits(CacheData* cache, size_t size) noexcept nogil:
+    """Count a miss. If this returns True to a reader, it has changed nothing, and the reader asks again with the engine lock."""
+    cdef uint64_t refusals = nokv_load_relaxed(&cache.refusals_left)
+    cdef bint admitted = size <= FRAME_BYTES_MAX and charge_for(size) <= cache.capacity // FRAME_DIVISOR
+    if admitted and refusals and cache.used + charge_for(size) > cache.capacity:
+        nokv_store_relaxed(&cache.refusals_left, refusals - 1)      # A lost update only shifts the next admission.
+        admitted = False
+    if not (admitted and is_reading()):
+        count_lookup(&cache.misses)
+    return admitted
+
+
+cdef uint8_t* add_decoded(CacheData* cache, DecodedFrames* frames, uint64_t offset, size_t size) noexcept nogil:
+    if find_frame(frames, offset) != NULL:
+        return NULL
+    cache_reserve(cache, charge_for(size))
+    cdef Frame* frame = <Frame*>malloc(sizeof(Frame) + size)
+    if frame == NULL or (frames.count == frames.bucket_count and not rehash(frames, 2 * frames.count + 1)):
+        free(frame)
+        cache.used -= charge_for(size)
+        return NULL
+    frame.block.size, frame.block.count = charge_for(size), 0
+    frame.owner, frame.offset, frame.size = frames, offset, size
+    enter(cache, &frame.home, &frame.block)
+    enter_bucket(frame)
+    frames.count += 1
+    # With a fixed number, a loop of gets could be refused the same frames forever.
+    cache.refusals_left = spread(cache.misses + offset, 2 * ADMIT_EVERY - 1)
+    return <uint8_t*>(frame + 1)
+
+
+cdef void forget_decoded(CacheData* cache, DecodedFrames* frames) noexcept nogil:
+    cdef Frame** buckets = <Frame**>frames.buckets
+    cdef Frame* frame
+    cdef uint32_t i
+    for i in range(frames.bucket_count):
+        while buckets[i] != NULL:
+            frame = buckets[i]
+            buckets[i] = frame.next
+            leave(cache, &frame.block)
+            release_block(&frame.block)
+    free(buckets)
+
+
+cdef inline void count_lookup(uint64_t* counter) noexcept nogil:
+    if is_reading():
+        nokv_increment(counter)
+    else:
+        counter[0] += 1
+
+
+cdef inline size_t charge_for(size_t size) noexcept nogil:
+    """Return the memory that a frame with contents of this size takes, including its share of the hash table."""
+    return sizeof(Frame) + size + BUCKETS_PER_FRAME_MAX * sizeof(void*)
+
+
+cdef inline uint64_t spread(uint64_t number, uint64_t limit) noexcept nogil:
+    """Return a hash of `number` that is below `limit`, which has at most 32 bits."""
+    number *= 0x9E3779B97F4A7C15ULL
+    return ((number ^ number >> 32) * 0x9E3779B97F4A7C15ULL >> 32) * limit >> 32
+
+
+cdef inline Frame** bucket_of(const DecodedFrames* frames, uint64_t offset) noexcept nogil:
+    return <Frame**>frames.buckets + spread(offset, frames.bucket_count)
+
+
+cdef inline Frame* find_frame(const DecodedFrames* frames, uint64_t offset) noexcept nogil:
+    if frames.count == 0:
+        return NULL
+    cdef Frame* frame = bucket_of(frames, offset)[0]
+    while frame != NULL and frame.offset != offset:
+        frame = frame.next
+    return frame
+
+
+cdef void enter_bucket(Frame* frame) noexcept nogil:
+    cdef Frame** bucket = bucket_of(frame.owner, frame.offset)
+    frame.next = bucket[0]
+    bucket[0] = frame
+
+
+cdef void leave_bucket(Frame* frame) noexcept nogil:
+    cdef DecodedFrames* frames = frame.owner
+    cdef Frame** link = bucket_of(frames, frame.offset)
+    while link[0] != frame:
+        link = &link[0].next
+    link[0] = frame.next
+    frames.count -= 1
+    if frames.count < frames.bucket_count // BUCKETS_PER_FRAME_MAX:
+        rehash(frames, frames.bucket_count // 2)
+
+
+cdef bint rehash(DecodedFrames* frames, uint32_t bucket_count) noexcept nogil:
+    """Change the number of buckets. Return False, and keep the old ones, if there is no memory."""
+    cdef Frame** old = <Frame**>frames.buckets
+    cdef Frame* frame
+    cdef uint32_t i, old_count = frames.bucket_count
+    cdef void* buckets = calloc(bucket_count, sizeof(void*))
+    if buckets == NULL:
+        return False
+    frames.buckets, frames.bucket_count = buckets, bucket_count
+    for i in range(old_count):
+        while old[i] != NULL:
+            frame = old[i]
+            old[i] = frame.next
+            enter_bucket(frame)
+    free(old)
+    return True
+
+
 cdef class BlockCache:
-    """Holds up to `capacity_bytes` of expanded blocks, and the dictionaries of open tables. A directory has one."""
+    """Holds up to `capacity_bytes` of decoded data, and the dictionaries of open tables. A directory has one."""
 
     def __cinit__(self, size_t capacity_bytes=32 << 20):
         self.dictionaries = {}
@@ -121,7 +297,7 @@ cdef class BlockCache:
     def __dealloc__(self):
         if self.data == NULL:
             return
-        # the tables are gone, and with them every block but those in limbo
+        # the files are closed, and with them every block but those in limbo
         empty_limbo(self.data)
         release_block(self.data.scratch)
         free(self.data)

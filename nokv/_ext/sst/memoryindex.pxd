@@ -15,6 +15,7 @@ from libc.string cimport memset
 
 from nokv._ext.base.filter cimport filter_hash
 from nokv._ext.sst.block cimport HASHED_DATA_MAX, TableData
+from nokv._ext.sst.blockcache cimport cache_reserve
 from nokv._ext.sst.groups cimport DELTAS_MAX, Group, read_header
 from nokv._ext.sst.records cimport (
     Item,
@@ -41,7 +42,7 @@ cdef inline bint can_index(const TableData* t, uint64_t hash, uint64_t offset) n
         return vacant_slot(t.memory_slots, t.slot_count, hash, slot_for(hash, t.offset_bits, offset)) != NULL
     if t.slots != NULL or t.has_zstd or max(t.data_end, t.entries) >= HASHED_DATA_MAX:
         return False
-    return t.cache.used + 4 * slot_count_for(t.entries) <= t.cache.capacity // CACHE_DIVISOR
+    return t.cache.index_bytes + 4 * slot_count_for(t.entries) <= t.cache.capacity // CACHE_DIVISOR
 
 cdef inline void index_group(TableData* t, uint64_t offset) noexcept nogil:
     """Add the keys of a group that a get has just read, after `can_index`. Damage or a lack of memory only leaves keys out."""
@@ -80,10 +81,12 @@ cdef inline bint create_memory_index(TableData* t) noexcept nogil:
     t.memory_slots = <uint8_t*>calloc(t.slot_count, 4)
     if t.memory_slots == NULL:
         return False
-    t.cache.used += 4 * t.slot_count
+    t.cache.index_bytes += 4 * t.slot_count
+    cache_reserve(t.cache, 4 * t.slot_count)
     return True
 
 cdef inline void free_memory_index(TableData* t) noexcept nogil:
     if t.memory_slots != NULL:
+        t.cache.index_bytes -= 4 * t.slot_count
         t.cache.used -= 4 * t.slot_count
         free(t.memory_slots)

@@ -5,6 +5,8 @@ do. Both ways are only hints: a hit counts if the group's checksum matches and t
 read falls back to a seek, which gives the final answer or reports the damage. So neither the hash index nor the directory needs
 a check before it is used. A table without a hash index gets one in memory if it is read often (memoryindex.pxd).
 
+Decompressing a group of zstd takes most of a read, so the block cache keeps such groups (cachedgroup.pxd).
+
 In formats 1 and 2, a read searches the index and then a block from the block cache.
 
 In a free-threaded Python, several threads run this code at once (runtime/lock.pxd).
@@ -21,7 +23,8 @@ from nokv._ext.base.guard cimport is_lost
 from nokv._ext.base.ranges cimport ranges_cover
 from nokv._ext.runtime.lock cimport is_reading, own_buffer
 from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, IndexEntry, TableData, block_entry, cached_block, entry_key, entry_value, find_in_block
-from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, release_block
+from nokv._ext.sst.blockcache cimport CacheData, CachedBlock, admits, release_block
+from nokv._ext.sst.cachedgroup cimport cache_group, find_cached_group, skip_deltas
 from nokv._ext.sst.groups cimport (
     DELTA_VALUE_ROOM,
     FIELD_KEY_TAIL,
@@ -74,6 +77,7 @@ from nokv._ext.sst.records cimport (
 from nokv._ext.sst.residency cimport CURSOR_NOT_IN_MEMORY, begin_read, block_extent, fetch, fetch_block, is_known, is_missing_pages, wait_for
 from nokv._ext.sst.tablecursor cimport find_block
 from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_FILTER, PART_INDEX, need, nokv_parts, preload
+from nokv._ext.sst.zstd cimport zstd_calls_python
 
 cdef enum:
     SCRATCH_BYTES = 64 << 10            # a larger scratch buffer is kept only until the next read
@@ -139,6 +143,8 @@ cdef inline int get_record(TableData* t, Get* get, uint64_t hash, const Lead* le
     cdef uint8_t[TRAILER_SIZE] trailer
     cdef uint32_t probes = 0
     cdef uint64_t place
+    if t.has_zstd and is_reading() and zstd_calls_python():
+        return CURSOR_NOT_IN_MEMORY     # A reader holds no reference to the table, so it must not let other threads run.
     cdef int status = preload(t, PART_DICTIONARY)
     if status != CURSOR_OK:
         return status
@@ -273,34 +279,17 @@ cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept
     """Return 1 if there is a group at `offset` that holds the record, a negative CursorStatus, or UNDECIDED."""
     cdef Group group
     cdef Record record
-    cdef size_t size, decompressed = 0
-    prefetch_lines(t.base + offset, group_lines(t))
-    cdef int status = CURSOR_OK if is_known(t, offset, GROUP_HEADER_MAX) else wait_for(t, offset, likely_group_bytes(t, offset), 0)
-    if status != CURSOR_OK:
-        return status
-    size = read_header(t, t.base + offset, t.data_end - offset, offset, &group)
-    if size == 0:
-        return UNDECIDED
-    status = fetch(t, offset, size + GROUP_SLACK)
-    if status != CURSOR_OK:
-        return status
-    if size > 64 * GROUP_LINES_MAX:
-        prefetch_lines(t.base + offset, min(size // 64 + 1, <size_t>LONG_GROUP_LINES))
-    if not checksum_matches(t.base + offset, &group):
-        return UNDECIDED
-    if group.flags & GROUP_ZSTD:
-        status = decompressed_size(t, &group, &decompressed)
+    cdef Reader restarts = Reader(NULL, NULL)
+    cdef size_t size = 0, decompressed = 0              # the bytes of the file and of the scratch buffer that are in use
+    cdef int status
+    if not (t.has_zstd and find_cached_group(t, offset, &group, &restarts, &get.pin)):
+        status = read_group(t, offset, &group, &size)
+        if status == CURSOR_OK and group.flags & GROUP_ZSTD:
+            status = decompress_for_get(t, get, &group)
+            decompressed = left(&group.rest)
         if status != CURSOR_OK:
             return status
-        get.pin = scratch_for(t.cache, decompressed + GROUP_SLACK + DELTA_VALUE_ROOM)
-        if get.pin == NULL:
-            return CURSOR_NO_MEMORY
-        get.pin.references += 1         # Without libzstd, other threads run meanwhile, and must take another buffer.
-        status = decompress_group(t, &group, <uint8_t*>(get.pin + 1), decompressed)
-        return_scratch(t.cache, get.pin)
-        if status != CURSOR_OK:
-            return status
-    if not read_first(&group) or not find_in_group(&group, get, &record):
+    if not read_first(&group) or not find_in_group(&group, restarts, get, &record):
         return UNDECIDED
     get.version = record_version(&record)
     get.value = record.stored
@@ -314,7 +303,45 @@ cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept
     return 1 if status == CURSOR_OK else status
 
 
-cdef inline bint find_in_group(Group* g, const Get* get, Record* record) noexcept nogil:
+cdef inline int read_group(TableData* t, uint64_t offset, Group* g, size_t* size) noexcept nogil:
+    """Find and check the group at `offset` of the file. Return a CursorStatus, or UNDECIDED if there is no sound group."""
+    prefetch_lines(t.base + offset, group_lines(t))
+    cdef int status = CURSOR_OK if is_known(t, offset, GROUP_HEADER_MAX) else wait_for(t, offset, likely_group_bytes(t, offset), 0)
+    if status != CURSOR_OK:
+        return status
+    size[0] = read_header(t, t.base + offset, t.data_end - offset, offset, g)
+    if size[0] == 0:
+        return UNDECIDED
+    status = fetch(t, offset, size[0] + GROUP_SLACK)
+    if status != CURSOR_OK:
+        return status
+    if size[0] > 64 * GROUP_LINES_MAX:
+        prefetch_lines(t.base + offset, min(size[0] // 64 + 1, <size_t>LONG_GROUP_LINES))
+    return CURSOR_OK if checksum_matches(t.base + offset, g) else UNDECIDED
+
+
+cdef int decompress_for_get(TableData* t, Get* get, Group* g) noexcept nogil:
+    """Decompress a group into the scratch buffer, and offer it to the block cache. Return a CursorStatus."""
+    cdef Reader frame = g.rest
+    cdef size_t size = 0
+    cdef int status = decompressed_size(t, g, &size)
+    if status != CURSOR_OK:
+        return status
+    cdef bint admitted = admits(t.cache, size)
+    if admitted and is_reading():
+        return CURSOR_NOT_IN_MEMORY     # the caller repeats the get with the engine lock
+    get.pin = scratch_for(t.cache, size + GROUP_SLACK + DELTA_VALUE_ROOM)
+    if get.pin == NULL:
+        return CURSOR_NO_MEMORY
+    get.pin.references += 1             # Without libzstd, other threads run meanwhile, and must take another buffer.
+    status = decompress_group(t, g, <uint8_t*>(get.pin + 1), size)
+    return_scratch(t.cache, get.pin)
+    if status == CURSOR_OK and admitted and not is_lost(frame.pos, left(&frame)):
+        cache_group(t, g)
+    return status
+
+
+cdef inline bint find_in_group(Group* g, Reader restarts, const Get* get, Record* record) noexcept nogil:
     """Return True if the group holds the key's newest version that the reader sees. No key is assembled."""
     cdef Slice key = get.key
     cdef size_t matched = 0             # the length of the prefix that `key` has in common with the current record's key
@@ -326,6 +353,7 @@ cdef inline bint find_in_group(Group* g, const Get* get, Record* record) noexcep
             if record_version(record) >> 8 <= get.sequence:
                 return True
         if g.flags & GROUP_DELTAS:
+            skip_deltas(g, restarts, key, &matched)
             return find_in_deltas(g, get, matched, record)
         if not read_record(&g.rest, record):
             return False

@@ -22,7 +22,7 @@ from nokv._ext.sst.block cimport (
     TableData,
     checksum_holds,
 )
-from nokv._ext.sst.blockcache cimport BlockCache, CachedBlock, cache_forget
+from nokv._ext.sst.blockcache cimport BlockCache, CachedBlock, cache_forget, forget_decoded
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, read_bytes, read_varint, reader
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport (
@@ -147,6 +147,7 @@ cdef class Table:
         ranges_release(self.t.ranges)
         if self.t.homes != NULL:
             cache_forget(self.t.cache, self.t.homes, self.t.blocks)
+        forget_decoded(self.t.cache, &self.t.decoded)
         free_memory_index(&self.t)
         parts_free(&self.t)
         free(self.t.pieces)

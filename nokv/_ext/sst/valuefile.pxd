@@ -8,6 +8,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from nokv._ext.base.buffer cimport Buffer
 from nokv._ext.base.cursor cimport Slice
 from nokv._ext.sst.block cimport PageRun
+from nokv._ext.sst.blockcache cimport BlockCache, DecodedFrames
 from nokv._ext.sst.zstd cimport ZstdCompressor
 
 cdef enum:
@@ -40,6 +41,8 @@ cdef bint read_reference(const Slice* stored, Reference* out) noexcept nogil    
 # Return the user's value after verifying its checksum. `stored` is a reference without an expiry, and `values` holds
 # the value files of the view's Version.
 cdef bytes read_value(dict values, const Slice* stored)
+# Do the same for a get, which keeps values of zstd in the block cache. No block may be borrowed.
+cdef bytes get_value(dict values, const Slice* stored)
 
 cdef class ValueFile:
     cdef const uint8_t[::1] data
@@ -50,6 +53,8 @@ cdef class ValueFile:
     cdef readonly object mapping        # the FileMap, or None
     cdef uint8_t form                   # of the values in it that are not plain
     cdef PageRun* runs                  # NULL if it is not mapped
+    cdef BlockCache cache               # or None
+    cdef DecodedFrames decoded          # its values that are in the cache
     cdef object __weakref__
     cdef _damaged(self, uint64_t offset, str reason, expected=*, found=*)
 

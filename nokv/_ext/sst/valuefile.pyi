@@ -1,6 +1,7 @@
 from collections.abc import Callable, Collection, Iterator
 
 from nokv._ext.base.merge import OwnedCursor
+from nokv._ext.sst.blockcache import BlockCache
 from nokv.env.ports import Buffer, WritableFile
 
 MAGIC: bytes
@@ -16,7 +17,14 @@ class ValueFile:
     mapping: object
     @property
     def compression(self) -> str: ...
-    def __init__(self, buffer: Buffer, path: str, number: int | None = None, size: int | None = None) -> None: ...
+    def __init__(
+        self,
+        buffer: Buffer,
+        path: str,
+        number: int | None = None,
+        size: int | None = None,
+        cache: BlockCache | None = None,
+    ) -> None: ...
     def records(self, *, check: bool = False, start: int = 32) -> Iterator[tuple[int, bytes, int, int, int]]: ...
     def verify(self) -> int: ...
 

@@ -8,7 +8,7 @@ before the manifest names either. Afterwards it never changes. A reader checks t
 the tools that walk the file need a record's own header: `verify`, `nokv blob show` and repair. In version 2 a stored value may
 be compressed, which its reference states. All sizes and checksums are those of stored values.
 
-Threads: a ValueFile is immutable. A ValueSink belongs to one step; its C methods run without the GIL and take it to write.
+Threads: any thread may read a ValueFile. A ValueSink belongs to one step; its C methods run without the GIL and take it to write.
 """
 
 cimport cython
@@ -47,6 +47,7 @@ from nokv._ext.base.lz77 cimport lz77_compress, lz77_decompress
 from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.runtime.ownership cimport disown, disown_buffer, disown_slice
 from nokv._ext.sst.block cimport LZ77_SIZE_MIN
+from nokv._ext.sst.blockcache cimport add_decoded, admits, find_decoded, forget_decoded
 from nokv._ext.sst.residency cimport are_known, forget_faults, mark_known, may_wait, new_runs, notice_evictions, read_clock
 from nokv._ext.sst.zstd cimport load_zstd, zstd_decompress, zstd_raw_size
 
@@ -239,6 +240,25 @@ cdef bytes read_value(dict values, const Slice* stored):
     return value
 
 
+cdef bytes get_value(dict values, const Slice* stored):
+    cdef Reference ref
+    cdef Slice cached
+    cdef uint8_t* room
+    if stored.size == 0 or stored.data[0] != FORM_ZSTD or not read_reference(stored, &ref):
+        return read_value(values, stored)
+    cdef ValueFile file = file_of(values, &ref)
+    if file.cache is None:
+        return read_value(values, stored)
+    if find_decoded(file.cache.data, &file.decoded, ref.offset, &cached) != NULL:
+        return PyBytes_FromStringAndSize(<const char*>cached.data, <Py_ssize_t>cached.size)
+    cdef bytes value = read_value(values, stored)
+    if admits(file.cache.data, len(value)):
+        room = add_decoded(file.cache.data, &file.decoded, ref.offset, len(value))
+        if room != NULL:
+            memcpy(room, PyBytes_AS_STRING(value), len(value))
+    return value
+
+
 def decode_reference(bytes stored not None):
     """Return (file number, offset, stored size, crc) of a reference. Raise Corruption if it is malformed."""
     cdef Slice s
@@ -271,10 +291,11 @@ cdef uint32_t header_crc(uint64_t number, uint64_t offset, const uint8_t* header
 cdef class ValueFile:
     """A mapped value file. If `number` or `size` is given, the file must have that number or size."""
 
-    def __init__(self, buffer, str path not None, number=None, size=None):
+    def __init__(self, buffer, str path not None, number=None, size=None, BlockCache cache=None):
         cdef uint64_t total = len(buffer)
         cdef uint32_t found
         self.path = path
+        self.cache = cache
         if total < FILE_HEADER:
             raise self._damaged(0, "the file is shorter than its header")
         self.data = buffer
@@ -307,6 +328,8 @@ cdef class ValueFile:
             raise self._damaged(min(total, size), "the value file has another size", size, total)
 
     def __dealloc__(self):
+        if self.cache is not None:
+            forget_decoded(self.cache.data, &self.decoded)
         free(self.runs)
 
     @property

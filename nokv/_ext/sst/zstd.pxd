@@ -4,6 +4,7 @@ cimport cython
 from libc.stdint cimport uint8_t, uint64_t
 
 cpdef load_zstd()                       # raises NotSupported
+cdef bint zstd_calls_python() noexcept nogil            # if so, other threads run while a frame is decoded
 
 # Return the size that a frame states, or a number of at least 2^62 if it is malformed or states none.
 cdef uint64_t zstd_raw_size(const uint8_t* frame, size_t size) noexcept nogil

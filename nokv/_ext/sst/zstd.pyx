@@ -85,6 +85,10 @@ cpdef load_zstd():
                            hint="pip install zstandard") from None
 
 
+cdef bint zstd_calls_python() noexcept nogil:
+    return not has_library
+
+
 cdef bint open_library(list names) except -1:
     """Return True if the library is in use now. This calls no Python code, so no other thread runs meanwhile."""
     global has_library

@@ -45,7 +45,7 @@ class LsmOptions(NamedTuple):
     compression: str = "auto"
     upper_compression: str = "lz4"
     zstd_level: int = 1
-    block_cache_bytes: int = 128 << 20  # for decoded blocks of formats 1 and 2, and hash indexes of tiny records
+    block_cache_bytes: int = 128 << 20  # for decoded zstd, blocks of formats 1 and 2, and hash indexes
     table_bytes: int = 32 << 20  # the approximate size of the tables that a compaction writes
     l0_files_trigger: int = 16  # each table costs a get one filter; a lower number causes more rewriting
     level_base_bytes: int = 128 << 20  # the capacity of level 1

@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 from nokv._ext.read.version import Version
+from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile, ValueSink, check_references
 from nokv.engine.compaction.picker import Compaction
@@ -46,7 +47,7 @@ def value_number(name: str) -> int | None:
     return int(stem) if stem != name and len(stem) >= 6 and stem.isascii() and stem.isdigit() else None
 
 
-def open_value_file(files: Files, path: str, meta: ValueFileMeta) -> ValueFile:
+def open_value_file(files: Files, path: str, meta: ValueFileMeta, cache: BlockCache) -> ValueFile:
     """Open a value file and check its header. Raise Corruption if it is missing or does not match `meta`."""
     try:
         data = files.map_file(path)
@@ -54,7 +55,7 @@ def open_value_file(files: Files, path: str, meta: ValueFileMeta) -> ValueFile:
         raise Corruption(
             "a value file that the manifest names is missing", path=path, hint="restore the file; nothing was changed"
         ) from None
-    return ValueFile(data, path, meta.number, meta.size)
+    return ValueFile(data, path, meta.number, meta.size, cache)
 
 
 def _referring(version: Version, files: set[int]) -> Iterator[Table]:
@@ -67,10 +68,11 @@ def _table_bytes(version: Version, files: Iterable[int]) -> int:
 
 
 class ValueFiles:
-    def __init__(self, path: str, files: Files, options: LsmOptions) -> None:
+    def __init__(self, path: str, files: Files, options: LsmOptions, cache: BlockCache) -> None:
         self.path = path
         self.files = files
         self.options = options
+        self.cache = cache
         self.metas: dict[int, ValueFileMeta] = {}
         self.opened: dict[int, ValueFile] = {}
         self.written_bytes = 0
@@ -110,7 +112,7 @@ class ValueFiles:
         known = self.opened.get(meta.number)
         if known is not None and known.size == meta.size:
             return known
-        return open_value_file(self.files, self._path(meta.number), meta)
+        return open_value_file(self.files, self._path(meta.number), meta, self.cache)
 
     def settle(self, edit: VersionEdit, tables: Iterable[Table]) -> dict[int, ValueFile]:
         """Return the open files after `edit`, and add to it the removal of files that none of `tables` refers to.

@@ -91,7 +91,7 @@ class VersionSet:
         self.read_only = read_only
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
         self.table_format = self.options.table_format or FORMAT_VERSION  # of flushes and compactions
-        self.values = ValueFiles(path, files, self.options)
+        self.values = ValueFiles(path, files, self.options, self.cache)
         self._runner: CompactionRunner | None = None
         self.current = Version([[] for _ in range(self.options.levels_max)])
         self.families: dict[str, int] = {"plain": 0}

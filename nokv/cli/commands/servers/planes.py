@@ -491,7 +491,7 @@ async def _coordinator(
     "--cache-mib",
     type=click.IntRange(1, 1 << 24),
     show_default="the engine's",
-    help="Size of the block cache, in MiB. Tables of formats 3 and 4 use at most an eighth of it.",
+    help="Size of the block cache, in MiB. Without zstd, tables of formats 3 and 4 use at most an eighth of it.",
 )
 @click.option(
     "--write-buffer-mib",

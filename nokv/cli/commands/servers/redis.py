@@ -71,7 +71,7 @@ SUBCOMMANDS = {
     type=click.IntRange(1),
     default=128,
     show_default=True,
-    help="Size of a directory's block cache, in MiB. Tables written after release 0.2.0 use at most an eighth.",
+    help="Size of a directory's block cache, in MiB. Without zstd, table formats 3 and 4 use at most an eighth.",
 )
 @click.option(
     "--maxmemory",
