@@ -17,3 +17,4 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--shapes", default=SHAPES, help="Comma-separated data sets, each as RECORDSxBYTES-json or -random."
     )
     group.addoption("--cgroup", default="", help="A cgroup with a memory limit, for gets of a store that exceeds it.")
+    group.addoption("--entries", type=int, default=50_000, help="The number of entries in a trial of a hot path.")

@@ -1,37 +1,73 @@
-"""Runs the benchmarks of the five compiled hot paths (test_hot_paths.py), and prints their table.
+"""Measures the five compiled hot paths beside their rivals (hot_path_trials.py), in processor time and in instructions.
 
 python -m bench.hot_paths --publish              # also writes the table into the manual
-python -m bench.hot_paths --benchmark-autosave   # other options go to pytest, whose output goes to stderr
-python -m bench.hot_paths --benchmark-compare
+python -m bench.hot_paths -k Raft --entries=9000 # other options go to pytest, whose output goes to stderr
+python -m bench.hot_paths --benchmark-autosave   # before a change; afterwards: --benchmark-compare
+
+The instructions are left out if valgrind is not installed.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import gc
 import json
+import os
+import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from typing import Any
 
+from bench.hot_path_trials import OURS, prepare
+from bench.instructions import VALGRIND, InstructionClock, counting
 from bench.manual import ROOT, machine, markdown, publish
 
+WARMING_ENTRIES = 200
 
-def table(run: dict[str, Any]) -> str:
-    """Format the JSON report of pytest-benchmark. A row needs the results of both sides."""
-    paths: dict[str, dict[int, dict[bool, float]]] = {}
-    for result in run["benchmarks"]:
-        info = result["extra_info"]
-        sides = paths.setdefault(info["path"], {}).setdefault(info["entries"], {})
-        sides[info["compiled"]] = result["stats"]["median"] * 1e9 / info["entries"]
-    rows = [
-        [path, f"{size:,}", f"{ns[True]:,.0f}", f"{ns[False]:,.0f}", f"{ns[False] / ns[True]:.1f}"]
-        for path, sizes in paths.items()
-        for size, ns in sizes.items()
-        if len(ns) == 2
-    ]
-    return markdown(["path", "entries", "compiled, ns", "model, ns", "model / compiled"], rows) + f"\n\n{machine()}"
+Case = dict[str, Any]
+"""The `path`, the `side` and the number of `entries` of a trial."""
+
+
+def print_counts() -> None:
+    """Read cases from stdin, and print their instructions for one entry. This runs under valgrind."""
+    cases, clock, counts = json.load(sys.stdin), InstructionClock(), []
+    gc.disable()
+    with contextlib.ExitStack() as stack:
+        for case in cases:  # The first run imports modules.
+            prepare(case["path"], case["side"], WARMING_ENTRIES, stack).work()
+            stack.close()
+        trials = [prepare(**case, stack=stack) for case in cases]
+        with counting():
+            for case, trial in zip(cases, trials, strict=True):
+                began = clock()
+                trial.work()
+                counts.append((clock() - began) / case["entries"])
+    print(json.dumps(counts))
+
+
+def count_instructions(cases: list[Case], folder: str) -> list[float]:
+    command = [*VALGRIND, sys.executable, "-c", "from bench.hot_paths import print_counts; print_counts()"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"}
+    return json.loads(subprocess.check_output(command, input=json.dumps(cases), cwd=folder, env=environment, text=True))
+
+
+def table(cases: list[Case], costs: dict[str, list[float]]) -> str:
+    """Format a row for each rival. `costs` has the cost of each case, for each unit."""
+    ours = {case["path"]: at for at, case in enumerate(cases) if case["side"] == OURS}
+    header = ["path", "rival"]
+    header += [f"{column}, {unit}" for unit in costs for column in (OURS, "rival", f"rival / {OURS}")]
+    rows = []
+    for at, case in enumerate(cases):
+        if case["side"] != OURS and case["path"] in ours:
+            row = [case["path"], case["side"]]
+            for figures in costs.values():
+                own, rival = figures[ours[case["path"]]], figures[at]
+                row += [f"{own:,.0f}", f"{rival:,.0f}", f"{rival / own:.2f}"]
+            rows.append(row)
+    return f"{markdown(header, rows)}\n\n{machine()}"
 
 
 def main() -> int:
@@ -44,7 +80,12 @@ def main() -> int:
         command += [*for_pytest, f"--benchmark-json={report}"]
         if status := subprocess.call(command, cwd=ROOT, stdout=sys.stderr):
             return status
-        text = table(json.loads(report.read_text()))
+        results = json.loads(report.read_text())["benchmarks"]
+        cases = [result["extra_info"] for result in results]
+        costs = {"ns": [result["stats"]["median"] * 1e9 / result["extra_info"]["entries"] for result in results]}
+        if shutil.which("valgrind"):
+            costs["instructions"] = count_instructions(cases, folder)
+    text = table(cases, costs)
     print(text)
     if arguments.publish:
         publish("hot-paths", text)
