@@ -18,8 +18,8 @@ from nokv.backup.cluster import ClusterReader
 from nokv.engine.keyversions import write_origin
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
-from nokv.transfer.digest import ContentDigest, lasting_digest
-from nokv.transfer.directory import DirectoryRows
+from nokv.transfer.bulk import StageProgress
+from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 
 __all__ = ["ClusterCopy", "check_collapse", "collapse", "copy_cluster"]
 
@@ -58,15 +58,18 @@ def collapse(
     timeout_s: float = 30.0,
     tls_dir: str | None = None,
     say: Callable[[str], None] = lambda _line: None,
+    progress: StageProgress | None = None,
 ) -> ClusterCopy:
     """Copy the cluster into `workdir`, and return when that is a complete and durable database.
 
-    `at` selects a timestamp of the last ten minutes instead of the present. `timeout_s` bounds each read. Raises
+    `at` selects a timestamp that the cluster keeps instead of the present. `timeout_s` bounds each read. Raises
     PreconditionFailed if `workdir` is not empty. An error or an interrupt leaves nothing behind.
     """
     with building(workdir, OsFiles()) as partial:
         write_origin(OsFiles(), partial, time.time_ns() // 1000)  # the cluster's versions must not match
-        return copy_cluster(coordinators, partial, at=at, timeout_s=timeout_s, tls_dir=tls_dir, say=say)
+        return copy_cluster(
+            coordinators, partial, at=at, timeout_s=timeout_s, tls_dir=tls_dir, say=say, progress=progress
+        )
 
 
 def copy_cluster(
@@ -77,33 +80,39 @@ def copy_cluster(
     timeout_s: float,
     tls_dir: str | None,
     say: Callable[[str], None],
+    progress: StageProgress | None = None,
 ) -> ClusterCopy:
     """Copy the cluster into `directory`, which holds no database yet."""
     lasting = ContentDigest()
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
-        cluster.estimate_bytes()
+        total = 0 if progress is None else cluster.estimate_bytes()
         names = {number: name for name, number in cluster.families.items()}
 
         def rows() -> Iterator[FamilyRow]:
             last_said = time.monotonic()
             for number, page in cluster.pages():
                 lasting.add([(key, value) for key, value, expiry in page if expiry is None], names[number])
-                if time.monotonic() - last_said >= SAY_EVERY_S:
+                if progress is not None:
+                    progress("copying", cluster.seen.bytes, total)
+                elif time.monotonic() - last_said >= SAY_EVERY_S:
                     last_said = time.monotonic()
                     say(f"{cluster.seen.keys:,} keys, {cluster.seen.bytes >> 20:,} MiB")
                 yield from ((number, *row) for row in page)
 
         write_database(OsFiles(), directory, cluster.families, rows())
         seen, left_out = cluster.seen, tuple(cluster.left_out())
-    _read_back(directory, lasting)
+    _read_back(directory, lasting, progress)
     return ClusterCopy(cluster.timestamp, seen.digest, seen.keys, seen.bytes, left_out)
 
 
-def _read_back(directory: str, expected: ContentDigest) -> None:
+def _read_back(directory: str, expected: ContentDigest, progress: StageProgress | None) -> None:
     """Raise Corruption unless the directory holds the expected values. Those that expire are not compared."""
+    found = ContentDigest()
     with nokv.open(directory, read_only=True) as db:
-        found = lasting_digest(DirectoryRows(db))
+        for _ in found.add_directory(db, db.families(), ALL_EXPIRED_MS):
+            if progress is not None:
+                progress("reading back", found.bytes, expected.bytes)
     if found.digest != expected.digest:
         raise Corruption(
             "the copy differs from what the cluster sent", path=directory, expected=expected.digest, found=found.digest

@@ -7,13 +7,13 @@ it for a directory, and `cluster.py` for a cluster, etcd and TiKV.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Self
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["BulkRows", "Pair", "StageProgress", "is_full"]
+__all__ = ["BulkRows", "Pair", "StageProgress", "is_full", "pages_of"]
 
 Pair = tuple[bytes, bytes]
 StageProgress = Callable[[str, int, int], None]
@@ -26,6 +26,19 @@ PAGE_BYTES = 1 << 20
 def is_full(rows: int, value_bytes: int) -> bool:
     """Return True if a page of a scan should end. The byte limit keeps only a few large values in memory at a time."""
     return rows >= PAGE_ROWS or value_bytes >= PAGE_BYTES
+
+
+def pages_of(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
+    page: list[Pair] = []
+    size = 0
+    for pair in pairs:
+        page.append(pair)
+        size += len(pair[1])
+        if is_full(len(page), size):
+            yield page
+            page, size = [], 0
+    if page:
+        yield page
 
 
 class BulkRows(ABC):

@@ -6,7 +6,7 @@ See docs/internals/formats/region_digest.md.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import pack_pairs_for_digest
@@ -14,9 +14,8 @@ from nokv.mvcc.walks import walks
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
-    from nokv.transfer.bulk import BulkRows
 
-__all__ = ["ALL_EXPIRED_MS", "ContentDigest", "lasting_digest"]
+__all__ = ["ALL_EXPIRED_MS", "ContentDigest"]
 
 ALL_EXPIRED_MS = (1 << 64) - 1
 """A time by which every value with a time to live has expired."""
@@ -75,11 +74,3 @@ class ContentDigest:
         for name, family in sorted((name.encode(), family.digest) for name, family in self._families.items()):
             state.update(b"\xff" * 4 + pack_pairs_for_digest([(name, family.encode())]))
         return f"sha256:{state.hexdigest()}"
-
-
-def lasting_digest(store: BulkRows, without: Sequence[str] = ()) -> ContentDigest:
-    """Return the digest of all families except `without`. Values that expire are left out, so it does not change."""
-    found = ContentDigest()
-    for name in ("plain", *(name for name in store.families() if name not in without)):
-        found.add_all((row[:2] for row in store.family(name).rows() if row[2] is None), name)
-    return found

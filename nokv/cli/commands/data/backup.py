@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import os
-import sys
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import asdict
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, note, output_option, quoted, size_text, table
+from nokv.cli.progress import ProgressLine
 from nokv.cli.target import Target, at_option, cluster_options, current_tls_dir, open_target, target_options
 from nokv.errors import UsageError
 
@@ -47,30 +45,16 @@ def backup() -> None:
     """Create and manage backups. A repository is a directory, or s3://, gs:// or az://BUCKET/PATH."""
 
 
-@contextmanager
-def _reporting() -> Iterator[dict[str, Any]]:
-    """Yield the arguments `say` and `progress`: a bar on a terminal, and a line for each file elsewhere."""
-    if not sys.stderr.isatty():
-        yield {"say": note}
-        return
-    began = time.monotonic()
+def _reporting(line: ProgressLine, label: str) -> dict[str, Any]:
+    """Return the arguments `say` and `progress`: a bar on a terminal, and a line for each file elsewhere."""
+    if not line.shown:
+        return {"say": note}
 
-    def progress(done: int, total: int) -> None:
-        rate, part = max(done, 1) / max(time.monotonic() - began, 1e-3), done / max(total, 1)
-        left = f"{(total - done) / rate:,.0f} s left"
-        sys.stderr.write(
-            f"\r[{'#' * int(part * 20):<20}] {part:4.0%} {size_text(done)}, {size_text(rate)}/s, {left}\x1b[K"
-        )
-        sys.stderr.flush()
+    def say(text: str) -> None:
+        if not text.endswith(" bytes"):  # the bar replaces the lines about single files
+            line.say(text)
 
-    def say(line: str) -> None:
-        if not line.endswith(" bytes"):  # the bar replaces the lines about single files
-            note(line)
-
-    try:
-        yield {"say": say, "progress": progress}
-    finally:
-        sys.stderr.write("\r\x1b[K")
+    return {"say": say, "progress": partial(line.update, label)}
 
 
 @click.command()
@@ -111,8 +95,8 @@ def create(
         raise UsageError("a backup holds all families", hint="leave --family out")
     if timestamp is not None and target.workdir is not None:
         raise UsageError("--at is for a cluster")
-    with _reporting() as options:
-        options |= {"full": full, "source": source, "must_exist": must_exist}
+    with ProgressLine() as line:
+        options = _reporting(line, "backing up") | {"full": full, "source": source, "must_exist": must_exist}
         if target.workdir is None:
             done = create_from_cluster(
                 target.coordinators, repository, at=timestamp or 0, tls_dir=current_tls_dir(), **options
@@ -189,7 +173,8 @@ def verify(repository: str, backup_id: str | None, output: str) -> int:
     """
     from nokv.backup.restore import verify as read_all
 
-    payload = asdict(read_all(repository, backup_id))
+    with ProgressLine() as line:
+        payload = asdict(read_all(repository, backup_id, progress=partial(line.update, "verifying")))
 
     def human(p: dict[str, Any]) -> str:
         lines = [f"whole      {name}" for name in p["whole"]]
@@ -268,7 +253,8 @@ def restore(
             from nokv.env.whole import make_private_directory
 
             make_private_directory(directory)
-    with _reporting() as options:
+    with ProgressLine() as line:
+        options = _reporting(line, "reading") | {"stages": line.update}
         restored = read_back(
             storage, first, backup_id, source=source, at=timestamp, bump_revision=bump_revision, **options
         )
@@ -345,15 +331,18 @@ def digest(target: Target, timestamp: int | None, output: str) -> None:
 
     Equal contents have equal digests, in a directory and in a cluster.
     """
+    from nokv.transfer.bulk import pages_of
     from nokv.transfer.digest import ContentDigest
 
     found = ContentDigest()
     if timestamp is not None and target.workdir is not None:
         raise UsageError("--at is for a cluster")
-    with open_target(target, write=False, timeout_s=30.0, at=timestamp or 0) as db:
-        others = db.families() if target.family is None else []
-        found.add_all(db.pairs())
-        for name in others:
-            found.add_all(db.family(name).pairs(), name)
+    with open_target(target, write=False, timeout_s=30.0, at=timestamp or 0) as db, ProgressLine() as line:
+        families = {"plain": db} | {name: db.family(name) for name in (db.families() if target.family is None else [])}
+        total = sum(rows.estimate_bytes() for rows in families.values()) if line.shown else 0
+        for name, rows in families.items():
+            for page in pages_of(rows.pairs()):
+                found.add(page, name)
+                line.update("reading", found.bytes, total)
     payload = {"digest": found.digest, "keys": found.keys, "bytes": found.bytes}
     emit("digest", payload, output, lambda _: f"{found.digest}  {counted(found.keys, 'key')}")

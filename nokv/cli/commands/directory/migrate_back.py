@@ -7,6 +7,7 @@ import click
 from nokv.cli.commands.directory.migrate import failpoints, lines
 from nokv.cli.confirm import ask_name, name_of
 from nokv.cli.output import emit, note, output_option
+from nokv.cli.progress import ProgressLine
 from nokv.cli.target import (
     at_option,
     cluster_options,
@@ -72,7 +73,11 @@ def collapse(
             lambda p: f"would copy the cluster as of {p['timestamp']} into {p['workdir']}",
         )
         return
-    copied = copy(coordinators, workdir, at=timestamp or 0, tls_dir=current_tls_dir(), say=note)
+    with ProgressLine() as line:
+        progress = line.update if line.shown else None
+        copied = copy(
+            coordinators, workdir, at=timestamp or 0, tls_dir=current_tls_dir(), say=line.say, progress=progress
+        )
     done = {"workdir": workdir, **copied.as_dict()}
     emit("migrate-collapse", done, output, lambda p: lines(p, "workdir", "timestamp", "keys", "bytes", "digest"))
     for sentence in copied.left_out:
