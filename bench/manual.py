@@ -66,6 +66,7 @@ EXCERPTS = {
     "scale-out": Excerpt("scale-out"),
     "ceiling": Excerpt("scale-out", table="by calculation"),
     "growth": Excerpt("growth", columns=r"regions|stores with replicas|puts per second|ratio"),
+    "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
     "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis"),
     "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
 }

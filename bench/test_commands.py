@@ -10,6 +10,7 @@ ROOT = Path(__file__).resolve().parents[1]
 COMMANDS = {path.stem for path in ROOT.glob("bench/*.py") if '\nif __name__ == "__main__":' in path.read_text()}
 LEFT_OUT = {
     "compare": "its exit status depends on its figures",
+    "large_cluster": "it has a stage of its own",
     "load": "its exit status depends on its figures",
     "manual": "it rewrites the manual, and tests/test_docs.py covers it",
     "overload": "it needs root",
