@@ -22,6 +22,7 @@ from typing import Any, Protocol
 from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2
 
+from nokv._ext.cluster.calls import timeout_ms
 from nokv._ext.cluster.protowire import RegionCommands, RegionReply, decode_response, encode_request
 from nokv.client.routing.routes import Route
 from nokv.client.routing.timestamp_stream import TimestampStream
@@ -60,6 +61,7 @@ LAST_READ = "nokv-last-read"
 CONNECT_TIMEOUT_S = 1.0
 HEDGE_S = 0.25  # after this much silence of a coordinator, the others are asked too
 TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure
+QUEUED_S = 0.01  # after this time in the queue, the timeout that a request tells the store is corrected
 HANGS_S = 0.5  # a store that has answered nothing for this long may have lost its regions to others
 IDLE_S = 20.0  # after this much silence a connection may have been dropped without notice
 
@@ -366,7 +368,7 @@ class StoreStream:
         """Remove and return the groups for the next message. A group that is too large for one becomes an upload."""
         groups: list[RegionCommands] = []
         queue, self._queue = self._queue, []
-        size = 0
+        size, now = 0, self._loop.time()
         for at, group in enumerate(queue):
             commands = len(group.commands)
             size += commands
@@ -377,6 +379,8 @@ class StoreStream:
             if pending is None:
                 continue
             pending.sent = True
+            if now - pending.since > QUEUED_S:
+                group.deadline_ms = min(group.deadline_ms, timeout_ms(pending.deadline - now))
             if commands > WHOLE_BYTES:
                 body = group.commands
                 group.commands = b""

@@ -49,11 +49,11 @@ class _Waiting(NamedTuple):
     resume: Callable[[NoKVError | None], None]
 
     def is_hopeless(self, now_ns: int) -> bool:
-        """Return True if its caller has gone, or half of its time. The other half is for the commit, or for a retry."""
+        """Return True if its caller has gone, or if it has used half of its time and has too little left to commit."""
         request = self.request
         if request.outlet is not None and request.outlet.has_given_up(request):
             return True
-        return now_ns - self.since_ns >= request.deadline_ns - now_ns
+        return request.deadline_ns - now_ns <= min(now_ns - self.since_ns, COMMIT_NS)
 
 
 class WriteBacklog:

@@ -27,6 +27,10 @@ SLOW_S = 0.05
 """An answer is slow if it takes this much longer than the network explains."""
 NETWORK_S_MAX = 0.2
 """The fastest answer of a lane is taken for the delay of the network, up to this limit."""
+THROTTLED_BYTES = 32 << 10
+"""The size of a request to a store that is behind. It is small, because every client may have one under way."""
+STEP_BYTES = 2048
+"""A transaction step costs a store as much as a value of this size."""
 LINGER_S = 0.005
 """Maximum time for which an unlocking step waits to join the next wave. It waits only if calls come this often."""
 RIDE_S = 0.1
@@ -167,7 +171,7 @@ class Waves:
             lane.wait_s = min(2 * lane.wait_s, WAIT_S_MAX)
         lane.sent_s, lane.under_way = loop.time(), set()
         if calls[0].lane in self._sender.throttles:
-            requests = [request for part in _exempt_and_others(calls) for request in requests_of(part, lane.sent_s)]
+            requests = [request for part in _throttled_parts(calls) for request in requests_of(part, lane.sent_s)]
         else:
             requests = requests_of(calls, lane.sent_s)
         for request in requests:
@@ -234,11 +238,18 @@ class Waves:
         ]
 
 
-def _exempt_and_others(calls: list[Call]) -> tuple[list[Call], list[Call]]:
-    """Separate the steps that finish transactions, because they must not share a request that is held back."""
+def _throttled_parts(calls: list[Call]) -> list[list[Call]]:
+    """Divide a wave into small parts. The steps that finish transactions get their own, which is not held back."""
     exempt: list[Call] = []
-    others: list[Call] = []
+    parts, room = [exempt], 0
     for call in calls:
-        is_one_step = call.kind is CallKind.STEP and not call.key_regions
-        (exempt if is_one_step and is_exempt(call.command[1]) else others).append(call)
-    return exempt, others
+        is_step = call.kind is CallKind.STEP
+        if is_step and not call.key_regions and is_exempt(call.command[1]):
+            exempt.append(call)
+            continue
+        if room <= 0:
+            parts.append([])
+            room = THROTTLED_BYTES
+        parts[-1].append(call)
+        room -= call.size + (STEP_BYTES if is_step else 0)
+    return parts

@@ -76,6 +76,13 @@ def test_a_write_is_refused_after_half_of_its_time_or_when_its_caller_has_gone(s
     assert store.refused == [cancelled, late, patient]
 
 
+def test_a_write_with_a_long_timeout_waits_until_a_second_is_left(store):
+    store.write(10 * FIT)
+    last = store.write(ticks=50)
+    store.run(45, finishes=1)
+    assert store.refused == [last] and last.waited_ms == 4000
+
+
 def test_clients_take_turns_and_keep_their_order(store):
     store.write(100, outlet=Outbox())
     other = store.write(outlet=Outbox())
