@@ -24,6 +24,7 @@ from typing import Any
 from bench.hot_path_trials import OURS, prepare
 from bench.instructions import VALGRIND, InstructionClock, counting
 from bench.manual import ROOT, machine, markdown, publish
+from nokv.engine.background import reclaim
 
 WARMING_ENTRIES = 200
 
@@ -35,6 +36,7 @@ def print_counts() -> None:
     """Read cases from stdin, and print their instructions for one entry. This runs under valgrind."""
     cases, clock, counts = json.load(sys.stdin), InstructionClock(), []
     gc.disable()
+    reclaim.TICK_S = 3600.0  # The periodic surveys of idle stores would be charged to whichever trial is running.
     with contextlib.ExitStack() as stack:
         for case in cases:  # The first run imports modules.
             prepare(case["path"], case["side"], WARMING_ENTRIES, stack).work()
