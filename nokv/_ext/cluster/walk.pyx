@@ -1,4 +1,4 @@
-"""Passes over all records of a key range, for a promotion: their sizes, their checksum, and the input of a digest.
+"""Passes over all records of a key range: their sizes, their expiry times, their checksum, and the input of a digest.
 
 A pass reads one page, without the GIL and past the block cache. docs/internals/formats/region_digest.md defines the results.
 """
@@ -10,7 +10,7 @@ from libc.stdlib cimport free
 from libc.string cimport memcmp
 
 from nokv._ext.base.buffer cimport Buffer, append
-from nokv._ext.base.codec cimport get_fixed32, put_fixed64
+from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed64
 from nokv._ext.base.cursor cimport (
     CURSOR_OK, TRAILER_SIZE, Cursor, Slice, compare_bytes, kind_expires, kind_is_reference, live_value, read_expiry, read_trailer,
 )
@@ -90,6 +90,33 @@ cdef class Walk:
                     with gil:
                         found.append((self.key.data[:self.key.size], size))
         return found
+
+    def expiring(self, uint64_t rows_max, uint64_t found_max):
+        """Return (key, expires_at_ms) for the records that expire. The page also ends at one of these numbers."""
+        cdef Buffer out = Buffer(NULL, 0, 0)
+        cdef uint8_t[16] head           # the expiry and the size of the key
+        cdef uint64_t rows = 0, count = 0
+        cdef size_t at = 0, end
+        cdef list found = []
+        try:
+            with nogil:
+                while self._next():
+                    if self.expires_ms:
+                        put_fixed64(head, self.expires_ms)
+                        put_fixed64(head + 8, self.key.size)
+                        if not (append(&out, head, sizeof(head)) and append(&out, self.key.data, self.key.size)):
+                            raise MemoryError()
+                        count += 1
+                    rows += 1
+                    if rows == rows_max or count == found_max:
+                        self.bytes_max = 0
+            while at < out.size:
+                end = at + sizeof(head) + get_fixed64(out.data + at + 8)
+                found.append((out.data[at + sizeof(head):end], get_fixed64(out.data + at)))
+                at = end
+            return found
+        finally:
+            free(out.data)
 
     def packed(self):
         """Return the records as `pack_pairs_for_digest` does, and their number."""

@@ -15,7 +15,8 @@ from nokv.timestamps import physical_ms
 
 __all__ = ["RegionDigest", "region_digest"]
 
-_PAGE_BYTES = 4 << 20
+_PAGE_BYTES = 128 << 10
+"""A page is read under the GIL, for which the store's event loop waits."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,19 +5,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import TS_MAX, encode_key, split_versioned_key, write_extras
+from nokv._ext.cluster.walk import Walk
 from nokv.mvcc import FAMILY_WRITE
 from nokv.raftstore.kv.views import promoted_data
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
-    from nokv.mvcc.promoted import PromotedData
+    from nokv.engine.handles import Snapshot
     from nokv.mvcc.view import ReadView
 
 __all__ = ["expiries"]
 
 ROWS_MAX = 50_000
-"""Maximum number of records that one call reads of each kind, promoted and written."""
+"""Maximum number of records that one call reads of each promoted family, and of the commit records."""
 FOUND_MAX = 5_000
+READ_BYTES_MAX = 32 << 20
 
 Found = list[tuple[bytes, int]]
 
@@ -31,28 +33,25 @@ def expiries(db: DB, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
     with db.snapshot() as snapshot:
         promoted: Found = []
         if db._expiring:
-            promoted, high = _promoted(promoted_data(snapshot), low, high)
+            promoted, high = _promoted(db, snapshot, low, high)
         written, rewritten, high = _written(snapshot, low, high, ts)
     kept = [one for one in promoted if (not high or one[0] < high) and encode_key(one[0]) not in rewritten]
     return kept + written, high
 
 
-def _promoted(data: PromotedData, low: bytes, high: bytes) -> tuple[Found, bytes]:
+def _promoted(db: DB, snapshot: Snapshot, low: bytes, high: bytes) -> tuple[Found, bytes]:
     """Like `expiries`, for the values from before the promotion, even if they have been replaced since."""
     found: Found = []
-    looked_at = 0
-    for segment in data.segments(low, high):
-        if segment.space is None:
+    for segment in promoted_data(snapshot).segments(low, high):
+        if (space := segment.space) is None:
             continue
-        with data.family(segment.space).iterator(*segment.engine_range()) as rows:
-            there = rows.seek_first()
-            while there:
-                if looked_at == ROWS_MAX or len(found) == FOUND_MAX:
-                    return found, segment.space.wrap(rows.key)
-                if (at_ms := rows.expires_at_ms) is not None:
-                    found.append((segment.space.wrap(rows.key), at_ms))
-                looked_at += 1
-                there = rows.next()
+        if len(found) == FOUND_MAX:
+            return found, segment.low
+        start, end = segment.engine_range()
+        walk = Walk(db, snapshot.sequence, space.id, start, end, bytes_max=READ_BYTES_MAX, expired_ms=db._expired_ms())
+        found += [(space.wrap(key), at_ms) for key, at_ms in walk.expiring(ROWS_MAX, FOUND_MAX - len(found))]
+        if walk.next_key is not None:
+            return found, space.wrap(walk.next_key)
     return found, high
 
 
