@@ -48,7 +48,7 @@ from nokv.raftstore.options import StoreOptions
 from nokv.region import PeerRole, Region
 from nokv.rpc.regions import region_from_pb
 
-CALL_PAUSE_S = 0.02
+CALL_PAUSE_S = 0.05
 PROBE_PAUSE_S = 0.05
 POLL_S = 0.5
 STUCK_S = 300.0

@@ -147,7 +147,14 @@ def _check_possible(route: Route, candidates: dict[int, Candidate], request: Rep
 class Repair:
     """One repair command. It gives up if no region finishes for `wait_s`. `say` gets a line for each one that does."""
 
-    def __init__(self, witness: Witness, goal: Goal, wait_s: float, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        witness: Witness,
+        goal: Goal,
+        wait_s: float,
+        say: Callable[[str], None],
+        advance: Callable[[int, int], None] = lambda _done, _total: None,
+    ) -> None:
         if goal.leaving and goal.leaving == goal.successor:
             raise UsageError(
                 f"store {goal.leaving} cannot replace itself",
@@ -157,6 +164,7 @@ class Repair:
         self._goal = goal
         self._wait_s = wait_s
         self._say = say
+        self._advance = advance  # gets the numbers of finished regions and of all
         self._request = RepairRequest(goal.replicas, goal.successor)
         self._sent: tuple[int, RepairRequest] | None = None  # the era of the lease, and the request that it has
         self._renew_at = 0.0
@@ -250,6 +258,7 @@ class Repair:
             self._repaired.append(region.region_id)
             stores = ", ".join(map(str, sorted(peer.store_id for peer in voters_of(region))))
             self._say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
+        self._advance(len(self._repaired), len(self._repaired) + len(pending))
 
     async def _read_regions(self, state: ClusterState) -> str:
         """Read from each region as a client would. Return the first failure, or "".

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_option
+from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_option, run_repair
 from nokv.cli.confirm import ask_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.notation import typed_option
@@ -190,11 +190,10 @@ def replicate(coordinators: list[str], replicas: int | None, wait_s: float, outp
 
     Without --replicas, each region gets at least three. After an interrupt, the same command resumes.
     """
-    from nokv.operator.repair import Goal, Repair
-    from nokv.operator.witness import with_witness
+    from nokv.operator.repair import Goal
 
     goal = Goal(replicas=replicas or 0)
-    repaired = with_witness(coordinators, current_tls(), lambda witness: Repair(witness, goal, wait_s, note).run())
+    repaired = run_repair(coordinators, goal, wait_s)
     text = f"every region has at least {counted(repaired['replicas'], 'replica')}"
     emit("region-replicate", repaired, output, lambda _: text)
 

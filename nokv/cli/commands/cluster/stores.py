@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -15,7 +16,8 @@ from nokv.cli.target import POSITIVE, cluster_options, current_processes, curren
 from nokv.errors import NotFound
 
 if TYPE_CHECKING:
-    from nokv.operator.reports import Drain, OperationRow, Stores
+    from nokv.operator.repair import Goal
+    from nokv.operator.reports import Drain, OperationRow, Repaired, Stores
 
 __all__ = [
     "drain",
@@ -24,6 +26,7 @@ __all__ = [
     "remove",
     "replace",
     "replicas_option",
+    "run_repair",
     "store",
     "stores",
 ]
@@ -197,7 +200,7 @@ def replace(
         return
     if wants_name(confirm):
         ask_name(f"store-{store_id}", confirm, effect)
-    repaired = with_witness(coordinators, tls, lambda witness: Repair(witness, goal, wait_s, note).run())
+    repaired = run_repair(coordinators, goal, wait_s)
     runs = runs or not with_witness(coordinators, tls, lambda witness: retire_unless_back(witness, store_id))
     if runs:
         text = f"store {store_id} is empty. Stop it, then: nokv store remove {store_id}"
@@ -224,6 +227,18 @@ def remove(store_id: int, confirm: str, dry_run: bool, coordinators: list[str], 
         ask_name(f"store-{store_id}", confirm, effect)
     _retire(coordinators, store_id)
     emit("store-remove", {"store_id": store_id}, output, lambda p: f"store {p['store_id']} has left the cluster")
+
+
+def run_repair(coordinators: list[str], goal: Goal, wait_s: float) -> Repaired:
+    """Run a repair to its end, and show its progress."""
+    from nokv.operator.repair import Repair
+    from nokv.operator.witness import with_witness
+
+    with ProgressLine() as line:
+        advance = partial(line.update, "copying", unit="regions")
+        return with_witness(
+            coordinators, current_tls(), lambda witness: Repair(witness, goal, wait_s, line.say, advance).run()
+        )
 
 
 def _retire(coordinators: list[str], store_id: int, *, dry_run: bool = False) -> None:
