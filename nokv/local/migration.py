@@ -61,6 +61,7 @@ __all__ = ["MigrationGoal", "MigrationRun", "begun_cluster", "replicas_of"]
 
 WAIT_S = 60.0
 POLL_S = 0.05
+RETRY_S = 0.2
 _T = TypeVar("_T")
 
 
@@ -184,13 +185,15 @@ class MigrationRun:
 
     def retrying(self, operation: Callable[[], _T]) -> _T:
         """Run a repeatable operation until it succeeds, or until the stage has not advanced for the time to wait."""
+        earliest_end = time.monotonic() + self.waiter.left()
         while True:
             try:
                 return operation() if self._supervisor is None else self._supervisor.retrying(operation)
             except (Unavailable, RetryError) as error:
-                if isinstance(error, NotTrusted) or self.summary.stalled_s() >= self.waiter.wait_s:
+                has_stalled = time.monotonic() >= earliest_end and self.summary.stalled_s() >= self.waiter.wait_s
+                if has_stalled or isinstance(error, NotTrusted):
                     raise
-            time.sleep(4 * POLL_S)
+            time.sleep(RETRY_S)
 
     @contextmanager
     def _stage(self, name: str, title: str) -> Iterator[dict[str, object]]:

@@ -15,7 +15,6 @@ from dataclasses import asdict, dataclass, replace
 from shlex import quote
 from typing import TYPE_CHECKING
 
-import nokv
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import (
     PREPARING,
@@ -38,7 +37,7 @@ from nokv.migrate.checkpoint import (
 )
 from nokv.migrate.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.migrate.plan import Plan, families_to_promote, plan
-from nokv.migrate.seed import SEED_DIRECTORY, export_seed, load_seed, verify_seed
+from nokv.migrate.seed import SEED_DIRECTORY, export_seed, load_seed, open_seed, verify_seed
 from nokv.raftstore.lifecycle import bootstrap
 from nokv.region import Peer, Region
 
@@ -97,9 +96,7 @@ def init(
             mode=found.mode,
             hint=f"nokv migrate status --db {quote(workdir)}",
         )
-    with nokv.open(
-        workdir, create=False, mode=found.mode, wal_retainers=("raft",), files=files, executor=executor
-    ) as db:
+    with open_seed(workdir, found.mode, files, executor) as db:
         if read_mode(workdir, files) != found:
             raise PreconditionFailed(f"another process changed the mode of {workdir}", hint="run the command again")
         if found.mode != SEEDED:

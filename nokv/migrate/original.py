@@ -15,6 +15,7 @@ from nokv.engine.tools.destroy import remove_database
 from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import PARTIAL, in_the_way
 from nokv.env.ports import Files
+from nokv.migrate.seed import open_seed
 
 __all__ = ["has_original", "keep_original", "open_original", "remove_original"]
 
@@ -25,7 +26,7 @@ FOLDER = f"{PARTIAL}original"
 def keep_original(workdir: str) -> None:
     """Make the checkpoint of a seed that no store has served, in place of an earlier one."""
     path = f"{workdir}/{FOLDER}"
-    with nokv.open(workdir, create=False, mode=SEEDED, wal_retainers=("raft",)) as db:
+    with open_seed(workdir, SEEDED, OsFiles()) as db:
         remove_original(workdir, OsFiles())
         if os.path.lexists(path):
             raise in_the_way(path)

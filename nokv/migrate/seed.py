@@ -12,10 +12,11 @@ import stat
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
+import nokv
 from nokv.engine.directory.contents import foreign_names, remove_copies
 from nokv.env.files import file_mode
 from nokv.env.ownership import in_the_way
-from nokv.env.ports import Files
+from nokv.env.ports import Executor, Files
 from nokv.env.whole import json_checksum, write_synced
 from nokv.errors import Corruption
 
@@ -30,6 +31,7 @@ __all__ = [
     "check_seed_names",
     "export_seed",
     "load_seed",
+    "open_seed",
     "remove_seed",
     "verify_seed",
 ]
@@ -58,6 +60,15 @@ class SeedManifest:
     start_key: str  # hex; both empty: the whole key space
     end_key: str
     files: tuple[SeedFile, ...]
+
+
+def open_seed(workdir: str, mode: str, files: Files, executor: Executor | None = None) -> DB:
+    """Open a directory for a step of its promotion. Compactions are left to the store, as the application is down."""
+    db = nokv.open(
+        workdir, create=False, mode=mode, wal_retainers=("raft",), files=files, executor=executor, l0_files_slow=1 << 20
+    )
+    db._versions.runner.stop()
+    return db
 
 
 def export_seed(db: DB, workdir: str, region_id: int, peer_id: int, files: Files) -> SeedManifest:

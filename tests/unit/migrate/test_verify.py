@@ -69,6 +69,17 @@ def test_the_data_is_read_once_unless_it_changes(tmp_path: Path, monkeypatch, is
     assert len(passes) == 1 + is_written
 
 
+def test_a_promotion_rewrites_no_table_of_a_full_level_0(tmp_path: Path) -> None:
+    with nokv.open(tmp_path, l0_files_trigger=64, l0_files_slow=64) as db:
+        for number in range(33):
+            db.put(b"key", b"%d" % number)
+            db.flush()
+    tables = set(tmp_path.glob("*.sst"))
+    init(str(tmp_path))
+    keep_original(str(tmp_path))
+    assert len(tables) == 33 and tables <= set(tmp_path.glob("*.sst"))
+
+
 def test_a_wait_ends_only_when_progress_stops() -> None:
     pauses: list[float] = []
     arrived = itertools.chain(range(101), itertools.repeat(100))

@@ -12,7 +12,7 @@ import pytest
 
 from nokv.errors import Unavailable
 from nokv.operator.facts import gather
-from nokv.operator.health import judge
+from nokv.operator.health import disruptions, judge
 from nokv.pb import coordinator_pb2, coordinator_pb2_grpc, root_pb2, root_pb2_grpc
 
 NOBODY = "127.0.0.1:1"
@@ -84,7 +84,7 @@ def test_a_coordinator_tells_where_the_meta_roots_are(coordinator: Coordinator, 
 
 def test_meta_roots_that_only_coordinators_reach_are_no_problem(coordinator: Coordinator, address: str) -> None:
     coordinator.meta_roots = [(1, address), (2, NOBODY), (3, NOBODY)]
-    assert judge(gather([address]))["healthy"]
+    assert not disruptions(judge(gather([address])))
     coordinator.degraded = "root-unavailable"
     assert judge(gather([address]))["problems"][0].startswith("meta-root-2 and meta-root-3 do not answer: without")
 
@@ -101,10 +101,10 @@ def test_a_slow_coordinator_is_asked_again_if_no_other_process_is_known(coordina
 
 
 def test_a_timestamp_is_taken_at_the_advertised_address(coordinator: Coordinator, address: str) -> None:
-    (problem,) = judge(gather([address], probe=True))["problems"]
+    (problem,) = disruptions(judge(gather([address], probe=True)))
     assert problem.startswith(f"c1 holds the lease, but gives no timestamp at {NOBODY}")
     coordinator.advertised = address
-    assert judge(gather([address], probe=True))["healthy"]
+    assert not disruptions(judge(gather([address], probe=True)))
 
 
 def test_nobody_answers() -> None:
