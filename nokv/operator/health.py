@@ -337,7 +337,10 @@ def _judge_silence(store: StoreFacts, now_ms: int, target: str) -> Finding:
         )
         commands = [f"{inspect}  # try this on another machine"]
         if store.timed_out:
-            text += "; it may also be overloaded"
+            text = (
+                f"{name} runs and sends heartbeats, but has not answered in time: "
+                "it is overloaded, or cannot be reached from here because of a firewall or its --advertise-addr"
+            )
             commands.append(_show_load(target))
     elif may_be_slow:
         text = f"{name} is silent{since}: it may be overloaded, paused or cut off"
