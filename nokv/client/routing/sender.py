@@ -222,8 +222,11 @@ class Sender:
         throttle = self.throttles.get((address, write))
         if throttle is None and self.pool.stream(address).is_stalled(STALLED_S):
             throttle = self._slow_down(address, write=write)
-        if throttle is None or waits_s or (is_exempt(commands) if write else group.passing):
+        if throttle is None or waits_s:
             return await self._exchange(route, address, group, deadline, more=more, waits_s=waits_s)
+        if is_exempt(commands) if write else group.passing:  # such a read may be the check of a commit
+            with throttle.overtaken(len(commands)):
+                return await self._exchange(route, address, group, deadline, more=more)
         return await self._exchange_in_turn(throttle, route, address, group, deadline)
 
     def _slow_down(self, address: str, *, write: bool) -> Throttle:

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from nokv._ext.cluster.transaction import is_step
@@ -84,6 +86,15 @@ class Throttle:
         finally:
             timer.cancel()
         return True
+
+    @contextmanager
+    def overtaken(self, size: int) -> Iterator[None]:
+        """Count a request that must not wait, so that new work begins no faster than old work is finished."""
+        self._under_way += size + REQUEST_BYTES
+        try:
+            yield
+        finally:
+            self.leave(size)
 
     def answered(self, size: int, waited_s: float, delay_s: float) -> None:
         """Adapt the window to an answer. It at most doubles or halves in one round trip.

@@ -82,6 +82,7 @@ class SpanningSteps:
                     self._submit_part(self._regions[at], step, [at], [])
                     continue
             groups.setdefault(self._regions[at], []).append(at)
+        self._request.in_log = bool(groups)  # It keeps its room in the backlog, because groups wait for no lock.
         for region_id, positions in groups.items():
             riders = cleanup.take(region_id)
             members: list[Step] = [step for step, _ in riders] + [steps[at] for at in positions]
