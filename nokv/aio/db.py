@@ -52,7 +52,7 @@ class AsyncDB(Reads, Writes):
 
     def watch(self, *, prefix: Buffer = b"", family: FamilyLike = None, after: int | None = None) -> AsyncWatcher:
         """Return an asynchronous iterator of the changes, as `DB.watch` does."""
-        return AsyncWatcher(self._target.watch(prefix=prefix, family=family, after=after))
+        return AsyncWatcher(self._target.watch(prefix=prefix, family=family, after=after), self._host.watches)
 
     def snapshot(self) -> AsyncSnapshot:
         """Return a view of the present state that later writes do not change."""

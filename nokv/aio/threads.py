@@ -2,6 +2,7 @@
 
 - The event loop checks a call, hands it to the pool and awaits it. It never touches a file, a lock or the log.
 - The pool runs the call. The compiled engine releases the GIL while it decodes, compresses and syncs.
+- One thread reads the log for all watchers, while there are any.
 - One closing thread finally waits for the pool, and then closes the database.
 
 A call that is cancelled before a thread has begun it is not made. One that has begun runs to its end, and its result is
@@ -21,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import CoroutineType
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
+from nokv.engine.watch_hub import WatchHub
 from nokv.errors import Closed, UsageError
 
 __all__ = ["Host", "outcome", "threaded"]
@@ -41,6 +43,7 @@ class Host:
         self.scan_bytes_max = scan_bytes_max
         """Unless it is 0, a scan reads ahead only about this much. Measuring slows scans, so only servers set it."""
         self.pool = ThreadPoolExecutor(threads, "nokv-aio")
+        self.watches = WatchHub()
         self.closing: concurrent.futures.Future[None] | None = None
         _hosts.add(self)
 
@@ -98,9 +101,10 @@ def _take_exception(future: asyncio.Future[Any]) -> None:
 
 
 def _after_fork_in_child() -> None:
-    """Replace the pools, which would wait for threads that exist only in the parent."""
+    """Replace the pools and hubs, which would wait for threads that exist only in the parent."""
     for host in list(_hosts):
         host.pool = ThreadPoolExecutor(host.threads, "nokv-aio")
+        host.watches = WatchHub()
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -344,7 +344,7 @@ class DB(Core, DirectoryMapping):
             raise NotFound(f"family {number} does not exist")
         check, log = partial(self._family_number, handle), f"{self.path}/{WAL_DIRECTORY}"
         watcher = Watcher(self._watch_source(), self._files, log, number, prefix, check, after)
-        watcher.emptied = self._dropping == number  # it may have begun after the deletion of the keys
+        watcher._cursor.emptied = self._dropping == number  # it may have begun after the deletion of the keys
         if (self._family_number(family), check()) != (number, number):  # it has begun after a drop
             raise NotFound(f"the family {handle.name!r} was dropped")
         return watcher

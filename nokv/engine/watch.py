@@ -26,12 +26,15 @@ from nokv.engine.write.writer import Writer
 from nokv.env.ports import Files
 from nokv.errors import Corruption, FellBehind, NotFound
 
-__all__ = ["Change", "OwnLog", "Source", "Watcher", "watch_read_only"]
+__all__ = ["Change", "LogCursor", "LogRecord", "OwnLog", "Source", "Watcher", "watch_read_only"]
 
 WAIT_S = 1.0  # after this time a waiting watcher notices a closed database, or a writer that died before its wake-up
 POLL_S = 0.02  # the pause between two looks at a log that another process writes
 ATTEMPTS = 3  # attempts to list the log while its files are being replaced
 _RESUME_HINT = "watch again, then scan for the current state"
+
+LogRecord = tuple[int, bytes, bytes | None, bytes | None]
+"""The sequence, the key after its family's id, the value of a put, and the end of a deleted range."""
 
 
 class Source(Protocol):
@@ -48,6 +51,94 @@ class Source(Protocol):
     def close(self) -> None: ...
 
 
+class LogCursor:
+    """A position in the log, and the records of one prefix that have been read up to it. One thread at a time.
+
+    `prefix` begins with the id of the family. `check_family` raises NotFound once the family has been dropped.
+    """
+
+    def __init__(
+        self, files: Files, log: str, prefix: bytes, check_family: Callable[[], object], segment: int, sequence: int
+    ) -> None:
+        self.prefix = prefix
+        self.segment = segment
+        self.sequence = sequence
+        self.pending: deque[LogRecord] = deque()
+        self.emptied = False  # the last record has deleted the whole family, as the first step of a drop does
+        self._files, self._log = files, log
+        self._check_family = check_family
+        self._reader: tuple[LiveSegmentReader, int] | None = None
+
+    def at_the_end(self, source: Source) -> LogCursor:
+        """Return a cursor for all families at the end of the same log."""
+        return LogCursor(self._files, self._log, b"", bool, *source.position())
+
+    def read(self, target: int) -> None:
+        """Advance by about a megabyte, and at most to the sequence `target`. Raises FellBehind and NotFound."""
+        if (reader := self._reader) is not None and self._advance(*reader, target):
+            return
+        for _ in range(ATTEMPTS):
+            follower = Follower(self._files, self._log)
+            follower.number = self.segment
+            try:
+                for segment, end, _path in follower.segments():
+                    self.segment, self._reader = segment.number, (segment, end)
+                    if self._advance(segment, end, target):
+                        return
+            except (Corruption, FileNotFoundError):  # a segment was freed meanwhile
+                continue
+        self._check_family()
+        raise FellBehind(
+            f"the changes after sequence {self.sequence} are not in the log",
+            hint=f"the watcher was too slow, or tables were ingested: {_RESUME_HINT}",
+        )
+
+    def _advance(self, segment: LiveSegmentReader, end: int, target: int) -> bool:
+        before = self.sequence
+        self.sequence = read_changes(segment, end, before, target, self.prefix, self.pending)
+        return self.sequence > before
+
+    def feed(self, records: list[LogRecord]) -> None:
+        """Add records that another cursor has read, except those before this position."""
+        self.pending.extend(record for record in records if record[0] > self.sequence)
+
+    def skip_to(self, segment: int, sequence: int) -> None:
+        """Move forward to this position without reading."""
+        if sequence > self.sequence:
+            self.segment, self.sequence, self._reader = segment, sequence, None
+
+    def release(self) -> None:
+        """Unmap the current segment, whose disk space would otherwise stay in use."""
+        self._reader = None
+
+    def take(self) -> Change | None:
+        """Return the next pending change, or None. Raise NotFound if the family has been dropped at this position."""
+        while True:
+            if self.is_over():
+                self.pending.clear()
+                self._check_family()
+            if not self.pending:
+                return None
+            if (change := self._change(*self.pending.popleft())) is not None:
+                return change
+
+    def is_over(self) -> bool:
+        """Return True if the family is gone and the next record may be of another one that has got its id."""
+        if self.emptied:
+            try:
+                self._check_family()
+            except NotFound:
+                return True
+        return False
+
+    def _change(self, sequence: int, key: bytes, value: bytes | None, end: bytes | None) -> Change | None:
+        self.emptied = end is not None and key == self.prefix[:1] and end > key + b"\xff"
+        if end is None:
+            return Change("delete" if value is None else "put", key[1:], value, sequence)
+        key, end = max(key, self.prefix), min(end, successor(self.prefix) or end)
+        return Change("delete_range", key[1:], None, sequence, end[1:] or None) if key < end else None
+
+
 class Watcher:
     """An iterator of `Change`, made by `db.watch`. One thread reads it, and any thread may close it."""
 
@@ -62,91 +153,47 @@ class Watcher:
         after: int | None = None,
     ) -> None:
         """`check_family` raises NotFound once the family has been dropped."""
-        self._source, self._files, self._log = source, files, log
-        self._check_family = check_family
-        self.emptied = False  # the last record has deleted the whole family, as the first step of a drop does
-        self._prefix = bytes([family]) + prefix
-        self._number, self._sequence = source.position()
-        if after is not None and after != self._sequence:
-            if after > self._sequence:  # a crash may have lost writes that were not synced
+        segment, sequence = source.position()
+        if after is not None and after != sequence:
+            if after > sequence:  # a crash may have lost writes that were not synced
                 source.close()
                 raise FellBehind(f"the database has no sequence {after}", hint=_RESUME_HINT)
-            self._number, self._sequence = 0, after
-        self._segment: tuple[LiveSegmentReader, int] | None = None
-        self._pending: deque[tuple[int, bytes, bytes | None, bytes | None]] = deque()
+            segment, sequence = 0, after
+        self._source = source
+        self._cursor = LogCursor(files, log, bytes([family]) + prefix, check_family, segment, sequence)
         self.closed = False
 
     @property
     def sequence(self) -> int:
         """Every change up to this sequence has been returned. `watch(after=sequence)` continues from here."""
-        return self._pending[0][0] - 1 if self._pending else self._sequence
+        cursor = self._cursor
+        return cursor.pending[0][0] - 1 if cursor.pending else cursor.sequence
 
     def poll(self, timeout_s: float | None = 0) -> Change | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`.
 
         Raises FellBehind, Closed, and NotFound if the family was dropped."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        while not self.closed:
-            if self._is_over():
-                self._pending.clear()
-                self._source.close()
-                self._check_family()
-            elif self._pending:
-                if (change := self._change(*self._pending.popleft())) is not None:
+        cursor = self._cursor
+        try:
+            while not self.closed:
+                if (change := cursor.take()) is not None:
                     return change
-            elif (target := self._source.position()[1]) > self._sequence:
-                self._read(target)
-                if deadline is not None and not self._pending and time.monotonic() > deadline + WAIT_S:
-                    break  # other keys are written faster than we read
-            elif (left_s := WAIT_S if deadline is None else deadline - time.monotonic()) > 0:
-                self._source.wait(self._is_ready, min(left_s, WAIT_S))
-            else:
-                break
+                if (target := self._source.position()[1]) > cursor.sequence:
+                    cursor.read(target)
+                    if deadline is not None and not cursor.pending and time.monotonic() > deadline + WAIT_S:
+                        break  # other keys are written faster than we read
+                elif (left_s := WAIT_S if deadline is None else deadline - time.monotonic()) > 0:
+                    self._source.wait(self._is_ready, min(left_s, WAIT_S))
+                else:
+                    break
+        except (FellBehind, NotFound):
+            self._source.close()
+            raise
         return None
 
     def _is_ready(self) -> bool:
-        return self.closed or self._is_over() or self._source.position()[1] > self._sequence
-
-    def _is_over(self) -> bool:
-        """Return True if the family is gone and the next record may be of another one that has got its id."""
-        if self.emptied:
-            try:
-                self._check_family()
-            except NotFound:
-                return True
-        return False
-
-    def _read(self, target: int) -> None:
-        if self._segment is not None and self._advance(*self._segment, target):
-            return
-        for _ in range(ATTEMPTS):
-            follower = Follower(self._files, self._log)
-            follower.number = self._number
-            try:
-                for segment, end, _path in follower.segments():
-                    self._number, self._segment = segment.number, (segment, end)
-                    if self._advance(segment, end, target):
-                        return
-            except (Corruption, FileNotFoundError):  # a segment was freed meanwhile
-                continue
-        self._source.close()
-        self._check_family()
-        raise FellBehind(
-            f"the changes after sequence {self._sequence} are not in the log",
-            hint=f"the watcher was too slow, or tables were ingested: {_RESUME_HINT}",
-        )
-
-    def _advance(self, segment: LiveSegmentReader, end: int, target: int) -> bool:
-        before = self._sequence
-        self._sequence = read_changes(segment, end, before, target, self._prefix, self._pending)
-        return self._sequence > before
-
-    def _change(self, sequence: int, key: bytes, value: bytes | None, end: bytes | None) -> Change | None:
-        self.emptied = end is not None and key == self._prefix[:1] and end > key + b"\xff"
-        if end is None:
-            return Change("delete" if value is None else "put", key[1:], value, sequence)
-        key, end = max(key, self._prefix), min(end, successor(self._prefix) or end)
-        return Change("delete_range", key[1:], None, sequence, end[1:] or None) if key < end else None
+        return self.closed or self._cursor.is_over() or self._source.position()[1] > self._cursor.sequence
 
     def __iter__(self) -> Self:
         return self
@@ -158,7 +205,8 @@ class Watcher:
 
     def close(self) -> None:
         """End the iteration, even in a thread that is waiting."""
-        self.closed, self._segment = True, None
+        self.closed = True
+        self._cursor.release()
         self._source.wake()
         self._source.close()
 
