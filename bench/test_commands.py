@@ -30,6 +30,7 @@ ARGUMENTS = {
     "dashboard": "--regions 10 --simulated 100",
     "etcd_lists": "--keys 2000 --seconds 1",
     "grpc_data": "--seconds 0.1 --rounds 1",
+    "grpc_watches": "--watches 10 --seconds 0.5 --rounds 1",
     "interpreters": "{python} --rounds 1",
     "kubekv": "--callers 2 --seconds 0.1 --rounds 1",
     "promotion": "--records 30000",

@@ -156,6 +156,8 @@ class ReadOnly(NoKVError):
     """Writes are refused, because the database was opened read-only or a sync has failed. `cause` gives the reason."""
 
     exit_code = 4
+    wrote_nothing = False
+    """True if a shared directory has refused the write before logging it. False leaves that open."""
 
     def __init__(self, message: str, *, cause: str = "", hint: str = "") -> None:
         super().__init__(message, hint=hint)

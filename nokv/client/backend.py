@@ -207,6 +207,10 @@ class Backend(ABC):
     @abstractmethod
     async def get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]: ...
 
+    async def stamp(self, key: bytes, hold: Hold, deadline: float) -> int:
+        """Return the unique version that the key has at `hold`, or 0 if it is missing."""
+        raise NotSupported(f"transactions on {self.mode} cannot read versions")
+
     @abstractmethod
     async def expiries(self, low: bytes, high: bytes, hold: Hold, deadline: float) -> dict[bytes, int]:
         """Return the Unix time in milliseconds at which each expiring key of [low, high) expires."""

@@ -192,6 +192,11 @@ class ClusterBackend(Backend):
 
         return await get_versioned(self.sender, self.oracle, key, deadline, unique=self.unique_versions)
 
+    async def stamp(self, key: bytes, hold: Hold, deadline: float) -> int:
+        from nokv.client.txn.versions import stamp_at
+
+        return await stamp_at(self.sender, key, hold.timestamp, deadline)
+
     async def expiries(self, low: bytes, high: bytes, hold: Hold, deadline: float) -> dict[bytes, int]:
         from nokv.client.txn.listings import read_expiries
 

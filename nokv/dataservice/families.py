@@ -6,7 +6,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
 from nokv.api.protocols import AsyncKeyspace, AsyncStore
-from nokv.errors import NotFound
+from nokv.errors import NotFound, UsageError
+from nokv.engine.keyversions import VERSIONS_FAMILY
+from nokv.mvcc.view import MVCC_FAMILIES
 from nokv.keyspace import FAMILIES_MAX, FIRST_PROMOTED_ID, PLAIN_NAME
 
 __all__ = ["Families"]
@@ -36,6 +38,12 @@ class Families:
             self._handles.clear()
         self._handles[name] = handle
         return handle
+
+    async def create(self, name: str) -> None:
+        """Create a family unless it exists. Raise UsageError for a name that a directory uses internally."""
+        if name in MVCC_FAMILIES or name == VERSIONS_FAMILY:
+            raise UsageError(f"the name {name!r} is reserved")
+        await self._store.family(name, create=True)
 
     async def argument(self, name: str) -> Any:
         """Return the value that stands for this family in the argument `family` of a transaction's methods."""

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from nokv.api.protocols import AsyncStore
 from nokv.dataservice.families import Families
+from nokv.dataservice.health import Health
 from nokv.dataservice.service import DataService
 from nokv.dataservice.statuses import status_of
 from nokv.errors import Busy, Indeterminate, NoKVError, NotAllowed, Unavailable, UsageError
@@ -43,11 +44,18 @@ logger = logging.getLogger("nokv.grpc")
 SERVICE: str = pb.DESCRIPTOR.services_by_name["Data"].full_name
 CONNECTION_STREAMS_MAX = 256
 SERVER_STREAMS_MAX = 4096
-"""Maximum numbers of open scans and watches. Each has a buffer, and a watch of a directory also has a thread."""
+"""Maximum numbers of open scans, and of open watches. A further scan waits, and a watch is refused."""
 CONNECTION_REQUEST_BYTES_MAX = 128 << 20
 """Maximum size of one connection's unanswered requests. The next one is refused."""
 SCAN_STALL_S = 60.0
-"""A scan ends if its caller takes nothing for this long, because its snapshot keeps old versions on the disk."""
+SCAN_STALL_S_MAX = 3600.0
+"""A scan that is not read ends, because its snapshot keeps old versions on the disk.
+
+Client libraries buffer megabytes, and report nothing while their program reads those. So the caller gets SCAN_STALL_S
+for each response that it may still have, up to this limit.
+"""
+SMALL_RESPONSE_BYTES = 4096
+"""After a larger response, a stream waits until the other streams have had their turns."""
 STOP_GRACE_S = 5.0
 
 
@@ -64,8 +72,15 @@ class _Client:
     """The identity of a connection, and its use of the limits."""
 
     caller: Caller
-    streams: int = 0
+    scan_slots: asyncio.Semaphore
+    watches: int = 0
     request_bytes: int = 0
+
+    def add_request(self, size: int) -> None:
+        """Count an unanswered request, or raise Busy."""
+        if self.request_bytes >= CONNECTION_REQUEST_BYTES_MAX:
+            raise Busy(f"the unanswered requests of this connection have {self.request_bytes:,} bytes")
+        self.request_bytes += size
 
 
 class DataServer:
@@ -77,35 +92,51 @@ class DataServer:
         self._tls = tls
         self._loop = asyncio.get_running_loop()
         self._families = Families(store)
+        self._service = DataService(store, self._families)
+        self._health: Health | None = None
         self._server = Server(message_bytes_max=REQUEST_BYTES_MAX, limits=limits)
         self._clients: WeakKeyDictionary[Connection, _Client] = WeakKeyDictionary()
         self._running: dict[UnaryCall, asyncio.Task[None]] = {}
         self._streams = 0
+        self._watches: set[TaskCall] = set()
+        self._scan_slots = asyncio.Semaphore(SERVER_STREAMS_MAX)
+        self._turn = asyncio.Lock()
         self._failures: Counter[str] = Counter()
-        self._stopping = False
+        self._is_draining = False  # New watches are refused.
+        self._stopping = False  # All new calls are refused.
 
     async def start(self) -> None:
-        server, service = self._server, DataService(self._store, self._families)
+        server, service = self._server, self._service
         for method in (
             _Unary("Get", Role.READER, pb.GetRequest.FromString, service.Get),
             _Unary("Put", Role.WRITER, pb.PutRequest.FromString, service.Put),
             _Unary("Delete", Role.WRITER, pb.DeleteRequest.FromString, service.Delete),
+            _Unary("DeleteRange", Role.WRITER, pb.DeleteRangeRequest.FromString, service.DeleteRange),
+            _Unary("CreateFamily", Role.WRITER, pb.CreateFamilyRequest.FromString, service.CreateFamily),
             _Unary("Txn", Role.WRITER, pb.TxnRequest.FromString, service.Txn),
         ):
             server.add_unary(f"/{SERVICE}/{method.name}", partial(self._begin, method))
-        scan = partial(self._stream, "Scan", service.Scan)
-        server.add_method(f"/{SERVICE}/Scan", scan, response_streaming=True, deserialize=pb.ScanRequest.FromString)
-        watch = partial(self._stream, "Watch", service.Watch)
-        server.add_method(f"/{SERVICE}/Watch", watch, response_streaming=True, deserialize=pb.WatchRequest.FromString)
-        await add_common_services(server, SERVICE)
+        for name, serve, parse in (
+            ("Scan", self._scan, pb.ScanRequest.FromString),
+            ("Watch", self._watch, pb.WatchRequest.FromString),
+        ):
+            behavior = partial(self._stream, name, serve)
+            server.add_method(f"/{SERVICE}/{name}", behavior, response_streaming=True, deserialize=parse)
+        self._health = Health(self._store, await add_common_services(server, SERVICE), SERVICE)
+        await self._health.start()
         self.address = bind(server, self.address, self._tls)
         await server.start()
 
     async def stop(self) -> None:
-        """Refuse new calls, let the unary ones finish, and end the streams."""
+        """Send the clients to other servers, and give their calls and scans STOP_GRACE_S to finish."""
+        if self._health is not None:
+            await self._health.stop()
+        await self._server.announce_stop()
+        self._is_draining = True
+        for watch in list(self._watches):  # It would never finish, and can resume on another server.
+            watch.abandon(StatusCode.UNAVAILABLE, "the server stops")
+        await self._server.drain(STOP_GRACE_S)
         self._stopping = True
-        if self._running:
-            await asyncio.wait(self._running.values(), timeout=STOP_GRACE_S)
         for call, task in list(self._running.items()):
             # `Server.stop` would answer UNAVAILABLE, which invites the caller to write a second time.
             self._fail(call, Indeterminate("the server has stopped before the database answered"))
@@ -118,11 +149,9 @@ class DataServer:
 
     async def readiness(self, _query: str) -> Page:
         """Answer /readyz, by reading from the database."""
-        try:
-            await self._store.get(b"")
-        except NoKVError as error:
-            return 503, "text/plain", f"{error}\n".encode()
-        return 200, "text/plain", b"ok\n"
+        assert self._health is not None
+        problem = await self._health.check()
+        return 503 if problem else 200, "text/plain", f"{problem or 'ok'}\n".encode()
 
     def _admit(self, call: Call, name: str, role: Role) -> _Client:
         """Return the client that makes this call, or raise the reason why it is refused."""
@@ -130,7 +159,7 @@ class DataServer:
             raise Unavailable("the server stops")
         client = self._clients.get(call.connection)
         if client is None:
-            client = self._clients[call.connection] = _Client(caller_of(call))
+            client = self._clients[call.connection] = _Client(caller_of(call), asyncio.Semaphore(CONNECTION_STREAMS_MAX))
         if not client.caller.may(role):
             client.caller.refused(f"Data/{name}", role)
             raise NotAllowed(client.caller.lacks(f"Data/{name}", role))
@@ -145,8 +174,7 @@ class DataServer:
     def _begin(self, method: _Unary, data: bytes, call: UnaryCall) -> None:
         try:
             client = self._admit(call, method.name, method.role)
-            if client.request_bytes >= CONNECTION_REQUEST_BYTES_MAX:
-                raise Busy(f"the unanswered requests of this connection have {client.request_bytes:,} bytes")
+            client.add_request(len(data))
         except NoKVError as error:
             self._fail(call, error)
             return
@@ -155,7 +183,6 @@ class DataServer:
             client.request_bytes -= len(data)
             del self._running[call]
 
-        client.request_bytes += len(data)
         task = self._running[call] = self._loop.create_task(self._answer(method, data, call))
         task.add_done_callback(ended)
         call.on_gone = task.cancel
@@ -180,33 +207,55 @@ class DataServer:
             self._fail(call, Indeterminate(f"{type(error).__name__}: {error}"))
 
     # -- streams ------------------------------------------------------------------------------------------------------
-    async def _stream(
-        self, name: str, run: Callable[[Any], AsyncGenerator[Any, None]], request: Any, call: TaskCall
-    ) -> None:
-        try:
-            client = self._admit(call, name, Role.READER)
-            if client.streams >= CONNECTION_STREAMS_MAX or self._streams >= SERVER_STREAMS_MAX:
-                raise Busy(
-                    f"too many scans and watches: a connection may have {CONNECTION_STREAMS_MAX}, "
-                    f"and the server {SERVER_STREAMS_MAX}"
-                )
-        except NoKVError as error:
-            self._fail(call, error)
-            return
-        stall_s = SCAN_STALL_S if name == "Scan" else None
-        client.streams += 1
+    async def _stream(self, name: str, serve: Callable[..., Awaitable[None]], request: Any, call: TaskCall) -> None:
         self._streams += 1
         try:
-            async with aclosing(run(request)) as responses:
-                async for response in responses:
-                    async with asyncio.timeout(stall_s):
-                        await call.write(response.SerializeToString())
-                    await asyncio.sleep(0)  # Other calls get their turn, even if the next response is ready.
-        except TimeoutError:
-            self._failures["deadline_exceeded"] += 1
-            call.fail(StatusCode.DEADLINE_EXCEEDED, f"the caller has taken no response for {stall_s} seconds")
+            await serve(self._admit(call, name, Role.READER), request, call)
         except NoKVError as error:
             self._fail(call, error)
         finally:
-            client.streams -= 1
             self._streams -= 1
+
+    async def _scan(self, client: _Client, request: pb.ScanRequest, call: TaskCall) -> None:
+        size = request.ByteSize()
+        client.add_request(size)
+        due_s = 0.0
+        try:
+            async with client.scan_slots, self._scan_slots, aclosing(self._service.Scan(request)) as responses:
+                async for response in responses:
+                    now_s = self._loop.time()
+                    due_s = min(max(due_s, now_s) + SCAN_STALL_S, now_s + SCAN_STALL_S_MAX)
+                    async with asyncio.timeout_at(due_s):
+                        await self._send(call, response.SerializeToString())
+        except TimeoutError:
+            self._failures["deadline_exceeded"] += 1
+            call.fail(StatusCode.DEADLINE_EXCEEDED, "the caller has stopped taking the responses of this scan")
+        finally:
+            client.request_bytes -= size
+
+    async def _watch(self, client: _Client, request: pb.WatchRequest, call: TaskCall) -> None:
+        if self._is_draining:
+            raise Unavailable("the server stops")
+        if client.watches >= CONNECTION_STREAMS_MAX or len(self._watches) >= SERVER_STREAMS_MAX:
+            raise Busy(
+                f"too many watches: a connection may have {CONNECTION_STREAMS_MAX}, and the server {SERVER_STREAMS_MAX}"
+            )
+        client.watches += 1
+        self._watches.add(call)
+        try:
+            async with aclosing(self._service.Watch(request)) as responses:
+                async for response in responses:
+                    await self._send(call, response.SerializeToString())
+        finally:
+            client.watches -= 1
+            self._watches.remove(call)
+
+    async def _send(self, call: TaskCall, response: bytes) -> None:
+        """Send a response, and let other calls run even if the next one is ready.
+
+        An iteration of the event loop lets only one stream go on after a large response. A Get needs several
+        iterations, and would otherwise wait in each of them for a page of every scan.
+        """
+        await call.write(response)
+        async with self._turn if len(response) > SMALL_RESPONSE_BYTES else nullcontext():
+            await asyncio.sleep(0)

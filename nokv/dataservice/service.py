@@ -12,10 +12,14 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
+from nokv.aio.db import AsyncDB
+from nokv.dataservice.cluster import ClusterTransactions
+from nokv.dataservice.directory import DirectoryTransactions
+from nokv.dataservice.conditions import FamilyKey, Transactions
 from nokv.api.changes import Change
 from nokv.api.protocols import AsyncStore, AsyncTransaction, AsyncWatcher
 from nokv.dataservice.families import Families
-from nokv.errors import NoKVError, UsageError
+from nokv.errors import Conflict, NoKVError, UsageError
 from nokv.pb import data_pb2 as pb
 
 __all__ = ["DataService", "TooLarge"]
@@ -34,8 +38,7 @@ PROGRESS_S = 5.0
 ATTEMPTS_MAX = 100
 
 _KINDS = {"put": pb.CHANGE_KIND_PUT, "delete": pb.CHANGE_KIND_DELETE, "delete_range": pb.CHANGE_KIND_DELETE_RANGE}
-_Values = dict[tuple[str, bytes], bytes | None]
-"""Values by their family and key."""
+_Values = dict[FamilyKey, bytes | None]
 
 
 class TooLarge(UsageError):
@@ -48,14 +51,23 @@ class DataService:
     def __init__(self, store: AsyncStore, families: Families) -> None:
         self._store = store
         self._families = families
+        self._transactions: Transactions = (
+            DirectoryTransactions(store, _check_size)
+            if isinstance(store, AsyncDB)
+            else ClusterTransactions(store, self._read)
+        )
 
     async def Get(self, request: pb.GetRequest) -> pb.GetResponse:
         family = await self._families.find(request.family)
         keys = request.keys
         response = pb.GetResponse()
+        if len(keys) != 1 and (request.with_version or request.with_ttl):
+            raise UsageError(f"with_version and with_ttl need exactly one key, not {len(keys)}")
+        if request.with_ttl:
+            handle = await self._families.argument(request.family)
+            result = await self._transactions.get_with_ttl(handle, keys[0], with_version=request.with_version)
+            return pb.GetResponse(results=[result])
         if request.with_version:
-            if len(keys) != 1:
-                raise UsageError(f"with_version needs exactly one key, not {len(keys)}")
             value, version = await family.get_versioned(keys[0])
             response.results.add(found=value is not None, value=value, version=version)
             return response
@@ -68,6 +80,9 @@ class DataService:
         return response
 
     async def Put(self, request: pb.PutRequest) -> pb.PutResponse:
+        if request.keep_ttl:
+            return await self._put_keeping_ttl(request)
+        await self._transactions.wait_for_turn(request.family, request.key)
         family = await self._families.find(request.family)
         ttl = request.ttl_ms or None
         if request.HasField("expected_version"):
@@ -76,30 +91,38 @@ class DataService:
         await family.put(request.key, request.value, ttl=ttl)
         return pb.PutResponse()
 
+    async def _put_keeping_ttl(self, request: pb.PutRequest) -> pb.PutResponse:
+        txn = pb.TxnRequest()
+        txn.writes.add(family=request.family, key=request.key, put=request.value, ttl_ms=request.ttl_ms, keep_ttl=True)
+        if request.HasField("expected_version"):
+            txn.conditions.add(family=request.family, key=request.key, version_equals=request.expected_version)
+        if not (await self.Txn(txn)).succeeded:
+            raise Conflict(f"{request.key[:64]!r} does not have version {request.expected_version}")
+        return pb.PutResponse()
+
     async def Delete(self, request: pb.DeleteRequest) -> pb.DeleteResponse:
+        await self._transactions.wait_for_turn(request.family, request.key)
         family = await self._families.find(request.family)
         expected = request.expected_version if request.HasField("expected_version") else None
         await family.delete(request.key, expect=expected)
         return pb.DeleteResponse()
 
+    async def DeleteRange(self, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
+        if bool(request.start_key or request.end_key) + bool(request.prefix) + request.all != 1:
+            raise UsageError("DeleteRange needs either start_key and end_key, or prefix, or all")
+        family = await self._families.find(request.family)
+        await family.delete_range(request.start_key or None, request.end_key or None, prefix=request.prefix or None)
+        return pb.DeleteRangeResponse()
+
+    async def CreateFamily(self, request: pb.CreateFamilyRequest) -> pb.CreateFamilyResponse:
+        await self._families.create(request.name)
+        return pb.CreateFamilyResponse()
+
     async def Txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
         _check_txn(request)
-        conditions = request.conditions
-        families = {write.family: await self._families.argument(write.family) for write in request.writes}
-
-        async def attempt(txn: AsyncTransaction) -> pb.TxnResponse:
-            values = await self._read(txn, [(condition.family, condition.key) for condition in conditions])
-            failed = [at for at, condition in enumerate(conditions) if not _holds(condition, values)]
-            if failed:
-                return pb.TxnResponse(failed_conditions=failed)
-            for write in request.writes:
-                if write.delete:
-                    txn.delete(write.key, family=families[write.family])
-                else:
-                    txn.put(write.key, write.put, ttl=write.ttl_ms or None, family=families[write.family])
-            return pb.TxnResponse(succeeded=True)
-
-        return await self._store.run(attempt, attempts_max=ATTEMPTS_MAX)
+        names = {condition.family for condition in request.conditions} | {write.family for write in request.writes}
+        failed = await self._transactions.apply(request, {name: await self._families.argument(name) for name in names})
+        return pb.TxnResponse(succeeded=not failed, failed_conditions=failed)
 
     async def Scan(self, request: pb.ScanRequest) -> AsyncGenerator[pb.ScanResponse, None]:
         # The protocol does not declare that every store's scan takes `values` and can be closed.
@@ -153,7 +176,7 @@ class DataService:
         _check_size(_size_of(values))  # A key may be named several times.
         return values
 
-    async def _read(self, txn: Any, wanted: list[tuple[str, bytes]]) -> _Values:
+    async def _read(self, txn: Any, wanted: list[FamilyKey]) -> _Values:
         """Read keys of any families in a transaction. The pages grow while the values are small."""
         by_family: defaultdict[str, list[bytes]] = defaultdict(list)
         for name, key in dict.fromkeys(wanted):
@@ -202,23 +225,18 @@ def _change_to_pb(change: Change) -> pb.Change:
     return pb.Change(kind=_KINDS[change.kind], key=change.key, value=change.value, end_key=change.end)
 
 
-def _holds(condition: pb.Condition, values: _Values) -> bool:
-    value = values[condition.family, condition.key]
-    if condition.HasField("exists"):
-        return condition.exists == (value is not None)
-    return value == condition.value_equals
-
-
 def _check_txn(request: pb.TxnRequest) -> None:
     """Refuse a malformed transaction. A check or an operation that a later release adds looks like a missing one."""
     _check_count("conditions", request.conditions, READS_MAX)
     _check_count("writes", request.writes, WRITES_MAX)
     for at, condition in enumerate(request.conditions):
         if condition.WhichOneof("check") is None:
-            raise UsageError(f"condition {at} needs value_equals or exists")
+            raise UsageError(f"condition {at} needs value_equals, exists or version_equals")
     for at, write in enumerate(request.writes):
-        if not write.HasField("put") and (not write.delete or write.ttl_ms):
-            raise UsageError(f"write {at} must be a put, or a delete without ttl_ms")
+        if not write.HasField("put") and (not write.delete or write.ttl_ms or write.keep_ttl):
+            raise UsageError(f"write {at} must be a put, or a delete without a time to live")
+        if write.keep_ttl and write.ttl_ms:
+            raise UsageError("a put has either ttl_ms or keep_ttl")
 
 
 def _check_count(field: str, items: Sequence[object], most: int) -> None:

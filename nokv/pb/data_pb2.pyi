@@ -19,14 +19,16 @@ CHANGE_KIND_DELETE: ChangeKind
 CHANGE_KIND_DELETE_RANGE: ChangeKind
 
 class GetRequest(_message.Message):
-    __slots__ = ("family", "keys", "with_version")
+    __slots__ = ("family", "keys", "with_version", "with_ttl")
     FAMILY_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     WITH_VERSION_FIELD_NUMBER: _ClassVar[int]
+    WITH_TTL_FIELD_NUMBER: _ClassVar[int]
     family: str
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     with_version: bool
-    def __init__(self, family: _Optional[str] = ..., keys: _Optional[_Iterable[bytes]] = ..., with_version: bool = ...) -> None: ...
+    with_ttl: bool
+    def __init__(self, family: _Optional[str] = ..., keys: _Optional[_Iterable[bytes]] = ..., with_version: bool = ..., with_ttl: bool = ...) -> None: ...
 
 class GetResponse(_message.Message):
     __slots__ = ("results",)
@@ -35,28 +37,32 @@ class GetResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[GetResult, _Mapping]]] = ...) -> None: ...
 
 class GetResult(_message.Message):
-    __slots__ = ("found", "value", "version")
+    __slots__ = ("found", "value", "version", "ttl_ms")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
     found: bool
     value: bytes
     version: int
-    def __init__(self, found: bool = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ...) -> None: ...
+    ttl_ms: int
+    def __init__(self, found: bool = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("family", "key", "value", "ttl_ms", "expected_version")
+    __slots__ = ("family", "key", "value", "ttl_ms", "expected_version", "keep_ttl")
     FAMILY_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_VERSION_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     family: str
     key: bytes
     value: bytes
     ttl_ms: int
     expected_version: int
-    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., expected_version: _Optional[int] = ...) -> None: ...
+    keep_ttl: bool
+    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., expected_version: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("version",)
@@ -75,6 +81,34 @@ class DeleteRequest(_message.Message):
     def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., expected_version: _Optional[int] = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class DeleteRangeRequest(_message.Message):
+    __slots__ = ("family", "start_key", "end_key", "prefix", "all")
+    FAMILY_FIELD_NUMBER: _ClassVar[int]
+    START_KEY_FIELD_NUMBER: _ClassVar[int]
+    END_KEY_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    ALL_FIELD_NUMBER: _ClassVar[int]
+    family: str
+    start_key: bytes
+    end_key: bytes
+    prefix: bytes
+    all: bool
+    def __init__(self, family: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., all: bool = ...) -> None: ...
+
+class DeleteRangeResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class CreateFamilyRequest(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class CreateFamilyResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
@@ -119,30 +153,34 @@ class TxnRequest(_message.Message):
     def __init__(self, conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[Write, _Mapping]]] = ...) -> None: ...
 
 class Condition(_message.Message):
-    __slots__ = ("family", "key", "value_equals", "exists")
+    __slots__ = ("family", "key", "value_equals", "exists", "version_equals")
     FAMILY_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_EQUALS_FIELD_NUMBER: _ClassVar[int]
     EXISTS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_EQUALS_FIELD_NUMBER: _ClassVar[int]
     family: str
     key: bytes
     value_equals: bytes
     exists: bool
-    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., value_equals: _Optional[bytes] = ..., exists: bool = ...) -> None: ...
+    version_equals: int
+    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., value_equals: _Optional[bytes] = ..., exists: bool = ..., version_equals: _Optional[int] = ...) -> None: ...
 
 class Write(_message.Message):
-    __slots__ = ("family", "key", "put", "delete", "ttl_ms")
+    __slots__ = ("family", "key", "put", "delete", "ttl_ms", "keep_ttl")
     FAMILY_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     family: str
     key: bytes
     put: bytes
     delete: bool
     ttl_ms: int
-    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., put: _Optional[bytes] = ..., delete: bool = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    keep_ttl: bool
+    def __init__(self, family: _Optional[str] = ..., key: _Optional[bytes] = ..., put: _Optional[bytes] = ..., delete: bool = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
 
 class TxnResponse(_message.Message):
     __slots__ = ("succeeded", "failed_conditions")

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class DataStub(object):
-    """Reads need the role `reader`. Put, Delete and Txn need the role `writer`.
+    """Reads need the role `reader`. All other calls need the role `writer`.
     """
 
     def __init__(self, channel):
@@ -50,6 +50,16 @@ class DataStub(object):
                 request_serializer=nokv_dot_pb_dot_data__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_data__pb2.DeleteResponse.FromString,
                 _registered_method=True)
+        self.DeleteRange = channel.unary_unary(
+                '/nokv.data.v1.Data/DeleteRange',
+                request_serializer=nokv_dot_pb_dot_data__pb2.DeleteRangeRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_data__pb2.DeleteRangeResponse.FromString,
+                _registered_method=True)
+        self.CreateFamily = channel.unary_unary(
+                '/nokv.data.v1.Data/CreateFamily',
+                request_serializer=nokv_dot_pb_dot_data__pb2.CreateFamilyRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_data__pb2.CreateFamilyResponse.FromString,
+                _registered_method=True)
         self.Scan = channel.unary_stream(
                 '/nokv.data.v1.Data/Scan',
                 request_serializer=nokv_dot_pb_dot_data__pb2.ScanRequest.SerializeToString,
@@ -68,7 +78,7 @@ class DataStub(object):
 
 
 class DataServicer(object):
-    """Reads need the role `reader`. Put, Delete and Txn need the role `writer`.
+    """Reads need the role `reader`. All other calls need the role `writer`.
     """
 
     def Get(self, request, context):
@@ -92,8 +102,23 @@ class DataServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DeleteRange(self, request, context):
+        """Deletes a range or a prefix at one instant. The cost does not depend on the number of keys.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateFamily(self, request, context):
+        """Creates a family, unless it exists.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Scan(self, request, context):
-        """Streams a range from one snapshot. It ends with DEADLINE_EXCEEDED if the caller takes no message for a minute.
+        """Streams a range from one snapshot. It may end with DEADLINE_EXCEEDED if the caller takes less than one message a
+        minute, or if its library asks for no more data for an hour.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -131,6 +156,16 @@ def add_DataServicer_to_server(servicer, server):
                     request_deserializer=nokv_dot_pb_dot_data__pb2.DeleteRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_data__pb2.DeleteResponse.SerializeToString,
             ),
+            'DeleteRange': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteRange,
+                    request_deserializer=nokv_dot_pb_dot_data__pb2.DeleteRangeRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_data__pb2.DeleteRangeResponse.SerializeToString,
+            ),
+            'CreateFamily': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateFamily,
+                    request_deserializer=nokv_dot_pb_dot_data__pb2.CreateFamilyRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_data__pb2.CreateFamilyResponse.SerializeToString,
+            ),
             'Scan': grpc.unary_stream_rpc_method_handler(
                     servicer.Scan,
                     request_deserializer=nokv_dot_pb_dot_data__pb2.ScanRequest.FromString,
@@ -155,7 +190,7 @@ def add_DataServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Data(object):
-    """Reads need the role `reader`. Put, Delete and Txn need the role `writer`.
+    """Reads need the role `reader`. All other calls need the role `writer`.
     """
 
     @staticmethod
@@ -229,6 +264,60 @@ class Data(object):
             '/nokv.data.v1.Data/Delete',
             nokv_dot_pb_dot_data__pb2.DeleteRequest.SerializeToString,
             nokv_dot_pb_dot_data__pb2.DeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteRange(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.data.v1.Data/DeleteRange',
+            nokv_dot_pb_dot_data__pb2.DeleteRangeRequest.SerializeToString,
+            nokv_dot_pb_dot_data__pb2.DeleteRangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateFamily(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.data.v1.Data/CreateFamily',
+            nokv_dot_pb_dot_data__pb2.CreateFamilyRequest.SerializeToString,
+            nokv_dot_pb_dot_data__pb2.CreateFamilyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,10 +48,11 @@ def stats_to_pb(stats: Mapping[str, object]) -> diagnostics_pb2.StatsResponse:
     return diagnostics_pb2.StatsResponse(json=json.dumps(stats, default=str))
 
 
-async def add_common_services(server: Any, *names: str, files: Sequence[bytes] = ()) -> None:
+async def add_common_services(server: Any, *names: str, files: Sequence[bytes] = ()) -> Any:
     """Add health and reflection to `server` before it starts. `names` are the full names of its own services.
 
     Reflection uses the serialized descriptors in `files`, or by default those that the process has imported.
+    Return the health servicer, in which every name is SERVING.
     """
     servicer: Any = health.aio.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
@@ -63,3 +64,4 @@ async def add_common_services(server: Any, *names: str, files: Sequence[bytes] =
             pool.AddSerializedFile(file)
     services: Any = reflection.aio.ReflectionServicer((*names, health.SERVICE_NAME, reflection.SERVICE_NAME), pool)
     reflection_pb2_grpc.add_ServerReflectionServicer_to_server(services, server)  # type: ignore[no-untyped-call]
+    return servicer

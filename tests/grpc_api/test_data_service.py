@@ -2,21 +2,28 @@
 
 import asyncio
 import contextlib
+import errno
 import itertools
+import os
 import random
 import socket
 import threading
+import time
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from types import SimpleNamespace
 
 import grpc
 import pytest
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2_grpc import HealthStub
 
 import nokv
 from nokv import errors
 from nokv.cli.commands.servers.data_service import open_store
+from nokv.dataservice import health, service
 from nokv.dataservice import server as server_module
-from nokv.dataservice import service
 from nokv.dataservice.server import DataServer
 from nokv.pb import data_pb2 as pb
 from nokv.pb.data_pb2_grpc import DataStub
@@ -74,7 +81,7 @@ def target(request, tmp_path_factory):
             yield db, (str(path), [])
         return
     nokv.open(path).close()
-    with promoted(path) as cluster, nokv.connect(cluster.coordinator_addresses, timeout_s=30) as db:
+    with promoted(path) as cluster, nokv.connect(cluster.coordinator_addresses, timeout_s=30, versions="unique") as db:
         split(cluster, b"m")
         yield db, (None, cluster.coordinator_addresses)
 
@@ -160,6 +167,81 @@ def test_conditions_on_unwritten_keys_exclude_each_other(served):
             assert sum(pool.map(claim, keys, keys[::-1])) == 1
 
 
+def test_a_condition_on_a_version_notices_a_write_of_the_same_value(served, db):
+    def touch(own, other, version):
+        conditions = [{"key": other, "version_equals": version}]
+        return served.Txn(conditions=conditions, writes=[{"key": own, "put": b"same"}]).succeeded
+
+    keys = [b"a-fence", b"z-fence"]
+    assert touch(*keys, 0)
+    assert not touch(*keys[::-1], 0)
+    db.put(keys[1], b"same")
+    with ThreadPoolExecutor(2) as pool:
+        for _ in range(10):
+            versions = [db.get_versioned(key)[1] for key in keys]
+            assert sum(pool.map(touch, keys[::-1], keys, versions)) == 1
+
+
+def test_a_transaction_whose_condition_holds_succeeds_beside_other_writes(served):
+    def put():
+        while not over.is_set():
+            served.Put(key=b"hot", value=os.urandom(8))
+
+    over = threading.Event()
+    served.Put(key=b"hot")
+    requests = [
+        pb.TxnRequest(conditions=[{"key": b"hot", "exists": True}], writes=[{"key": key, "put": os.urandom(8)}])
+        for key in [b"hot", b"hot", b"other"] * 20
+    ]
+    with ThreadPoolExecutor(4) as pool:
+        writers = [pool.submit(put) for _ in range(4)]
+        try:
+            calls = [served.stub.Txn.future(request, timeout=60) for request in requests]
+            assert all(call.result().succeeded for call in calls)
+        finally:
+            over.set()
+    assert not any(writer.exception() for writer in writers)
+
+
+def test_a_put_keeps_the_time_to_live(served, family):
+    def get(**options):
+        return served.Get(family=family.name, keys=[b"k"], with_ttl=True, **options).results[0]
+
+    put = partial(served.Put, family=family.name, key=b"k", keep_ttl=True)
+    assert get() == pb.GetResult(ttl_ms=0)
+    family.put(b"k", b"1", ttl=600_000)
+    first = get(with_version=True)
+    put(value=b"2", expected_version=first.version)
+    with fails("ABORTED"):
+        put(value=b"3", expected_version=first.version)
+    assert get().value == b"2"
+    assert 500_000 < get().ttl_ms <= 601_000
+    family.clear()
+    put(value=b"4")
+    assert get() == pb.GetResult(found=True, value=b"4", ttl_ms=0)
+    family.put(b"k", b"5", ttl=1)
+    until(lambda: not get().found)
+    put(value=b"6")
+    assert get() == pb.GetResult(found=True, value=b"6", ttl_ms=0)
+
+
+def test_ranges_are_deleted_in_a_created_family(served, db):
+    served.CreateFamily(name="created")
+    family = db.family("created")
+    family.put_many(dict.fromkeys([b"a", b"ab", b"b", b"c", b"d"], b""))
+    served.CreateFamily(name="created")
+    db.put(b"a", b"plain")
+    for fields, left in (
+        ({"prefix": b"a"}, [b"b", b"c", b"d"]),
+        ({"start_key": b"c", "end_key": b"d"}, [b"b", b"d"]),
+        ({"start_key": b"c"}, [b"b"]),
+        ({"all": True}, []),
+    ):
+        served.DeleteRange(family="created", **fields)
+        assert list(family.scan(values=False)) == left
+    assert db.get(b"a") == b"plain"
+
+
 def test_a_family_may_be_dropped_and_created_again(served, db, family):
     served.Put(family=family.name, key=b"old")
     db.drop_family(family.name)
@@ -177,6 +259,13 @@ def test_mistakes_get_their_status(served, db, monkeypatch):
     for call in (
         lambda: served.Get(keys=[b"k"] * 1025),
         lambda: served.Get(keys=[b"k", b"l"], with_version=True),
+        lambda: served.Get(with_ttl=True),
+        lambda: served.Put(key=b"k", ttl_ms=1, keep_ttl=True),
+        lambda: served.DeleteRange(),
+        lambda: served.DeleteRange(prefix=b"a", all=True),
+        lambda: served.DeleteRange(start_key=b"b", end_key=b"a"),
+        lambda: served.CreateFamily(),
+        lambda: served.CreateFamily(name="lock"),
         lambda: served.Put(key=bytes(70_000)),
         lambda: served.Put(key=b"k", ttl_ms=2**64 - 1),
         lambda: served.Put(key=b"k", expected_version=2**64 - 1),
@@ -247,7 +336,7 @@ def test_a_watch_resumes_from_every_position_on_another_server(served, target, f
 
 
 def test_the_position_of_a_quiet_watch_advances(served, db, monkeypatch):
-    for name in ("dataservice.service.PROGRESS_S", "aio.watch.QUIET_S", "client.txn.feed.RENEW_S"):
+    for name in ("dataservice.service.PROGRESS_S", "client.txn.feed.RENEW_S"):
         monkeypatch.setattr(f"nokv.{name}", 0.05)
     stream = served.Watch(prefix=b"quiet")
     first = next(stream).position
@@ -255,20 +344,103 @@ def test_the_position_of_a_quiet_watch_advances(served, db, monkeypatch):
     assert any(response.position > first for response in stream)
 
 
-def test_streams_are_limited_and_released(served, monkeypatch):
+def test_watches_are_limited_and_scans_wait_for_their_turn(served, family, monkeypatch):
     monkeypatch.setattr(server_module, "CONNECTION_STREAMS_MAX", 1)
     stream = served.Watch()
     next(stream)
-    with fails("RESOURCE_EXHAUSTED", "too many scans"):
-        next(served.Scan())
+    with fails("RESOURCE_EXHAUSTED", "too many watches"):
+        next(served.Watch())
+    fill(family)
+    first = served.Scan(family=family.name)
+    next(first)
+    waiting = [served.Scan(family=family.name, limit=1) for _ in range(3)]
+    until(lambda: served.open("streams") == 5)
+    first.cancel()
+    assert [len(list(scan)) for scan in waiting] == [1, 1, 1]
     stream.cancel()
     until(lambda: served.open("streams") == 0)
     next(served.Watch())
 
 
+def fill(family):
+    """Write more than a client buffers, with one pair for each response. Return the number of pairs."""
+    for number in range(64):
+        family.put(b"%02d" % number, bytes(service.PAGE_BYTES))
+    return 64
+
+
+@long
+def test_a_scan_has_time_for_each_response_that_its_client_has_buffered(served, family, monkeypatch):
+    monkeypatch.setattr(server_module, "SCAN_STALL_S", 1.0)
+    count = fill(family)
+    scan = served.Scan(family=family.name)
+    first = list(itertools.islice(scan, 20))
+    time.sleep(1.5)  # The server cannot tell this from a program that works through a buffer.
+    assert len([*first, *scan]) == count
+
+
+async def test_one_stream_goes_on_in_each_iteration_of_the_loop():
+    server, written = DataServer(None, ""), asyncio.Queue()
+    call = SimpleNamespace(write=written.put)
+    streams = [asyncio.create_task(server._send(call, bytes(service.PAGE_BYTES))) for _ in range(16)]
+    for iteration in range(16):
+        await asyncio.sleep(0)
+        assert sum(stream.done() for stream in streams) <= iteration
+    await asyncio.gather(*streams)
+
+
+def test_health_follows_the_database(target, monkeypatch):
+    async def hang(_key):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(health, "CHECK_S", 0.01)
+    with contextlib.closing(Served(*target[1])) as served:
+        stub = HealthStub(served.channel)
+        reports = stub.Watch(HealthCheckRequest(service=server_module.SERVICE), timeout=60)
+        assert next(reports).status == HealthCheckResponse.SERVING
+        with monkeypatch.context() as outage:
+            outage.setattr(health, "ANSWER_S", 0.01)
+            outage.setattr(served.store, "get", hang)
+            assert next(reports).status == HealthCheckResponse.NOT_SERVING
+            assert stub.Check(HealthCheckRequest()).status == HealthCheckResponse.SERVING
+        assert next(reports).status == HealthCheckResponse.SERVING
+
+
+def test_a_stop_ends_watches_and_lets_scans_finish(served, family, monkeypatch):
+    monkeypatch.setattr(server_module, "STOP_GRACE_S", 60)
+    count = fill(family)
+    scan, watch = served.Scan(family=family.name), served.Watch(prefix=b"none")
+    first, _ = next(scan), next(watch)
+    with ThreadPoolExecutor(1) as pool:
+        stopped = pool.submit(served.run, served.server.stop())
+        with fails("UNAVAILABLE", "stops"):
+            list(watch)
+        with fails("UNAVAILABLE", "connect"):  # The client has left the old connection.
+            served.Put(key=b"late")
+        assert len([first, *scan]) == count
+        served.channel.close()
+        stopped.result()
+
+
+@pytest.mark.parametrize(
+    ("number", "status"), [(errno.ENOSPC, "RESOURCE_EXHAUSTED"), (errno.EIO, "FAILED_PRECONDITION")]
+)
+def test_a_write_that_finds_no_room_in_the_log_is_refused(tmp_path, monkeypatch, number, status):
+    def refuse(*_arguments):
+        raise errors.ReadOnly("no new WAL segment", cause=os.strerror(number))
+
+    with contextlib.closing(Served(str(tmp_path / "data"), [])) as served, monkeypatch.context() as full:
+        full.setattr("nokv.engine.shared.member.Member.make_room_alone", refuse)
+        with fails(status):
+            served.Put(key=b"k", value=bytes(3 << 20))
+        with fails(status):
+            served.Txn(writes=[{"key": b"k", "put": bytes(3 << 20)}])
+        assert not served.Get(keys=[b"k"]).results[0].found
+
+
 @long
 def test_readers_that_take_nothing_cost_bounded_memory(served, family, monkeypatch):
-    monkeypatch.setattr(server_module, "SCAN_STALL_S", 2.0)
+    monkeypatch.setattr(server_module, "SCAN_STALL_S_MAX", 2.0)
     monkeypatch.setattr(connection, "READ_SLOTS", 4)
     family.put_many({b"a%03d" % number: b"" for number in range(160)})  # Small pairs make a scan read further ahead.
     holder = served.Watch(family=family.name, prefix=b"none")

@@ -77,7 +77,7 @@ def test_the_examples_and_the_roles_with_tls(folder):
             with channel_to(ready["addr"], ca / "looker") as channel:
                 stub = DataStub(channel)
                 assert next(stub.Scan(pb.ScanRequest())).pairs
-                for method in ("Put", "Delete", "Txn"):
+                for method in ("Put", "Delete", "DeleteRange", "CreateFamily", "Txn"):
                     with fails("PERMISSION_DENIED", "needs the role writer"):
                         getattr(stub, method)(getattr(pb, f"{method}Request")())
                 request = health_pb2.HealthCheckRequest(service="nokv.data.v1.Data")

@@ -444,6 +444,11 @@ class Committer:
             expiries = await read_expiries(self._sender, key, key + b"\0", timestamp, deadline)
             if expiries.get(key) != expiry:
                 raise conflict_on(key, "{} has another time to live now")
+        for key, stamp in reads.stamps.items():
+            from nokv.client.txn.versions import stamp_at
+
+            if await stamp_at(self._sender, key, timestamp, deadline) != stamp:
+                raise conflict_on(key, "{} has another version now")
         for read in reads.ranges:
             if not read.same_pairs(await self._scan_again(read, timestamp, deadline)):
                 raise Conflict(

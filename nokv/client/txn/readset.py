@@ -39,6 +39,8 @@ class ReadSet:
         self.values: dict[bytes, bytes | None] = {}
         self.expiries: dict[bytes, int | None] = {}
         """For those keys of `values` whose time to live was read, when they expire."""
+        self.stamps: dict[bytes, int] = {}
+        """For those keys of `values` whose unique version was read, that version."""
         self.ranges: list[RangeRead] = []
 
     def __bool__(self) -> bool:
@@ -49,6 +51,7 @@ class ReadSet:
         rest = ReadSet()
         rest.values, rest.ranges = {key: value for key, value in self.values.items() if key not in keys}, self.ranges
         rest.expiries = {key: expiry for key, expiry in self.expiries.items() if key not in keys}
+        rest.stamps = {key: stamp for key, stamp in self.stamps.items() if key not in keys}
         return rest
 
     def covers(self, key: bytes) -> bool:

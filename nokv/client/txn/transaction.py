@@ -174,16 +174,31 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if await self.get(key, family=family) is None:
             raise missing_key(key)
         point, space, key = self._check(), await self.keyspace(family), as_bytes(key)
-        hold, own, raw = await point.hold(), self._writes.get(space.name), space.wrap(key)
+        await point.hold()
+        own = self._writes.get(space.name)
         if own is not None and key in own.values:
             expiry = own.expiries.get(key)
         else:
-            expiry = (await self.backend.expiries(raw, raw + b"\0", hold, self._deadline())).get(raw)
-            if self._reads is not None:
-                self._reads.expiries[raw] = expiry
+            expiry = await self._stored_expiry(key, family)
         if expiry is None:
             return None
         return max(expiry - self.now_ms() if expiry > 0 else -expiry - int((point.clock() - self._created_s) * 1000), 1)
+
+    async def _stored_expiry(self, key: bytes, family: FamilyLike) -> int | None:
+        """Return the Unix time in milliseconds at which a value that has been read expires. The commit checks it."""
+        hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap(key)
+        expiry = (await self.backend.expiries(raw, raw + b"\0", hold, self._deadline())).get(raw)
+        if self._reads is not None:
+            self._reads.expiries[raw] = expiry
+        return expiry
+
+    async def _stamp(self, key: bytes, family: FamilyLike) -> int:
+        """Return the unique version of a key that has been read, for `nokv grpc`. The commit checks it."""
+        hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap(key)
+        stamp = await self.backend.stamp(raw, hold, self._deadline())
+        if self._reads is not None:
+            self._reads.stamps[raw] = stamp
+        return stamp
 
     def scan(
         self,

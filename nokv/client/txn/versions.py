@@ -19,7 +19,7 @@ from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed
 from nokv.mvcc.requests import PutIfVersion
 from nokv.mvcc.steps import Answer, Outcome
 
-__all__ = ["Version", "get_versioned", "write_expecting"]
+__all__ = ["Version", "get_versioned", "stamp_at", "write_expecting"]
 
 VERSION_BYTES = 8
 
@@ -72,6 +72,18 @@ async def get_versioned(
         finally:
             hold.released = True
     return found
+
+
+async def stamp_at(sender: Sender, key: bytes, read_ts: int, deadline: float) -> int:
+    """Return the stamp of the value that a reader at `read_ts` sees, or 0 if the key is missing."""
+
+    async def read(route: Route) -> int:
+        commands = pack_scan(key, key + b"\0", 1, versions=True)
+        reply, results = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
+        results_of(results, 1)  # This raises Again if a lock is in the way.
+        return reply.commit_ts
+
+    return await sender.at(key, read, deadline, read_ts=read_ts)
 
 
 async def write_expecting(

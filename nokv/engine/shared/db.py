@@ -20,6 +20,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from copy import copy as copy_of
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -211,6 +212,14 @@ class SharedDB(SharedCore, DB):
     def _make_room(self, size: int, deletes: bool) -> None:
         """Remove one obstacle to appending a record of `size` bytes. The compiled code calls this until the append
         succeeds. `deletes` says that the record only deletes."""
+        try:
+            self._remove_obstacle(size, deletes)
+        except ReadOnly as error:
+            refusal = copy_of(error)  # A sync on another thread may raise the same object.
+            refusal.wrote_nothing = True
+            raise refusal from error.__cause__
+
+    def _remove_obstacle(self, size: int, deletes: bool) -> None:
         member, page = self._membership()
         member.folder.check_page()
         self._await_turn(page)
@@ -360,7 +369,7 @@ class SharedDB(SharedCore, DB):
                 member.folder.check_page()
             return  # a holder has synced everything and closed, and nothing can be appended before the next one
         if self._writer is None and not page[Word.HOLDER]:
-            self._make_room(0, False)
+            self._remove_obstacle(0, False)
         if self._sync_alone(page):
             return
         try:

@@ -379,8 +379,8 @@ class Member:
                     return outcome(answer)
                 try:
                     if page[Word.FAILED] and not self.in_process and not page.has_holder():
-                        hint = "close it in all processes and reopen"
-                        raise ReadOnly(f"{page.path} is read-only: a write or a sync failed", hint=hint)
+                        cause, hint = "a write or a sync failed", "close it in all processes and reopen"
+                        raise ReadOnly(f"{page.path} is read-only: {cause}", cause=cause, hint=hint)
                     self._check_joined()
                     self.provide_holder()
                     page.wake()  # a holder whose socket has been removed notices that

@@ -28,6 +28,8 @@ RETIRE_S, GIVE_UP_S = 10.0, 60.0
 OVERFLOW_BYTES_MAX = 32 << 20
 """Maximum bytes of headers and control frames that a server queues on a full socket before it disconnects."""
 READ_SLOTS = 64
+_CLOSE_NOTICE = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
+"""A GOAWAY frame with the highest stream id, which refuses no call (RFC 9113, section 6.8)."""
 
 
 class Connection(ConnectionBase, asyncio.Protocol):
@@ -65,7 +67,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
         self.flush_planned = self._burst_planned = False
         self._loop = asyncio.get_running_loop()
         self._flood_reset_at = self._loop.time()
-        self._gone: asyncio.Future[None] = self._loop.create_future()
+        self.gone: asyncio.Future[None] = self._loop.create_future()
 
     # -- asyncio callbacks ---------------------------------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -120,8 +122,8 @@ class Connection(ConnectionBase, asyncio.Protocol):
         if self.other is not None:
             self.other.connection_lost(error)
         self._on_lost(self)
-        if not self._gone.done():
-            self._gone.set_result(None)
+        if not self.gone.done():
+            self.gone.set_result(None)
 
     def take_unread(self, error: Exception | None) -> bytes:
         """Empty the socket of a client whose connection was lost with `error`, and return its content.
@@ -262,6 +264,12 @@ class Connection(ConnectionBase, asyncio.Protocol):
         if not transport.is_closing():
             transport.resume_reading()
 
+    def announce_close(self) -> None:
+        """Ask the client to begin no more calls here. Those that it has already sent are still accepted."""
+        if self.alive and self._otherwise is None and not self._lent:
+            self.flush()
+            self.write(_CLOSE_NOTICE)
+
     async def close(self) -> None:
         """Close the connection and wait until it is gone. Buffered data is sent if the peer accepts it promptly."""
         if self._transport is not None:
@@ -271,7 +279,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
             self.flush()
             self._transport.close()
             timer = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, self.abort)
-            await self._gone
+            await self.gone
             timer.cancel()
 
     def hang_up(self) -> None:

@@ -13,7 +13,7 @@ import itertools
 import logging
 import socket
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -44,6 +44,8 @@ BURST_BYTES = 512 << 10
 A client may open its window for the whole response, and copying all of it at once would delay Raft.
 """
 HANDSHAKE_S = 10.0
+NOTICE_S = 0.5
+"""A draining server accepts calls for this long, because they may have been sent before its notice arrived."""
 BACKLOG = 4096
 ACCEPTS_IN_A_ROW = 64
 WARN_S = 10.0
@@ -154,16 +156,26 @@ class Server:
         loop = asyncio.get_running_loop()
         self._accepting = [loop.create_task(self._accept(*listener)) for listener in self._listeners]
 
+    async def announce_stop(self) -> None:
+        """Stop listening, and ask the clients to make their next calls elsewhere. Every call is still served."""
+        await self._stop_listening()
+        for conn in list(self._conns):
+            conn.announce_close()
+
+    async def drain(self, grace: float) -> None:
+        """After `announce_stop`, wait up to `grace` seconds for the clients to finish their calls and disconnect.
+
+        The end of the calls is not enough. A socket that is closed while its peer sends loses its last responses.
+        """
+        busy = {conn for conn in self._conns if conn.core.streams}
+        await _wait_closed(self._conns, min(grace, NOTICE_S))
+        self._refuse_new_calls()
+        await _wait_closed([conn for conn in self._conns if conn in busy or conn.core.streams], grace - NOTICE_S)
+
     async def stop(self, grace: float | None = None) -> None:
         """Stop accepting calls, and give the running ones `grace` seconds to finish."""
-        for accepting in (*self._accepting, *self._handshakes.values()):
-            accepting.cancel()
-        await asyncio.gather(*self._accepting, *self._handshakes.values(), return_exceptions=True)
-        for listener, _ in self._listeners:
-            listener.close()
-        for conn in list(self._conns):
-            conn.core.go_away()
-            conn.flush()
+        await self._stop_listening()
+        self._refuse_new_calls()
         self._stopping = True
         if not self.calls:
             self._idle.set()
@@ -177,6 +189,18 @@ class Server:
         await asyncio.gather(*(conn.close() for conn in self._conns))
         if self.site is not None:
             await self.site.stopped()
+
+    async def _stop_listening(self) -> None:
+        for accepting in (*self._accepting, *self._handshakes.values()):
+            accepting.cancel()
+        await asyncio.gather(*self._accepting, *self._handshakes.values(), return_exceptions=True)
+        for listener, _ in self._listeners:
+            listener.close()
+
+    def _refuse_new_calls(self) -> None:
+        for conn in list(self._conns):
+            conn.core.go_away()
+            conn.flush()
 
     async def _accept(self, listener: socket.socket, context: Callable[[], ssl.SSLContext] | None) -> None:
         loop = asyncio.get_running_loop()
@@ -352,6 +376,11 @@ class Server:
         self.calls.discard(call)
         if self._stopping and not self.calls:
             self._idle.set()
+
+
+async def _wait_closed(conns: Iterable[Connection], timeout_s: float) -> None:
+    if closings := [conn.gone for conn in conns]:
+        await asyncio.wait(closings, timeout=timeout_s)
 
 
 def _bind(host: str, port: int) -> list[socket.socket]:

@@ -44,6 +44,8 @@ PUBLIC = {
 # Tests in those files whose subject is not a public interface, and what they depend on instead.
 NOT_PUBLIC: dict[str, str] = {
     "redis_gateway/test_server.py::test_the_manual_and_the_printed_list_name_every_command": "the text of the manual",
+    "grpc_api/test_data_service.py::test_the_position_of_a_quiet_watch_advances": "the constant aio.watch.QUIET_S",
+    "grpc_api/test_data_service.py::test_streams_are_limited_and_released": "a constant that also refused scans",
 }
 
 # The option --deselect would also drop each test whose name merely begins with a listed one.
