@@ -14,6 +14,7 @@ from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import chain
+from operator import attrgetter
 from typing import NamedTuple, cast
 
 from nokv._ext.cluster.mvcc import decode_key, encode_key, versioned_key
@@ -58,6 +59,7 @@ AT_ONCE_ROWS_MAX = 256
 STORE_LOCKS_MAX, RANGE_LOCKS_MAX = 4096, 256
 """With more locked keys than this in the store or in its range, a request is left to another thread."""
 
+_READ_TS = attrgetter("request.read_ts")
 _Locks = Iterable[tuple[bytes, bytes | None]]
 """Encoded keys with their records in the family `lock`."""
 
@@ -117,6 +119,8 @@ class Watchers:
         """Serve the waiters whose range the last entries have touched."""
         index = peer.applier.index
         touched = None if index is None else index.take_touched()
+        if touched == [] and not any(map(_READ_TS, self._waiters.get(peer, ()))):
+            return  # Idle watchers of other keys must not slow a write.
         for waiter in self._waiters.pop(peer, ()):
             is_touched = touched is None or _any_in(touched, waiter.low, waiter.high)
             if is_touched:
