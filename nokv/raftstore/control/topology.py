@@ -297,6 +297,7 @@ class RegionTopology:
     # -- callbacks from replicas (PeerStore in peer.py) ---------------------------------------------------------------
 
     def change_applied(self, peer: StorePeer, applied: AppliedChange) -> None:
+        self._store.raftlog.sync()  # After a power loss, the replica must not wait for a member that has left.
         change, region = applied.change, applied.region
         if change.address:
             self._store.other_stores.learn_address(change.peer.store_id, change.address)
