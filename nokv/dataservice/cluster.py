@@ -52,7 +52,7 @@ class ClusterTransactions:
             version = await txn._stamp(key, family) if with_version else None
             return pb.GetResult(found=value is not None, value=value, version=version, ttl_ms=ttl_ms or 0)
 
-        return await self._store.run(read, isolation="snapshot")
+        return await self._store.run(read)
 
     async def wait_for_turn(self, family: str, key: bytes) -> None:
         if self._claims and (claim := self._claims.get((family or PLAIN_NAME, key))) is not None:
