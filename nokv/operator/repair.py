@@ -164,7 +164,7 @@ class Repair:
         self._goal = goal
         self._wait_s = wait_s
         self._say = say
-        self._advance = advance  # gets the numbers of finished regions and of all
+        self._show = advance  # gets the numbers of finished regions and of all
         self._request = RepairRequest(goal.replicas, goal.successor)
         self._sent: tuple[int, RepairRequest] | None = None  # the era of the lease, and the request that it has
         self._renew_at = 0.0
@@ -258,7 +258,7 @@ class Repair:
             self._repaired.append(region.region_id)
             stores = ", ".join(map(str, sorted(peer.store_id for peer in voters_of(region))))
             self._say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
-        self._advance(len(self._repaired), len(self._repaired) + len(pending))
+        self._show(len(self._repaired), len(self._repaired) + len(pending))
 
     async def _read_regions(self, state: ClusterState) -> str:
         """Read from each region as a client would. Return the first failure, or "".
