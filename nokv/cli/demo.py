@@ -48,13 +48,13 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
     clear(base)
     summary = Summary("nokv demo", note)
     job = MigrationRun(base / "data", base / "cluster", summary, MigrationGoal())
+    job.is_disposable = True
     try:
         with summary.recording_errors():
             demo(Path(data) if data else default_source(), job)
     finally:
-        failed = sys.exc_info()[0] is not None
         with uninterrupted():
-            if (not keep or failed) and job.running_names():
+            if not keep and job.running_names():
                 job.stop()
             write_summary(summary, folder)
         click.echo("\n" + summary_text(summary))

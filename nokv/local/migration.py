@@ -113,6 +113,8 @@ class MigrationRun:
         """A caller that has made the plan sets this, so that the data is not read again."""
         self.cluster: LocalCluster | None = None
         self.was_running = False
+        self.is_disposable = False
+        """True for the demo, whose cluster is stopped after any error, and is never resumed."""
         self._supervisor: Supervisor | None = None
         self._pin = ExitStack()
         summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
@@ -501,6 +503,9 @@ class MigrationRun:
                 details["killed"] = ", ".join(self.cluster.stop_all()) or "none"
 
     def _after(self, error: BaseException) -> None:
+        if self.is_disposable:
+            self.stop()
+            return
         cluster = self.running
         serves = status(str(self.workdir)).mode == CLUSTER
         is_cancelled = isinstance(error, KeyboardInterrupt) and cluster.outside is None

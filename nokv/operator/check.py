@@ -3,10 +3,14 @@
 Each replica computes a digest of its visible data when it has applied a chosen entry. A replica cannot go back to an
 entry that it has passed, so the chosen one is 10, 100 or 1,000 entries ahead, whichever the writers reach. If there are
 no writes, all replicas are at the same entry anyway.
+
+A promoted value expires by each store's own clock. If the digests differ, the replicas are therefore compared again, by
+checksums with one cut-off time.
 """
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +21,7 @@ from nokv.admin.store import RegionDigest
 from nokv.errors import NoKVError, NotFound
 from nokv.operator.facts import Facts, gather
 from nokv.operator.reports import Check, RegionCheck
+from nokv.pb.admin_pb2 import RangeChecksumRequest
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 
@@ -25,6 +30,9 @@ __all__ = ["check_regions", "diverging_stores"]
 AHEAD = (0, 10, 0, 100, 1_000, 10, 100, 1_000, 0)
 """How many entries ahead each attempt aims. 0 is repeated because the writers may have stopped meanwhile."""
 REACH_S = 2.0
+PAGE_S = 60.0
+CUT_OFF_MS = 5_000
+"""The second comparison leaves out the values that expire within this time."""
 
 
 def diverging_stores(digests: Mapping[int, str]) -> list[int]:
@@ -82,6 +90,8 @@ def _check(facts: Facts, region: Region, tls: Tls | None) -> RegionCheck:
     digests = {answer.store_id: answer.digest for answer in answers if answer.digest is not None}
     missing = len(digests) < len(region.peers) or len({digest.applied_index for digest in digests.values()}) != 1
     odd = [] if missing else diverging_stores({store_id: digest.digest for store_id, digest in digests.items()})
+    if odd and _equal_apart_from_expiry(stores, region, tls):
+        odd = []
     return {
         "id": region.region_id,
         "state": "not compared" if missing else "different" if odd else "equal",
@@ -115,6 +125,33 @@ def _ask(stores: Mapping[int, str], region_id: int, ahead: int, tls: Tls | None)
 
     with ThreadPoolExecutor(max(len(stores), 1), thread_name_prefix="check") as pool:
         return list(pool.map(ask, sorted(stores)))
+
+
+def _equal_apart_from_expiry(stores: Mapping[int, str], region: Region, tls: Tls | None) -> bool:
+    def newest_timestamp(address: str) -> int:
+        with AdminClient(address, tls=tls) as store:
+            return store.execution_status().newest_timestamp
+
+    def checksum(address: str) -> int:
+        total, start = 0, region.start_key
+        request = RangeChecksumRequest(
+            region_id=region.region_id, end_key=region.end_key, read_ts=read_ts, expired_ms=cut_off_ms
+        )
+        with AdminClient(address, timeout_s=PAGE_S, tls=tls) as store:
+            while True:
+                request.start_key = start
+                page = store.range_checksum(request)
+                total += page.visible.value
+                if not (start := page.next_key):
+                    return total % (1 << 64)
+
+    with ThreadPoolExecutor(len(stores), thread_name_prefix="check") as pool:
+        try:
+            read_ts = max(pool.map(newest_timestamp, stores.values()))
+            cut_off_ms = time.time_ns() // 1_000_000 + CUT_OFF_MS
+            return len(set(pool.map(checksum, stores.values()))) == 1
+        except NoKVError:
+            return False  # The digests stand, for example with a store of an earlier release.
 
 
 def _applied(address: str, region_id: int, tls: Tls | None) -> int:

@@ -39,10 +39,12 @@ def test_only_a_real_difference_fails_a_run(tmp_path: Path, monkeypatch: pytest.
             patch.setenv("NOKV_FAILPOINT", "expand:error")
             assert "still running: meta-root-1, coordinator-1, store-1, store-2" in call(*RUN).stderr
         assert "not finished" in ok("migrate", "status", "--db", "data")
+        assert "2 equal replicas" in ok("region", "check", "--db", "c")
 
         _change_replica(None)
         failed = call(*RUN)
         assert failed.returncode == 4 and "keys on store 2 differ" in failed.stderr, failed.stderr
+        assert call("region", "check", "--db", "c").returncode == 1
         with nokv.connect("./c", timeout_s=60) as client:
             client.family("sessions").delete_range(b"0500", None)
             client.family("sessions").put(b"0001", b"changed")
