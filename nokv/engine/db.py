@@ -598,7 +598,7 @@ class DB(Core, DirectoryMapping):
         self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], groups: Sequence[Sequence[str | CheckedTable]]
     ) -> None:
         """Like `ingest_sst`, and delete the older contents of `ranges` in the same atomic step."""
-        self._access.undisturbed(partial(self._ingest, [[], *groups], ranges))
+        self._access.undisturbed(partial(self._ingest_clearing, [[], *groups], ranges))
 
     def _link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every live table into `directory`. The errors are those of `export_sst`."""
@@ -644,10 +644,11 @@ class DB(Core, DirectoryMapping):
         self._access.check_not_inside()
         self._access.undisturbed(partial(self._ingest, groups))
 
-    def _ingest(
-        self,
-        groups: Sequence[Sequence[str | CheckedTable]],
-        cleared: Sequence[tuple[str, bytes | None, bytes | None]] = (),
+    def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
+        self._ingest_clearing(groups, ())
+
+    def _ingest_clearing(
+        self, groups: Sequence[Sequence[str | CheckedTable]], cleared: Sequence[tuple[str, bytes | None, bytes | None]]
     ) -> None:
         from nokv.engine.tree.ingest import check_groups, first_sequence, ingest_tables
 

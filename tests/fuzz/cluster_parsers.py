@@ -443,7 +443,8 @@ MANIFEST = SnapshotManifest(REGION, 77, 6, 1 << 50, ConfState((101,), (201,)), {
 
 def snapshot_manifests() -> list[bytes]:
     linked = replace(MANIFEST, files=(replace(FILES[0], linked=True), *FILES[1:]))
-    return [encode_manifest(MANIFEST), encode_manifest(linked)]
+    ingested = replace(MANIFEST, files=(replace(FILES[0], linked=True, ingested=True), *FILES[1:]))
+    return [encode_manifest(MANIFEST), encode_manifest(linked), encode_manifest(ingested)]
 
 
 def seal_json(data: bytearray) -> None:
