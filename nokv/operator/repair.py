@@ -153,7 +153,7 @@ class Repair:
         goal: Goal,
         wait_s: float,
         say: Callable[[str], None],
-        on_progress: Callable[[int, int], None] = lambda _done, _total: None,
+        advance: Callable[[int, int], None] = lambda _done, _total: None,
     ) -> None:
         if goal.leaving and goal.leaving == goal.successor:
             raise UsageError(
