@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from nokv.raft import ConfChange, ConfChangeKind, Message
+import pytest
+
+from nokv.raft import ConfChange, ConfChangeKind, ConfChangeTransition, ConfChangeV2, Message, SingleChange
 
 
 def count(cluster: Any, act: Any) -> int:
@@ -65,3 +67,31 @@ def test_a_change_of_members_is_told_at_once(make_cluster: Any) -> None:
     cluster[1].raw.propose_conf_change(ConfChange(ConfChangeKind.ADD_LEARNER, 4))
     cluster.settle()
     assert all(4 in cluster[node].conf_state.learners for node in (1, 2, 3))
+
+
+@pytest.mark.parametrize("commit_in_votes", [False, True])
+@pytest.mark.parametrize("unaware", [(4,), (2, 4)], ids=["of the beginning", "of the end"])
+def test_an_election_spreads_it_when_a_learner_has_the_longest_log(make_cluster, commit_in_votes, unaware) -> None:
+    """Member 4 replaces member 3. The leader dies before the `unaware` members learn of a commit."""
+    cluster = make_cluster(3, learners=1, commit_in_votes=commit_in_votes)
+    leader = cluster.elect(1).raw
+    changes = (SingleChange(ConfChangeKind.ADD_VOTER, 4), SingleChange(ConfChangeKind.ADD_LEARNER, 3))
+    leader.propose_conf_change(ConfChangeV2(changes, ConfChangeTransition.JOINT_EXPLICIT))
+    learner = 4
+    if 2 in unaware:
+        cluster.settle()
+        leader.propose_conf_change(ConfChangeV2())
+        learner = 3
+    committed = leader.state.log.committed
+
+    def without_commit(message: Message) -> bool:
+        if message.to in unaware:
+            message.commit = committed
+        return True
+
+    cluster.settle(without_commit)
+    leader.propose(b"a")
+    cluster.settle(lambda message: message.to == learner and without_commit(message))
+    cluster.crash(1)
+    cluster.tick(100)
+    assert (cluster.leader() is not None) is commit_in_votes
