@@ -34,7 +34,7 @@ class Verdict:
 _ACTIONS = {
     RegionErrorKind.NOT_LEADER: Action.LEADER,
     RegionErrorKind.EPOCH_NOT_MATCH: Action.REGIONS,
-    RegionErrorKind.REGION_NOT_FOUND: Action.ROUTE,
+    RegionErrorKind.REGION_NOT_FOUND: Action.LEADER,  # After a move, the other members answer without a coordinator.
     RegionErrorKind.KEY_NOT_IN_REGION: Action.ROUTE,
     RegionErrorKind.STORE_NOT_MATCH: Action.ROUTE,
     RegionErrorKind.BUSY: Action.AGAIN,
