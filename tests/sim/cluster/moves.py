@@ -66,6 +66,7 @@ class MoveSim(RepairSim):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
+        self.format_v4 = True
         self.stage, self.loss = CASES[seed % len(CASES)]
         self.zones = [self.stores[first::3] for first in range(3)]
         for name, stores in zip("abc", self.zones, strict=True):

@@ -14,14 +14,16 @@ store. Finally a careful operator follows the manual. The checks are:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 import nokv
+from nokv.control import FORMAT_V4
 from nokv.coordinator.node import CoordinatorNode
 from nokv.coordinator.placement import voters_of
 from nokv.errors import NoKVError, PreconditionFailed
@@ -70,6 +72,16 @@ class RepairSim(ClusterSim):
         self.everywhere = {b"%d-first" % digit for digit in range(10)}
         self.acknowledged: set[bytes] = set()
         self.history: list[str] = []
+        self.format_v4 = seed % 8 < 6
+        """False for a cluster that has been upgraded, and has not switched the new format on yet."""
+
+    @contextmanager
+    def founded(self) -> Iterator[None]:
+        def all_support(name: str, _answers: object) -> bool:
+            return self.format_v4 or name != FORMAT_V4
+
+        with patch("nokv.metaroot.membership.node._all_support", all_support), super().founded():
+            yield
 
     def _draw_options(self) -> None:
         super()._draw_options()

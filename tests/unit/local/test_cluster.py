@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from nokv.admin.blocking import AdminClient
+from nokv.control import FORMATS
 from nokv.errors import NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
@@ -112,7 +113,7 @@ def test_a_new_cluster_is_ready_when_every_store_uses_all_formats(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, stores=2)
-    answers = {store.address: [[], ["cluster-v2"], ["cluster-v2", "cluster-v3"]] for store in cluster.role("store")}
+    answers = {store.address: [[], ["cluster-v2"], list(FORMATS)] for store in cluster.role("store")}
 
     def status(store: AdminClient, **_options: object) -> admin_pb2.ExecutionStatusResponse:
         return admin_pb2.ExecutionStatusResponse(release=meta_pb2.Release(enabled=answers[store.address].pop(0)))
