@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import weakref
+from copy import copy
 from functools import partial
 from typing import Self
 
@@ -51,7 +52,7 @@ class AsyncWatcher:
         if subscription.closed:
             raise StopAsyncIteration
         if subscription.error is not None and not subscription.changes:
-            raise subscription.error
+            raise copy(subscription.error)  # A traceback in the subscription would keep this watcher alive.
         return subscription.changes.popleft()
 
     def _is_ready(self) -> bool:

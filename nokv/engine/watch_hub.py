@@ -16,7 +16,6 @@ import os.path
 import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from copy import copy
 
 from nokv.api.changes import Change
 from nokv.engine.watch import WAIT_S, LogCursor, LogRecord, Source, Watcher
@@ -119,7 +118,7 @@ class WatchHub:
             with self._lock:
                 self._reader = None
             for subscription in list(reader.subscriptions):
-                reader.end(subscription, copy(error))
+                reader.end(subscription, error)
         finally:
             reader.close()
 
