@@ -11,7 +11,7 @@ import os
 import re
 import signal
 import socket
-import time
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
@@ -277,36 +277,34 @@ def backup() -> None:
 
 
 # -- the Redis server -------------------------------------------------------------------------------------------------
-def serve_redis(use: Callable[[Any], None], options: str = "") -> None:
+def serve_redis(use: Callable[[Any], None]) -> None:
     """Run the server on this thread, and a client on another. Both count, so the client is a minimal one."""
     from tests.redis_gateway.wire import Wire
 
     def connect() -> Wire:
-        for _ in range(3000):
+        while not has_ended.wait(0.1):
             with contextlib.suppress(ConnectionRefusedError):
                 return Wire(port)
-            time.sleep(0.1)
-        raise TimeoutError("the server has not started")
+        raise ConnectionError("the server has not started")
 
     def client() -> None:
-        try:
-            with connect() as wire:
+        with connect() as wire:
+            try:
                 wire("PING")
                 use(wire)
-        finally:
-            os.kill(os.getpid(), signal.SIGTERM)
+            finally:
+                os.kill(os.getpid(), signal.SIGTERM)
 
+    has_ended = threading.Event()
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     with ThreadPoolExecutor(1) as thread:
         running = thread.submit(client)
-        command(f"redis --db db --addr 127.0.0.1:{port} --appendfsync no {options}")
+        try:
+            command(f"redis --db db --addr 127.0.0.1:{port}")
+        finally:
+            has_ended.set()
         running.result()
-
-
-def set_keys(wire: Any, count: int, size: int) -> None:
-    for _ in range(count // 100):
-        assert wire("MSET", *(word for pair in pairs(100, size).items() for word in pair)) == "+OK"
 
 
 @program
@@ -322,7 +320,7 @@ def redis_commands() -> None:
 @program
 def redis_scan() -> None:
     def use(wire: Any) -> None:
-        set_keys(wire, 4000, 20)
+        assert wire("MSET", *(word for pair in pairs(4000, 20).items() for word in pair)) == "+OK"
         with measured():
             cursor = None
             while cursor != b"0":

@@ -48,8 +48,10 @@ def run(command: list[str], program: str, variables: dict[str, str]) -> dict[str
 
 def measure(python: str, program: str, library: str, *, instructions: bool) -> dict[str, int]:
     """Return the costs of a program. Valgrind would distort the others, so instructions get a run of their own."""
-    costs = run([*VALGRIND, python], program, {}) if instructions else {}
-    return costs | run([python], program, {"LD_PRELOAD": library, LIBRARY: library})
+    # The first run may have to compile modules, and the kernel may write a page twice.
+    runs = [run([python], program, {"LD_PRELOAD": library, LIBRARY: library}) for _ in range(2)]
+    costs = {name: min(each[name] for each in runs) for name in runs[0]}
+    return costs | (run([*VALGRIND, python], program, {}) if instructions else {})
 
 
 def has_grown(name: str, earlier: int, later: int) -> bool:

@@ -109,7 +109,7 @@ class Sampler:
         self._passed_expiries = 0
 
     async def expiring_soon(self, read: SnapshotReader, indexes: list[Index]) -> list[Candidate]:
-        """Walk on in the order of expiry, and return about half of the keys. A lap ends after a quarter of the keys."""
+        """Walk on in the order of expiry, and return about every second key. A lap covers a quarter of the keys."""
         keys = sum(index.keys - len(index.chosen) for index in indexes)
         if keys <= FEW_KEYS or self._passed_expiries >= keys / 4:
             self._next_expiry, self._passed_expiries = b"", 0
