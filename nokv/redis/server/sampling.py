@@ -35,7 +35,7 @@ PAGE_BYTES = 1 << 20
 PAGES_MAX = 64
 """If this many pages have no key below the cutoff, as in the first lap, the lowest keys of one of them are chosen.
 Writers therefore never wait for a whole lap over a large database."""
-EXPIRY_PAGE_KEYS_MAX = 256
+EXPIRY_PAGE_KEYS_MAX = 512
 FEW_KEYS = 256
 """Among at most this many keys, none is spared."""
 TIME_BYTES = 8
@@ -113,7 +113,7 @@ class Sampler:
         keys = sum(index.keys - len(index.chosen) for index in indexes)
         if keys <= FEW_KEYS or self._passed_expiries >= keys / 4:
             self._next_expiry, self._passed_expiries = b"", 0
-        count = FEW_KEYS if keys <= FEW_KEYS else min(keys // 16, EXPIRY_PAGE_KEYS_MAX)
+        count = FEW_KEYS if keys <= FEW_KEYS else min(keys // 4 + 1 - self._passed_expiries, EXPIRY_PAGE_KEYS_MAX)
         chosen: list[Candidate] = []
         while not chosen:
             scans = [partial(_scan, index.start + self._next_expiry, index.end, count) for index in indexes]
