@@ -91,3 +91,13 @@ def test_every_failed_sync_makes_it_read_only(kind: str, times: int | None) -> N
             check(kind, at, times)
         except (AssertionError, nokv.NoKVError) as error:
             raise AssertionError(f"kind={kind!r}, at={at}, times={times}: {error!r}") from error
+
+
+@pytest.mark.parametrize("at", [1, 2])
+def test_a_close_reports_a_failed_sync_before_its_flush(at: int) -> None:
+    files = FaultFiles(CrashFiles())
+    db = nokv.open("db", files=files, executor=StepExecutor(inline=True), durability="process")
+    db.put(b"key", bytes(100_000))
+    files.fail("sync", at=at, path=".wal")
+    with pytest.raises(nokv.ReadOnly, match="sync failed"):
+        db.close()

@@ -37,6 +37,7 @@ from nokv.engine.write.writer import Writer
 from nokv.env.executor import ThreadExecutor
 from nokv.env.files import free_bytes
 from nokv.env.ports import Clock, Executor, Files
+from nokv.errors import ReadOnly
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
@@ -190,9 +191,14 @@ class Background:
             thread.close()
 
     def close(self, store: WritableStore) -> None:
+        had_failed = self.wal.failure is not None
         self._finish(store)
+        loses_writes = not had_failed and self.wal.failure is not None and self.wal.stats()["unsynced_records"]
         try:
             self.wal.close(sync=not self.access.refusal)
+            if loses_writes:  # No later write can report this failure.
+                message = f"{self.access.path}: the last writes may not be on the disk: {self.wal.failure}"
+                raise ReadOnly(message, cause=str(self.wal.failure), hint="check the disk, and reopen")
         finally:
             if self.prefaulter is not None:
                 self.prefaulter.close()

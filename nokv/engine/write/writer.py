@@ -306,7 +306,9 @@ class Writer(WritePort):
             keeps_log = view.mem.used_bytes < CLOSE_FLUSH_BYTES and not view.immutables and not self._wal.grown
             if keeps_log and not (even_if_small and len(view.mem)):
                 return
-            if not keeps_log:
+            if keeps_log:
+                self._wal.sync()
+            else:
                 self._wal.shrink()
             self._begin_memtable(store)  # an empty one moves the log number on
             if keeps_log:
