@@ -379,6 +379,8 @@ class DirectoryStore(Store):
         except (Unavailable, Corruption, ReadOnly, NotFound) as failure:
             if _caused_by(failure, NOT_DAMAGE):
                 raise
+            if _caused_by(failure, (errno.EIO,)) and generations(self.location)[-1] > self._generation:
+                raise  # The name of the new generation may not be on the disk.
             return True  # more files were removed meanwhile, so look at the directory again
         if outcome is not None:
             log("the cache %s is damaged (%s): %s", self.location, error, outcome)
