@@ -6,7 +6,7 @@ even sample of the keys. The next lap ranks that sample to get a *cutoff*, and c
 key is among the lowest eighth of all keys, and about eight keys are read for it.
 
 By count of uses or by expiry, a new key can rank lowest at once, and would have little time to be read. Those policies
-therefore *spare half* of the keys by chance, and choose among the lowest quarter. Redis's small samples do about that.
+therefore spare about half of the keys by chance, and choose among more of them, as the small samples of Redis do.
 
 The volatile policies read the index of expiry times instead of the heads, and so see only keys that they may evict.
 """
@@ -36,6 +36,8 @@ PAGES_MAX = 64
 """If this many pages have no key below the cutoff, as in the first lap, the lowest keys of one of them are chosen.
 Writers therefore never wait for a whole lap over a large database."""
 EXPIRY_PAGE_KEYS_MAX = 512
+EXPIRY_LAP_SHARE, EXPIRY_CHANCE = 0.2, 0.6
+"""A lap in the order of expiry covers this share of the keys, and chooses each with this chance."""
 FEW_KEYS = 256
 """Among at most this many keys, none is spared."""
 TIME_BYTES = 8
@@ -109,11 +111,15 @@ class Sampler:
         self._passed_expiries = 0
 
     async def expiring_soon(self, read: SnapshotReader, indexes: list[Index]) -> list[Candidate]:
-        """Walk on in the order of expiry, and return about every second key. A lap covers a quarter of the keys."""
+        """Walk on in the order of expiry, and return some of the next keys."""
         keys = sum(index.keys - len(index.chosen) for index in indexes)
-        if keys <= FEW_KEYS or self._passed_expiries >= keys / 4:
+        if keys <= FEW_KEYS or self._passed_expiries >= keys * EXPIRY_LAP_SHARE:
             self._next_expiry, self._passed_expiries = b"", 0
-        count = FEW_KEYS if keys <= FEW_KEYS else min(keys // 4 + 1 - self._passed_expiries, EXPIRY_PAGE_KEYS_MAX)
+        count = (
+            FEW_KEYS
+            if keys <= FEW_KEYS
+            else min(ceil(keys * EXPIRY_LAP_SHARE) - self._passed_expiries, EXPIRY_PAGE_KEYS_MAX)
+        )
         chosen: list[Candidate] = []
         while not chosen:
             scans = [partial(_scan, index.start + self._next_expiry, index.end, count) for index in indexes]
@@ -126,7 +132,7 @@ class Sampler:
                 self._next_expiry = expiry + b"\0"
                 if (row := index.space.heads + expiry[TIME_BYTES:]) not in index.chosen:
                     self._passed_expiries += 1
-                    if keys <= FEW_KEYS or self._rng.random() < 1 / 2:
+                    if keys <= FEW_KEYS or self._rng.random() < EXPIRY_CHANCE:
                         index.chosen.add(row)
                         chosen.append((index, row))
         return chosen
