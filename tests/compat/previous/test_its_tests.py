@@ -1,6 +1,7 @@
 """The previous release's own tests of public interfaces pass on this checkout.
 
-The tests, their data and the manual whose examples they run come from git, so a change cannot adjust them.
+The tests, their data and the manual whose examples they run come from git, so a change cannot adjust them. The gate
+leaves out the files that have not changed since, because it would run them twice.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.previous import corrected
+from tests.compat.previous.repeats import is_unchanged
 from tests.support.releases import PREVIOUS, ROOT, extract
 
 # The files that use the product mainly as a program or an operator does. Their long tests are left out.
@@ -75,7 +77,21 @@ def test_the_tests_of_the_previous_release_pass(part: str, tmp_path: Path, reque
     command += ["-m", "not long", "--tb=short", "--timeout=900", "--costs", "-o", "tmp_path_retention_policy=failed"]
     if request.config.getoption("strict_skips"):
         command.append("--strict-skips")
-    command += [f"tests/{name}" for name in PUBLIC[part].split()]
+    tests = [f"tests/{name}" for name in PUBLIC[part].split()]
+    if request.config.getoption("gate"):  # Without any file, pytest would run all of them.
+        tests = [test for test in tests if not is_unchanged(test.partition("::")[0], tmp_path, ROOT)] or tests[:1]
+    command += tests
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("NOKV_", "PYTEST_"))}
     if subprocess.run(command, cwd=tmp_path, env=variables, check=False).returncode:
         pytest.fail(f"tests of {PREVIOUS} fail; run pytest in {tmp_path} to repeat one", pytrace=False)
+
+
+@pytest.mark.parametrize("changed", ["test_it.py", "conftest.py", "helper.py", "model.py", "unused.py"])
+def test_a_file_is_a_repeat_only_if_its_helpers_are_unchanged(changed: str, tmp_path: Path) -> None:
+    sources = {"test_it.py": "from tests import helper", "helper.py": "from tests.model import Model", "model.py": ""}
+    for tree in ("old", "new"):
+        (tmp_path / tree / "tests").mkdir(parents=True)
+        for name in (*sources, changed):
+            (tmp_path / tree / "tests" / name).write_text(sources.get(name, ""))
+    (tmp_path / "new/tests" / changed).write_text("pass")
+    assert is_unchanged("tests/test_it.py", tmp_path / "old", tmp_path / "new") == (changed == "unused.py")
