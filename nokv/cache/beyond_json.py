@@ -124,7 +124,7 @@ class _Outline:
             self.plain.append(class_name(kind))
             self._add_group(kind, group, known)
 
-    def _add_group(self, kind: type, group: list[Any], known: _Known) -> None:
+    def _add_group(self, kind: Any, group: list[Any], known: _Known) -> None:
         if issubclass(kind, (datetime, time)):
             self._add_zones(list(map(_zone, group)))
             self.plain.append([each.fold for each in group])
@@ -187,7 +187,7 @@ def _by_class(values: list[Any]) -> dict[type, list[Any]]:
     return groups
 
 
-def _columns(kind: type, group: list[Any]) -> list[list[Any]]:
+def _columns(kind: Any, group: list[Any]) -> list[list[Any]]:
     """Return the parts of objects of one class. Several records have a list for each field."""
     if issubclass(kind, (list, tuple)):
         return [list(chain.from_iterable(group))]
