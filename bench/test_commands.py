@@ -11,6 +11,8 @@ COMMANDS = {path.stem for path in ROOT.glob("bench/*.py") if '\nif __name__ == "
 LEFT_OUT = {
     "compare": "its exit status depends on its figures",
     "large_cluster": "it has a stage of its own",
+    "costs": "it has a stage of its own",
+    "eviction": "it has a stage of its own",
     "load": "its exit status depends on its figures",
     "manual": "it rewrites the manual, and tests/test_docs.py covers it",
     "overload": "it needs root",

@@ -4,6 +4,7 @@ on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read
@@ -13,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [package, lowest, seeds, mutants, benchmarks, large, full, asan_full, cross, pythons, newest, clang, portable, free_threaded]
+        stage: [package, lowest, seeds, mutants, benchmarks, costs, eviction, large, full, asan_full, cross, pythons, newest, clang, portable, free_threaded]
     uses: ./.github/workflows/stages.yml
     with:
       stages: ${{ matrix.stage }}

@@ -1,4 +1,5 @@
-# Builds and tests the wheels ([tool.cibuildwheel] in pyproject.toml) and the source distribution. A tag publishes them.
+# Builds and tests the wheels ([tool.cibuildwheel] in pyproject.toml) and the source distribution. A tag publishes them,
+# if the gate and every nightly stage pass too.
 name: release
 on:
   push:
@@ -9,6 +10,12 @@ permissions:
   contents: read
 
 jobs:
+  gate:
+    uses: ./.github/workflows/stages.yml
+
+  nightly:
+    uses: ./.github/workflows/nightly.yml
+
   wheels:
     runs-on: ${{ matrix.target.os }}
     timeout-minutes: 120
@@ -55,7 +62,7 @@ jobs:
   # PyPI must list this workflow and the environment `pypi` as a trusted publisher, so no token is stored.
   publish:
     if: github.ref_type == 'tag'
-    needs: [wheels, sdist]
+    needs: [gate, nightly, wheels, sdist]
     runs-on: ubuntu-latest
     environment: pypi
     permissions:
