@@ -12,7 +12,7 @@ from uuid import UUID
 
 import click
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 import nokv
@@ -23,7 +23,7 @@ from nokv.cli.shapes import value_shape
 from nokv.cli.tree import context_of, every_command
 from nokv.cli.words import on_screen
 from nokv.errors import NoKVError, UsageError
-from nokv.keytext import format_key, is_text, typed_text
+from nokv.keytext import format_key, is_text, owner_of, typed_text
 from nokv.literal import quote_text
 from nokv_shell.grammar import takes_bytes
 from tests.e2e.commands import call
@@ -58,6 +58,7 @@ def families(draw):
     codec = key_codec(kind)
     records = draw(st.dictionaries(KEYS[kind], draw(st.sampled_from(VALUES)), min_size=1, max_size=5))
     rows = {codec.encode(key): value for key, value in records.items()}
+    assume(not any(map(owner_of, rows)))  # Writes of these rows are refused (test_corrections.py).
     parts = [codec.encode_bound(key[:1]) for key in records if isinstance(key, tuple)]
     return rows, draw(st.sampled_from([*parts, *rows, *(key[:2] for key in rows), b"sam", b"s", b"u"]))
 
