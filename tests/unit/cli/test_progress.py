@@ -8,7 +8,8 @@ import pytest
 
 import nokv
 from nokv.cli.progress import ProgressLine, Stage
-from tests.e2e.commands import ok
+from nokv.local.cluster import LocalCluster
+from tests.e2e.commands import call, ok
 
 
 @pytest.mark.parametrize(
@@ -25,25 +26,43 @@ def test_the_text(first: int, done: int, total: int, text: str) -> None:
     assert Stage("work", "keys", 0.0, first, done, total).text(10.0) == text
 
 
-def test_every_stage_ends_near_its_total(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The values compress well, so the size of the files would be a wrong total for the rows."""
+@pytest.fixture
+def stages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, tuple[int, int]]:
+    """The last state of each stage, as if stderr were a terminal."""
     stages, enter, update = {}, ProgressLine.__enter__, ProgressLine.update
 
     def as_on_a_terminal(line):
         line.shown = True
         return enter(line)
 
-    def recorded(line, label, done=0, total=0, **more):
+    def recorded(line, label, done=0, total=0, unit="bytes", **more):
         stages[label] = done, total
-        update(line, label, done, total, **more)
+        update(line, label, done, total, unit, **more)
 
     monkeypatch.setattr(ProgressLine, "__enter__", as_on_a_terminal)
     monkeypatch.setattr(ProgressLine, "update", recorded)
     monkeypatch.chdir(tmp_path)
+    return stages
+
+
+def fill(db) -> None:
+    """The values compress well, so the size of the files would be a wrong total for the rows."""
+    for name in ("plain", "other"):
+        db.family(name, create=True).put_many((b"%04d" % number, b"v" * 200) for number in range(500))
+
+
+def check_totals(stages, *commands: str) -> None:
+    for words in commands:
+        stages.clear()
+        assert "\r" not in ok(*words.split()) and stages, words
+        assert all(total and done == pytest.approx(total, rel=0.25) for done, total in stages.values()), (words, stages)
+
+
+def test_every_stage_ends_near_its_total(stages) -> None:
     with nokv.open("data") as db:
-        for name in ("plain", "other"):
-            db.family(name, create=True).put_many((b"%04d" % number, b"v" * 200) for number in range(500))
-    for words in (
+        fill(db)
+    check_totals(
+        stages,
         "export rows.csv --db data",
         "import rows.csv --db imported",
         "copy data copied",
@@ -54,7 +73,19 @@ def test_every_stage_ends_near_its_total(tmp_path: Path, monkeypatch: pytest.Mon
         "backup restore place --workdir restored",
         "compact --db data",
         "check --db data",
-    ):
-        stages.clear()
-        assert "\r" not in ok(*words.split()) and stages, words
-        assert all(total and done == pytest.approx(total, rel=0.25) for done, total in stages.values()), (words, stages)
+    )
+
+
+@pytest.mark.long(ci=True)
+def test_the_totals_on_a_cluster(stages) -> None:
+    try:
+        ok("cluster", "up", "--db", "c", "--meta-roots", "1", "--stores", "4", "--detach")
+        with nokv.connect(LocalCluster.load("c").coordinator_addresses, timeout_s=60) as db:
+            fill(db)
+        check_totals(
+            stages, "export rows.csv --db c", "backup create place --db c", "migrate collapse --workdir one --db c"
+        )
+        assert "store 1 is empty" in ok("store", "drain", "1", "--follow", "--db", "c") and stages["draining"] == (0, 1)
+        assert call("store", "drain", "2", "--follow", "--db", "c").returncode == 1  # Two stores would be left.
+    finally:
+        LocalCluster.load("c").stop_all()
