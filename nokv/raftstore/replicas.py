@@ -150,6 +150,8 @@ class Replicas:
         peer.close("the peer was removed")
         self._store.host.remove_group(peer.region_id)
         peer.log.remove()
+        if self._store.raftlog.oldest_needed() is None:  # No further write would free the old segments.
+            self._store.raftlog.maintain()
         self._store.router.remove(peer.region_id)
         self._store.leaders.follow(peer)
 

@@ -96,3 +96,20 @@ def test_only_the_part_that_has_not_returned_is_deleted(sim: Sim) -> None:
     store.restart()
     sim.loop.run_for(1.0)
     assert list(store.db) == list(PLAIN)[400:]
+
+
+def test_a_store_without_replicas_frees_its_log(sim: Sim) -> None:
+    store = sim.stores[3]
+    for _ in range(4):
+        sim.put({b"large": bytes(1 << 20)})
+    sim.settle()
+    store.db.flush()
+    first = min(Path(store.db.path, "wal").glob("*.wal"))
+    store.store.peer_was_removed(sim.remove(301))
+    sim.loop.run_for(1.0)
+    store.executor.drain()
+    assert not first.exists()
+    sim.expand(3, 302)
+    store.restart()
+    sim.settle()
+    assert store.digest() == sim.leader().digest()
