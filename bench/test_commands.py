@@ -33,6 +33,7 @@ ARGUMENTS = {
     "etcd_lists": "--keys 2000 --seconds 1",
     "grpc_data": "--seconds 0.1 --rounds 1",
     "grpc_watches": "--watches 10 --seconds 0.5 --rounds 1",
+    "hot_paths": "--entries=1000",
     "interpreters": "{python} --rounds 1",
     "kubekv": "--callers 2 --seconds 0.1 --rounds 1",
     "promotion": "--records 30000",
@@ -51,6 +52,7 @@ ARGUMENTS = {
     "takeover": "kill --rounds 2",
     "tso": "--seconds 0.2",
     "watch": "--rounds 1 --puts 3",
+    "zstd_cache": "--only counters --rounds 1",
 }
 
 
