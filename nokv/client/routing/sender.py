@@ -362,6 +362,9 @@ class Sender:
     def _try_elsewhere(self, route: Route) -> None:
         """Try the next voter of a region whose leader is unknown. After a full round, look up the route again."""
         region_id = route.region.region_id
+        known = self.cache.by_id(region_id)
+        if route.leader is not None and known is not None and known.leader != route.leader:
+            return  # A concurrent call has given this leader up already, and one store must count only once.
         tried = self._next_voter.get(region_id, 0) + 1
         if tried >= max(READ_MISSES_BEFORE_ROUTE, len(route.candidates())):
             self._next_voter.pop(region_id, None)
