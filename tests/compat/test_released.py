@@ -170,4 +170,5 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
         assert {one["role"] for one in status["processes"]} == {"coordinator", "meta-root", "store"}
         for one in status["processes"]:
             assert (one["release"], one["formats"]) == (nokv.__version__, list(FORMATS))
-        assert [one["format"] for one in status["formats"] if not one["enabled"]] == ["cluster-v4"]
+        off = [one["format"] for one in status["formats"] if not one["enabled"]]
+        assert off == ([] if want["shape"] == "seeded" else ["cluster-v4"])  # A seed founds a new cluster.
