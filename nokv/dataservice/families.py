@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
 from nokv.api.protocols import AsyncKeyspace, AsyncStore
-from nokv.errors import NotFound, UsageError
 from nokv.engine.keyversions import VERSIONS_FAMILY
-from nokv.mvcc.view import MVCC_FAMILIES
+from nokv.errors import NotFound, UsageError
 from nokv.keyspace import FAMILIES_MAX, FIRST_PROMOTED_ID, PLAIN_NAME
+from nokv.mvcc.view import MVCC_FAMILIES
 
 __all__ = ["Families"]
 

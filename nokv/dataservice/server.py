@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -159,7 +159,9 @@ class DataServer:
             raise Unavailable("the server stops")
         client = self._clients.get(call.connection)
         if client is None:
-            client = self._clients[call.connection] = _Client(caller_of(call), asyncio.Semaphore(CONNECTION_STREAMS_MAX))
+            client = self._clients[call.connection] = _Client(
+                caller_of(call), asyncio.Semaphore(CONNECTION_STREAMS_MAX)
+            )
         if not client.caller.may(role):
             client.caller.refused(f"Data/{name}", role)
             raise NotAllowed(client.caller.lacks(f"Data/{name}", role))

@@ -13,11 +13,11 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
 from nokv.aio.db import AsyncDB
-from nokv.dataservice.cluster import ClusterTransactions
-from nokv.dataservice.directory import DirectoryTransactions
-from nokv.dataservice.conditions import FamilyKey, Transactions
 from nokv.api.changes import Change
-from nokv.api.protocols import AsyncStore, AsyncTransaction, AsyncWatcher
+from nokv.api.protocols import AsyncStore, AsyncWatcher
+from nokv.dataservice.cluster import ClusterTransactions
+from nokv.dataservice.conditions import FamilyKey, Transactions
+from nokv.dataservice.directory import DirectoryTransactions
 from nokv.dataservice.families import Families
 from nokv.errors import Conflict, NoKVError, UsageError
 from nokv.pb import data_pb2 as pb
