@@ -50,9 +50,12 @@ def check_unused(state: ClusterState, destination: Destination, workdir: str) ->
     name = ",".join(destination.coordinators)
     copy = ["nokv", "copy", workdir, f"nokv://{name}"]
     copy += ["--tls-dir", destination.tls_dir] if destination.tls_dir else []
+    hint = f"copy the keys instead: {shlex.join(copy)}"
+    if has_data:
+        raise PreconditionFailed(f"the cluster at {name} already has data, so no directory can join", hint=hint)
     raise PreconditionFailed(
-        f"the cluster at {name} already has {'data' if has_data else 'a first region'}, so no directory can join",
-        hint=f"copy the keys instead: {shlex.join(copy)}",
+        f"the cluster at {name} already has a first region, so no directory can join",
+        hint=f"start a new cluster with `nokv cluster up --config FILE --host HOST`, which creates none, or {hint}",
     )
 
 
