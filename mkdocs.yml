@@ -26,36 +26,33 @@ nav:
       - Overview: README.md
       - docs/reference/comparison.md
       - CHANGELOG.md
-  - Tutorial: docs/guide/tutorial.md
-  - How-to guides:
-      - Embed NoKV in a program:
+  - Guide:
+      - docs/guide/tutorial.md
+      - docs/guide/shell.md
+      - Write a program:
           - docs/guide/engine.md
           - docs/guide/typed.md
           - docs/guide/recipes.md
           - docs/guide/shared.md
           - docs/guide/watching.md
-          - docs/guide/web.md
           - docs/guide/cache.md
-          - docs/guide/diskcache.md
-          - docs/guide/plyvel.md
+          - docs/guide/client.md
+          - docs/guide/web.md
           - docs/guide/testing.md
           - examples/README.md
       - Move and protect data:
           - docs/guide/moving_data.md
           - docs/guide/backup.md
-          - docs/guide/engines.md
-          - docs/guide/repair.md
+          - docs/guide/upgrading.md
       - Run a cluster:
           - docs/guide/migration.md
-          - docs/guide/client.md
-          - docs/guide/operations.md
-          - docs/guide/sizing.md
           - docs/guide/deployment.md
           - docs/guide/security.md
           - docs/guide/monitoring.md
           - docs/guide/diagnostics.md
-          - docs/guide/dashboard.md
-      - Serve other clients:
+          - docs/guide/operations.md
+          - docs/guide/sizing.md
+      - Serve other languages:
           - docs/guide/grpc.md
           - docs/guide/redis.md
           - docs/guide/etcd.md
@@ -66,17 +63,27 @@ nav:
           - reference/asyncio.md
           - reference/tools.md
           - reference/errors.md
-      - Command line:
+      - The library:
+          - docs/reference/engine.md
+          - docs/reference/client.md
+          - docs/reference/cache.md
+          - docs/reference/plyvel.md
+      - Commands:
           - docs/reference/cli.md
           - reference/commands.md
-          - docs/guide/shell.md
+          - docs/reference/files.md
+          - docs/reference/backup.md
+          - docs/reference/promotion.md
+      - Servers:
+          - docs/reference/servers.md
+          - docs/reference/grpc.md
+          - docs/reference/redis.md
+          - docs/reference/etcd.md
+          - docs/reference/metrics.md
       - docs/reference/guarantees.md
-      - docs/reference/stability.md
       - docs/reference/platforms.md
-      - docs/guide/upgrading.md
       - docs/reference/performance.md
       - docs/reference/benchmarks.md
-      - docs/reference/metrics.md
       - docs/reference/glossary.md
   - Internals:
       - docs/internals/architecture.md

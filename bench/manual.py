@@ -41,6 +41,7 @@ class Excerpt:
     rows: str = ""  # matched against the start of the row, with " | " between its cells
     columns: str = ".*"  # the first column is always kept
     table: str = ""
+    calculated: bool = False  # the figures follow from measurements, but were not measured themselves
 
 
 @dataclass(frozen=True)
@@ -64,12 +65,21 @@ EXCERPTS = {
         r"work|callers|per second|nokv / etcd",
     ),
     "scale-out": Excerpt("scale-out"),
-    "ceiling": Excerpt("scale-out", table="by calculation"),
+    "ceiling": Excerpt("scale-out", table="by calculation", calculated=True),
     "growth": Excerpt("growth", columns=r"regions|stores with replicas|puts per second|ratio"),
     "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
     "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis"),
     "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
 }
+HEADLINES = {
+    "the library's gets, beside RocksDB with all data in its cache": Excerpt("real", "geo", "gets / RocksDB, 128 MiB"),
+    "the library's gets, beside LMDB": Excerpt("real", "geo", "gets / LMDB"),
+    "the library's loads, beside RocksDB": Excerpt("real", "geo", "load / RocksDB"),
+    "a cluster's gets from 32 tasks, beside etcd": Excerpt("cluster", r"1 \| get \| 32", "nokv / etcd"),
+    "a cluster's puts from 32 tasks, beside etcd": Excerpt("cluster", r"1 \| put \| 32", "nokv / etcd"),
+    "the same puts over 64 regions instead of one": Excerpt("cluster", r"64 \| put \| 32", "nokv / etcd"),
+}
+"""The rows of the excerpt `headlines`, by their labels. Each selects one ratio."""
 CHARTS = {
     "docs/images/gets-beside-lmdb.svg": Chart(
         "Random gets per second on real data, as a multiple of LMDB's",
@@ -141,13 +151,24 @@ def select(appendix: str, excerpt: Excerpt) -> Rows:
     return []
 
 
+def _captions(appendix: str, excerpt: Excerpt) -> list[str]:
+    """Return the lines of an excerpt's part that name the machine."""
+    part = _block("bench", excerpt.part).search(appendix)
+    origin = "Calculated from a run" if excerpt.calculated else "Measured"
+    return [f"{origin} {rest}" for rest in re.findall(r"(?m)^Measured (.*)", part[2] if part else "")]
+
+
 def quote(appendix: str, excerpt: Excerpt) -> str:
     """Return the table of an excerpt, followed by the line of its part that names the machine."""
-    part = _block("bench", excerpt.part).search(appendix)
     rows = select(appendix, excerpt)
-    if not part or not rows:
-        return ""
-    return "\n\n".join([markdown(rows[0], rows[1:]), *re.findall(r"(?m)^Measured .*", part[2])])
+    return "\n\n".join([markdown(rows[0], rows[1:]), *_captions(appendix, excerpt)]) if rows else ""
+
+
+def headlines(appendix: str) -> str:
+    """Return the table of HEADLINES, followed by the machines on which they were measured."""
+    rows = [[label, row[-1]] for label, excerpt in HEADLINES.items() for row in select(appendix, excerpt)[1:]]
+    captions = dict.fromkeys(line for excerpt in HEADLINES.values() for line in _captions(appendix, excerpt))
+    return "\n\n".join([markdown(["work", "ratio"], rows), *captions])
 
 
 def draw(chart: Chart, rows: Rows) -> str:
@@ -180,9 +201,10 @@ def draw(chart: Chart, rows: Rows) -> str:
 def derived(appendix: str, root: Path = ROOT) -> dict[str, str]:
     """Return the content that the pages and charts must have for this appendix, by their paths."""
     files = {name: (root / name).read_text("utf-8") for name in PAGES}
-    for name, excerpt in EXCERPTS.items():
+    texts = {name: quote(appendix, excerpt) for name, excerpt in EXCERPTS.items()} | {"headlines": headlines(appendix)}
+    for name, text in texts.items():
         for page in PAGES:
-            files[page] = _replaced(files[page], "excerpt", name, quote(appendix, excerpt))
+            files[page] = _replaced(files[page], "excerpt", name, text)
     for path, chart in CHARTS.items():
         if rows := select(appendix, chart.excerpt):
             files[path] = draw(chart, rows[1:])

@@ -42,6 +42,13 @@ def test_relative_links_lead_somewhere(page: Path) -> None:
     assert not broken, f"{page.relative_to(ROOT)}: {broken}"
 
 
+@pytest.mark.parametrize("index", ["README.md", "mkdocs.yml"])
+def test_every_page_is_listed(index: str) -> None:
+    text = (ROOT / index).read_text()
+    pages = [page.relative_to(ROOT).as_posix() for page in ROOT.glob("docs/*/*.md")]
+    assert [page for page in pages if page not in text] == []
+
+
 def test_every_format_page_is_in_the_index() -> None:
     index = ROOT / "docs/internals/formats" / "README.md"
     linked = {link.partition("#")[0] for link in _LINK.findall(index.read_text())}
@@ -79,6 +86,11 @@ def test_each_table_has_one_header_and_rows_of_its_width(page: Path) -> None:
 def test_the_excerpts_and_charts_are_those_of_the_appendix() -> None:
     for path, content in manual.derived((ROOT / manual.APPENDIX).read_text()).items():
         assert (ROOT / path).read_text() == content, "run: python -m bench.manual"
+
+
+def test_calculated_figures_are_not_called_measured() -> None:
+    caption = manual.quote((ROOT / manual.APPENDIX).read_text(), manual.EXCERPTS["ceiling"]).splitlines()[-1]
+    assert caption.startswith("Calculated ")
 
 
 def _unrounded(figure: str) -> tuple[float, float]:

@@ -33,8 +33,8 @@ def connect(
     """Return a blocking handle of the store at this address, which is a cluster, a directory, an etcd or a TiKV.
 
     A cluster is named by the "host:port" of its coordinators, or by the folder of a local cluster. "file:PATH" and
-    other paths name a directory, and "etcd://host:port" and "tikv://host:port" those servers (docs/guide/engines.md). A
-    malformed address raises UsageError.
+    other paths name a directory, and "etcd://host:port" and "tikv://host:port" those servers
+    (docs/reference/client.md). A malformed address raises UsageError.
 
     With `shared=True`, several processes may use a directory at once, as they always may use a server. The handle then
     survives a fork and can be pickled, whatever the address is.

@@ -16,7 +16,7 @@ ABSENT = {
     "export_sst": "nokv export writes the data of a cluster to a file",
     "ingest_sst": "nokv import reads the data of a file into a cluster",
 }
-"""The alternative to each absent method. docs/guide/client.md has the table."""
+"""The alternative to each absent method. docs/reference/client.md has the table."""
 
 
 def absent(name: str) -> Callable[..., NoReturn]:

@@ -1,4 +1,4 @@
-"""Parses the address of a store, for `connect`, `connect_async` and `Cache`. docs/guide/engines.md lists the forms."""
+"""Parses the address of a store, for `connect`, `connect_async` and `Cache` (docs/reference/client.md)."""
 
 import os
 import re

@@ -5,7 +5,7 @@ range is *resolved* up to the request's `read_ts`. A range is resolved up to the
 except that a lock may still commit at its `min_commit_ts`. Both are replicated, so an answer needs no confirmation of
 the leader and stays true after an election. To resolve a quiet region, its leader proposes an entry without writes.
 All pages are read from the replica's index (kv/commit_index.py), however far behind the watcher is.
-docs/guide/watching.md has the whole design. One thread.
+docs/internals/execution.md has the whole design. One thread.
 """
 
 from __future__ import annotations

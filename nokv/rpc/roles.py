@@ -138,7 +138,7 @@ RULES: Mapping[str, Rule] = {
     "Root/Append": _PEER,
     "Root/Join": _PEER,
 }
-"""The rule for every call in the package nokv.v1. A test compares this with the table in docs/guide/security.md."""
+"""The rule for every call in the package nokv.v1. A test compares this with the table in docs/reference/servers.md."""
 
 
 def rule_of(call: str) -> Rule:

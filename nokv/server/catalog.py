@@ -256,7 +256,6 @@ def reference() -> str:
         "This page is generated from `nokv/server/catalog.py`. "
         "[Monitoring](../guide/monitoring.md) says how to use them.",
         "On Linux every server also has the usual `process_*` metrics, such as `process_resident_memory_bytes`.",
-        "Counters that release 0.2.0 exported as gauges without `_total` are still exported under those names too.",
     ]
     for title, rows in SECTIONS.items():
         lines += ["", f"## {title}", "", "| name | type | meaning |", "|---|---|---|"]

@@ -1,4 +1,4 @@
-"""Small experiments with a handle, for the table of differences in docs/guide/client.md.
+"""Small experiments with a handle, for the table of differences in docs/reference/client.md.
 
 Each begins with the keys a and b. `SAME` must end alike in a directory and on a cluster. `DIFFERENT` has, for each row
 of the table, the experiments that show it, with the outcome in a directory and that on a cluster.

@@ -450,7 +450,10 @@ def test_every_verb_is_there_or_says_why_not(coordinators: tuple[str, ...], tmp_
 @pytest.mark.long(ci=True)
 def test_the_table_of_differences(coordinators: tuple[str, ...], tmp_path: Path) -> None:
     table = (
-        (ROOT / "docs/guide/client.md").read_text().partition("except as this table says.\n\n")[2].partition("\n\n")[0]
+        (ROOT / "docs/reference/client.md")
+        .read_text()
+        .partition("except as this table says.\n\n")[2]
+        .partition("\n\n")[0]
     )
     rows = {cells[0]: cells[1:] for cells in (row.strip("| ").split(" | ") for row in table.splitlines()[2:])}
     assert rows.keys() == {*differences.DIFFERENT, "only here"}

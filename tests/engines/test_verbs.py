@@ -28,7 +28,7 @@ KEYS = [b"\0", b"\0\0", b"a", b"a\0", b"a\xff", b"b", b"m", b"n", b"\xff", b"\xf
 
 @pytest.mark.sample(1)
 def test_the_program_of_the_docs(address: str) -> None:
-    page = (ROOT / "docs/guide/engines.md").read_text()
+    page = (ROOT / "docs/guide/moving_data.md").read_text()
     program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0]
     done = subprocess.run([sys.executable, "-c", program, address], capture_output=True, text=True, cwd=ROOT)
     assert (done.returncode, done.stderr) == (0, "")

@@ -260,7 +260,10 @@ def test_when_the_directory_is_removed_writes_are_refused_and_reads_go_on(tmp_pa
 def test_the_manual_and_the_printed_list_name_every_command(capsys):
     assert run(["redis", "commands"]) == 0
     manual = (
-        (Path(__file__).parents[2] / "docs/guide/redis.md").read_text().partition("| group |")[2].partition("\n\n")[0]
+        (Path(__file__).parents[2] / "docs/reference/redis.md")
+        .read_text()
+        .partition("| group |")[2]
+        .partition("\n\n")[0]
     )
     for text, name in ((capsys.readouterr().out, rb"(?m)^  (\S+)"), (manual, rb"[A-Z][A-Z_-]+")):
         listed = [set(map(bytes.lower, re.findall(name, part))) for part in text.encode().split(b"refused")]

@@ -2,7 +2,7 @@
 
 One request waits at each region until its range changes. A change can be released only when no other region can still
 commit below it, so the feed then asks the others, in *rounds*, to resolve up to its timestamp. The same rounds fetch a
-backlog page by page, no faster than the program reads it. docs/guide/watching.md has the design.
+backlog page by page, no faster than the program reads it. docs/internals/execution.md has the design.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The interface of the package diskcache, on `nokv.Cache`. docs/guide/diskcache.md lists the differences.
+"""The interface of the package diskcache, on `nokv.Cache`. docs/reference/cache.md lists the differences.
 
 Read core.py first, which has `Cache`. disk.py has the serializer hooks, persistent.py `Deque` and `Index`, recipes.py
 the locks and decorators, and importing.py reads the directories that diskcache has written.

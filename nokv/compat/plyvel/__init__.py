@@ -1,8 +1,8 @@
 """The public API of plyvel 1.5 on NoKV: `import nokv.compat.plyvel as plyvel` runs an existing program.
 
 Methods, semantics, exception classes and the texts of common errors are the same. A closed handle raises RuntimeError,
-and comparators work (nokv/compat/order.py). docs/guide/plyvel.md lists all differences: the files (a LevelDB directory
-must be imported), the numbers in properties and sizes, and two results of plyvel 1.5.1's iterators.
+and comparators work (nokv/compat/order.py). docs/reference/plyvel.md lists all differences: the files (a LevelDB
+directory must be imported), the numbers in properties and sizes, and two results of plyvel 1.5.1's iterators.
 
 Options that tune LevelDB are checked as plyvel checks them. `write_buffer_size`, `lru_cache_size`, `block_size` and
 `compression=None` are passed on, and the others have no counterpart. As in plyvel, a write without sync survives the

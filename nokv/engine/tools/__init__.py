@@ -1,1 +1,1 @@
-"""Tools that inspect, check, repair or destroy a directory. Read docs/guide/repair.md first."""
+"""Tools that inspect, check, repair or destroy a directory. Read docs/guide/backup.md first."""

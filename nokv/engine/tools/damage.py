@@ -1,4 +1,4 @@
-"""Examines a closed directory for readable data and for damage (docs/guide/repair.md). Nothing is changed."""
+"""Examines a closed directory for readable data and for damage (docs/reference/backup.md). Nothing is changed."""
 
 from __future__ import annotations
 

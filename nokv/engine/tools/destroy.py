@@ -1,4 +1,4 @@
-"""`destroy`: remove a database and nothing else (docs/guide/repair.md)."""
+"""`destroy`: remove a database and nothing else (docs/reference/backup.md)."""
 
 from __future__ import annotations
 

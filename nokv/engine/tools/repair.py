@@ -1,4 +1,4 @@
-"""`check` and `repair` of a closed directory (docs/guide/repair.md).
+"""`check` and `repair` of a closed directory (docs/guide/backup.md).
 
 `repair` never deletes. Files that the repaired database does not use are moved to `lost/`. Its steps are ordered so
 that a crash leaves a directory that either opens as repaired, or refuses to open and can be repaired again:

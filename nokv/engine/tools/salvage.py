@@ -1,4 +1,4 @@
-"""Reads what is left of a damaged table, and tells which keys may have been lost (docs/guide/repair.md).
+"""Reads what is left of a damaged table, and tells which keys may have been lost (docs/reference/backup.md).
 
 The filter, the hash index and the directories are not used, so their damage loses nothing. Only formats 1 and 2 use
 the index, to get past a damaged block.

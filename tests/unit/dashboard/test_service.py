@@ -20,7 +20,9 @@ from nokv.rpc.roles import Role
 from tests.e2e.commands import ROOT, call
 from tests.unit.dashboard.scenes import TOKENS, healthy, serving
 
-DOCUMENTED = re.findall(r"^\| `(\w+) (/\S+)` \| (\w+) \|", (ROOT / "docs/guide/dashboard.md").read_text(), re.MULTILINE)
+DOCUMENTED = re.findall(
+    r"^\| `(\w+) (/\S+)` \| (\w+) \|", (ROOT / "docs/reference/servers.md").read_text(), re.MULTILINE
+)
 DRILL = b'{"fault": "kill", "process": "store-1", "hold_s": 1}'
 
 

@@ -2,7 +2,7 @@
 
 The tests count stored entries and the entries that reads step over (`DB.passed`). They never measure time.
 
-See "What each method costs" in docs/guide/engine.md.
+See "What each method costs" in docs/reference/engine.md.
 """
 
 from __future__ import annotations

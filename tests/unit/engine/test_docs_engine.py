@@ -1,4 +1,4 @@
-"""docs/guide/engine.md: its examples run, in order, and its tables of options name all of them with their defaults."""
+"""The examples of docs/guide/engine.md run in order, and docs/reference/engine.md has every option and its default."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _value(written: str) -> object:
 
 
 def test_every_option_is_listed_with_its_default() -> None:
-    section = (ROOT / "docs/guide/engine.md").read_text().split("\n## Options\n")[1]
+    section = (ROOT / "docs/reference/engine.md").read_text().split("\n## Options\n")[1].split("\n## ")[0]
     listed: dict[str, object] = {}
     for names, default in re.findall(r"^\| (`.+?`) \| ([^|]+) \|", section, re.MULTILINE):
         listed |= dict.fromkeys(re.findall(r"\w+", names), _value(default))

@@ -23,7 +23,7 @@ __all__ = ["check_history"]
 def check_history(file: str, model: str, output: str) -> int:
     """Read operations from FILE (JSON Lines, - for standard input) and search them for a consistency anomaly.
 
-    If there is one, print the impossible operation with those around it, and exit with code 1. docs/guide/testing.md
+    If there is one, print the impossible operation with those around it, and exit with code 1. docs/reference/cli.md
     describes the file format and what each model detects.
     """
     from nokv.histories import check

@@ -137,7 +137,7 @@ def etcd(**options: Any) -> None:
     """Run a store that speaks the etcd v3 API: alone, or as one of 3 or 5 members.
 
     It also takes etcd's own flags, ETCD_* variables and YAML file, such as --data-dir, --listen-client-urls,
-    --initial-cluster and --cert-file. docs/guide/etcd.md lists them.
+    --initial-cluster and --cert-file. docs/reference/etcd.md lists them.
 
     \b
     Example:
