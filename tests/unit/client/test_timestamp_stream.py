@@ -38,10 +38,12 @@ async def only_a_busy_client_has_a_stream(stage, calls):
 async def a_late_answer_goes_to_no_other_request(stage, calls):
     control, _ = await busy_client(stage)
     other, _ = await busy_client(stage)
-    delays_s = [0.001, 0.1]  # of the next request, and of its answer
-    stage.sim.links.delay = lambda: delays_s.pop(0) if delays_s else 0.001
+    now_s = asyncio.get_running_loop().time
+    sent_s = now_s()
+    stage.sim.links.delay = lambda: 0.001 if now_s() == sent_s else 0.1  # The request is quick, and its answer slow.
     with pytest.raises(Unavailable, match="deadline"):
         await control.timestamps(1, 0.02, 1)
+    stage.sim.links.delay = lambda: 0.001
     between = await other.timestamps(1, 5, 1)
     assert await control.timestamps(1, 5, 1) > between
 

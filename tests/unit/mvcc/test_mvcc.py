@@ -47,15 +47,21 @@ class DictView:
         return [self.rows.get(key) for key in keys]
 
     def scan(
-        self, start: bytes | None = None, end: bytes | None = None, *, reverse: bool = False, limit: int | None = None
-    ) -> Iterator[tuple[bytes, bytes]]:
+        self,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: bool = True,
+    ) -> Iterator[tuple[bytes, bytes] | bytes]:
         keys = sorted(self.rows)
         keys = keys[
             bisect.bisect_left(keys, start or b"") : len(keys) if end is None else bisect.bisect_left(keys, end)
         ]
         if reverse:
             keys.reverse()
-        return iter([(key, self.rows[key]) for key in keys[:limit]])
+        return iter([(key, self.rows[key]) if values else key for key in keys[:limit]])
 
 
 FAMILY_IDS = {2: FAMILY_WRITE, 3: FAMILY_DEFAULT}

@@ -75,7 +75,7 @@ class Store:
     def cut_logs(self):
         self.cuts += 1
 
-    def background(self, work, done):
+    def background(self, work, done, lane=None):
         self.jobs.append((work, done))
 
     def work(self):
