@@ -20,7 +20,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from copy import copy as copy_of
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -215,7 +214,9 @@ class SharedDB(SharedCore, DB):
         try:
             self._remove_obstacle(size, deletes)
         except ReadOnly as error:
-            refusal = copy_of(error)  # A sync on another thread may raise the same object.
+            from copy import copy
+
+            refusal = copy(error)  # A sync on another thread may raise the same object.
             refusal.wrote_nothing = True
             raise refusal from error.__cause__
 
