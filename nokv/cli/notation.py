@@ -36,6 +36,8 @@ __all__ = [
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _TYPED = "nokv.cli.typed"
+UUID_TEXT_BYTES_MAX, NUMBER_TEXT_BYTES_MAX = 4, 2
+"""A longer word practically never begins the stored form of a UUID, or of a number or a time."""
 
 
 def typed_option(function: _F) -> _F:
@@ -99,7 +101,11 @@ class Word(NamedTuple):
     def may_match_a_tag(self) -> bool:
         """True if this text, as a prefix, may begin typed keys by chance: ("amy",) is stored with the tag `s` first.
 
-        A prefix such as `user:` does not. It is more likely that binary keys under it look typed by chance."""
+        A prefix such as `user:` or `file_` does not. It is more likely that binary keys under it only look typed."""
+        tag = self.plain[:1]
+        bytes_max = UUID_TEXT_BYTES_MAX if tag == b"u" else NUMBER_TEXT_BYTES_MAX
+        if tag not in (b"s", b"b") and len(self.plain) > bytes_max:
+            return False
         is_namespace = b":" in self.plain[2:] or b"/" in self.plain[2:]
         return self.is_text and begins_with_tag(self.plain) and not is_namespace and typed_choice() is not False
 

@@ -180,6 +180,17 @@ def test_a_named_target_does_not_silently_drop_the_family(prompt):
         prompt("put a 1 --db other")
 
 
+def test_text_is_not_refused_for_keys_that_it_does_not_mean():
+    with nokv.open("data") as db:
+        db.put_many({b"style.css": b"", b"file_" + bytes(4): b"", b"user_" + bytes(12): b""})
+        db.typed(key=(str, int), value=str).put(("amy", 1), "")
+        db.family("f").typed(key=(str, int), value=str).put(("tom", 1), "")
+    assert [int(ok("count", prefix, *AT)) for prefix in ("file_", "user_")] == [1, 1]
+    assert ok("keys", "s*.css", *AT).split() == ["style.css"]
+    assert "style" in ok("du", "st", *AT)
+    assert call("keys", "s*", *AT).returncode == call("du", "st", "--family", "f", *AT).returncode == 2
+
+
 def test_families_are_created_and_dropped():
     assert "created" in ok("family", "create", "g", *AT) and "exists" in ok("family", "create", "g", *AT)
     ok("put", "a", "1", "--family", "g", *AT)

@@ -370,7 +370,9 @@ def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str
             pairs = selection.data.scan(prefix=wanted)
         else:
             glob = wanted.replace(b"[^", b"[!")  # Redis negates a set with ^
-            prefix = common_prefix([selection], word._replace(plain=re.split(rb"[*?\[]", glob)[0], typed=None))
+            prefix = re.split(rb"[*?\[]", glob)[0]
+            if glob == prefix + b"*":
+                prefix = common_prefix([selection], word._replace(plain=prefix, typed=None))
             pairs = (pair for pair in selection.data.scan(prefix=prefix or None) if fnmatch.fnmatchcase(pair[0], glob))
         if not _print_entries(pairs, limit, output, keys_only=True) and output == "table":
             _note_hint(selection, wanted.partition(b"*")[0])

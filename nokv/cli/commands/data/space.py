@@ -66,7 +66,10 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
     also lists the largest keys.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        wanted = common_prefix(every_family(selection.store, target.family), key_word(prefix, target.family, "prefix"))
+        word = key_word(prefix, target.family, "prefix")
+        # Each family has its own lines, so the typed keys of another one are no reason to refuse text.
+        deciding = [selection] if word.typed is None else every_family(selection.store, target.family)
+        wanted = common_prefix(deciding, word)
         found = _measure(target, selection, wanted, limit, timeout_s, exact=exact)
         filled = sorted((usage for usage in found if usage.keys), key=lambda usage: -usage.size)
         if not filled and output == "table" and (hint := selection.hint(wanted, "du")):
