@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any, TypeVar
 
 from nokv.api.arguments import successor
@@ -31,7 +31,7 @@ COUNTED_MAX = 100_000
 """Maximum number of keys that a deletion counts for the user, because the deletion itself reads none."""
 PREVIEWED = 5
 PREFIX_KEYS_MAX = 10_000
-"""Maximum number of keys under a text prefix among which typed keys are looked for."""
+"""Maximum number of keys under a text prefix that are examined. A deletion counts only those that are not text."""
 CHECK_TIMEOUT_S = 2.0
 """A put waits this long for its neighbours, which may be in a region that is unavailable."""
 _T = TypeVar("_T")
@@ -145,7 +145,7 @@ class Selection:
     def written_key(self, text: str, *, is_prefix: bool = False) -> bytes:
         """Like `key` or `prefix`, for a write. Raise PreconditionFailed for a row of the Redis server or a cache."""
         word = key_word(text, self.family, "prefix" if is_prefix else "key")
-        return _writable(word, common_prefix([self], word) if is_prefix else self.meaning(word))
+        return _writable(word, common_prefix([self], word, deletes=True) if is_prefix else self.meaning(word))
 
     def value(self, key: bytes, word: Word) -> bytes:
         """Return the typed reading of a value for `key` if the old value or its neighbours have that shape."""
@@ -181,10 +181,10 @@ class Selection:
                 refuse_or_warn(*mismatch)
         return key, content
 
-    def check_text_prefix(self, prefix: bytes) -> None:
+    def check_text_prefix(self, prefix: bytes, *, deletes: bool) -> None:
         """Raise UsageError if the keys under this prefix that are not text are mostly typed."""
-        found = self._committed.scan(prefix=prefix, limit=PREFIX_KEYS_MAX, values=False)
-        binary = [key for key in found if not is_text(key)]
+        found = self._committed.scan(prefix=prefix, limit=None if deletes else PREFIX_KEYS_MAX, values=False)
+        binary = list(islice(filterfalse(is_text, found), PREFIX_KEYS_MAX))
         typed = list(filter(typed_text, binary))
         if 2 * len(typed) > len(binary):
             text = quote_text(prefix.decode("utf-8", "replace"))
@@ -251,14 +251,14 @@ def every_family(store: Any, only: str | None) -> list[Selection]:
     return [Selection(store, name) for name in families_of(store) if only in (None, name)]
 
 
-def common_prefix(selections: Sequence[Selection], word: Word) -> bytes:
+def common_prefix(selections: Sequence[Selection], word: Word, *, deletes: bool = False) -> bytes:
     """Return the meaning of a prefix for several families. It is typed if it is typed in any of them."""
     if word.typed is not None and any(one.meaning(word) == word.typed for one in selections):
         return word.typed
     if word.may_match_a_tag:
         for selection in selections:
             with suppress(Corruption):  # A read reports that itself, and damaged keys can still be deleted.
-                selection.check_text_prefix(word.plain)
+                selection.check_text_prefix(word.plain, deletes=deletes)
     return word.plain
 
 

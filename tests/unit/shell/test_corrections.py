@@ -191,6 +191,18 @@ def test_text_is_not_refused_for_keys_that_it_does_not_mean():
     assert call("keys", "s*", *AT).returncode == call("du", "st", "--family", "f", *AT).returncode == 2
 
 
+def test_a_deletion_finds_typed_keys_behind_many_text_keys(monkeypatch):
+    monkeypatch.setattr("nokv.cli.selection.PREFIX_KEYS_MAX", 3)
+    with nokv.open("data") as db:
+        db.put_many({b"sam%d" % number: b"" for number in range(5)})
+        db.typed(key=(str, int), value=str).put(("amy", 1), "")
+    nokv.open("empty").close()
+    before = stored()
+    assert "typed keys" in call("del", "--prefix", "sam", *AT).stderr
+    assert "typed keys" in call("copy", "empty", "data", "--prefix", "sam", "--replace", "--confirm", "data").stderr
+    assert stored() == before
+
+
 def test_families_are_created_and_dropped():
     assert "created" in ok("family", "create", "g", *AT) and "exists" in ok("family", "create", "g", *AT)
     ok("put", "a", "1", "--family", "g", *AT)

@@ -108,7 +108,7 @@ def _prefix(text: str, ends: tuple[End, End], family: str | None, *, replace: bo
             if (store := end.open_store()) is not None:
                 uses_plain = family is not None and isinstance(end, ServerEnd) and not between_servers
                 selections += every_family(opened.enter_context(store), PLAIN_NAME if uses_plain else family)
-        return common_prefix(selections, word)
+        return common_prefix(selections, word, deletes=replace)
 
 
 def _end(text: str, family: str | None, tls_dir: str | None, timeout_s: float) -> End:
