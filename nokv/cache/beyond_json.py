@@ -139,10 +139,19 @@ class _Outline:
             if _is_model(kind):
                 known = known if _compares_all(kind) else _Known.NOTHING
                 self._add_model_state(kind, group, known)
-        elif known is not _Known.IN_JSON and _has_repr(kind):
-            self.plain.append(list(map(repr, group)))
+        elif known is not _Known.IN_JSON:
+            self._add_opaque(kind, group, known)
         for column in _columns(kind, group):
             self.add(column, known)
+
+    def _add_opaque(self, kind: Any, group: list[Any], known: _Known) -> None:
+        """Add objects that the JSON may lack. Even a derived one may come from elsewhere, such as the current user."""
+        if hasattr(kind, "get_secret_value"):  # All secrets of pydantic have the same repr.
+            self.add([secret.get_secret_value() for secret in group], known)
+        elif _has_repr(kind):
+            self.plain.append(list(map(repr, group)))
+        else:
+            self._add_others(map(attributes, group))
 
     def _add_zones(self, zones: list[tzinfo | None]) -> None:
         distinct = dict(zip(map(id, zones), zones, strict=True))

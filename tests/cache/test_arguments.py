@@ -69,6 +69,11 @@ class Rule(pydantic.BaseModel):
         self._parsed = defaultdict(list, networks=[ipaddress.ip_network(self.network)])
 
 
+class Tenant:
+    def __init__(self, name):
+        self.name = name
+
+
 class Office(tzinfo):
     def __init__(self, city):
         self.city = city
@@ -132,6 +137,20 @@ def test_equal_models_with_derived_state_share_a_result(cache):
     numbers = iter(range(8))
     number_of = cache.memoize()(lambda _: next(numbers))
     assert [number_of(each) for each in arguments() + arguments()] == 2 * [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("kind", [Tenant, pydantic.SecretStr])
+def test_a_private_attribute_from_the_context_tells_models_apart(cache, kind):
+    current = []
+
+    class Query(pydantic.BaseModel):
+        _tenant: Any = pydantic.PrivateAttr(default_factory=lambda: current[-1])
+
+    numbers = iter(range(3))
+    number_of = cache.memoize()(lambda _: next(numbers))
+    for name, number in (("ada", 0), ("bob", 1), ("ada", 0)):
+        current.append(kind(name))
+        assert number_of(Query()) == number
 
 
 def test_a_longer_record_takes_no_more_python_calls():
