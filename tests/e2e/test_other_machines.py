@@ -139,3 +139,38 @@ def test_a_move_survives_a_kill_in_every_stage(move: list[str]) -> None:
     refused = call(*[{"data": "other"}.get(word, word) for word in move])
     assert refused.returncode == 4 and "has data" in refused.stderr
     ok(*shlex.split(refused.stderr.rpartition("instead: nokv ")[2]), "--prefix", "other", "--dry-run")
+
+
+@pytest.mark.long(ci=False)
+def test_the_source_stays_a_member_and_leaves_later(move: list[str]) -> None:
+    ledger, to = _fill(), move[move.index("--to") + 1]
+    cluster = ("--db", to, "--tls-dir", "ca/app")
+    stay, summary = [word for word in move if word != "--leave"], Path("artifacts/migration/summary.json")
+    until(lambda: call(*move, "--dry-run").returncode == 0, "the machines run", limit_s=180)
+
+    joined = call(*stay)
+    assert joined.returncode == 0, joined.stderr
+    first = json.loads(summary.read_text())
+    assert len(first["digests"]) == 3 and "store-100" in first["digests"]
+    assert "finished already" in call(*stay).stderr
+    keep, leave = re.findall(r"(?:keep it running|or remove it): +nokv (.*?)(?:   |$)", joined.stderr, re.MULTILINE)
+
+    ok("region", "split", "--key", "key 2", "--db", to, "--tls-dir", "ca/source")
+    ok("cluster", "down", "--db", "data.cluster")
+    with nokv.connect(to, tls_dir="ca/app", timeout_s=60) as db:
+        db.put(b"key 1", b"changed")
+        ledger.acknowledged(b"key 1", b"changed")
+    with subprocess.Popen([*NOKV, *shlex.split(keep)], stderr=subprocess.PIPE, text=True) as service:
+        try:
+            assert service.stderr is not None and any("Ctrl-C" in line for line in service.stderr)
+            ok(*shlex.split(leave))
+            assert service.wait(60) == 0
+        finally:
+            service.terminate()
+
+    assert json.loads(summary.read_text())["digest_before"] == first["digest_before"]
+    assert [store["id"] for store in json.loads(ok("stores", *cluster, "--json"))["stores"]] == [1, 2, 3]
+    with nokv.connect(to, tls_dir="ca/app", timeout_s=60) as db:
+        verify_entries(ledger, db.scan())
+        assert dict(db.family("sessions").scan()) == SESSIONS
+    assert "3 equal replicas" in ok("region", "check", *cluster)
