@@ -161,11 +161,8 @@ class Verification:
     def _read_replica(self, address: str, whole: RangeChecksumRequest, *, shows: bool) -> Reading:
         reading, request = Reading(), RangeChecksumRequest()
         request.CopyFrom(whole)
-        caught_up_by = time.monotonic() + self._wait_s
         with AdminClient(address, timeout_s=self._wait_s, tls=self._control.tls) as store:
-            while store.region_status(request.region_id).applied_index < request.at_least_applied_index:
-                if time.monotonic() > caught_up_by or self._cancelled.wait(CATCH_UP_POLL_S):
-                    raise Busy(f"the store at {address} is behind in region {request.region_id}")
+            self._await_index(store, request.region_id, request.at_least_applied_index)
             while not self._cancelled.is_set():
                 page = store.range_checksum(request)
                 promoted, visible = (Checksum(one.value, one.keys, one.size) for one in (page.promoted, page.visible))
@@ -185,6 +182,15 @@ class Verification:
                     return reading
                 request.start_key = page.next_key
         raise Closed("the verification was cancelled")
+
+    def _await_index(self, store: AdminClient, region_id: int, index: int) -> None:
+        """Wait until the replica has applied `index`. Raise Busy if it stops advancing."""
+        seen, deadline = -1, 0.0
+        while (applied := store.region_status(region_id).applied_index) < index:
+            if applied > seen:
+                seen, deadline = applied, time.monotonic() + self._wait_s
+            if time.monotonic() > deadline or self._cancelled.wait(CATCH_UP_POLL_S):
+                raise Busy(f"the store at {store.address} is behind in region {region_id}")
 
     def _count(self, replicas: dict[int, Reading], original: Reading | None) -> None:
         visible = next(iter(replicas.values())).visible

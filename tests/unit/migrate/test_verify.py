@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import itertools
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import nokv
-from nokv.errors import DeadlineExceeded
-from nokv.migrate import oversize
+from nokv.errors import Busy, DeadlineExceeded
+from nokv.migrate import oversize, verify
 from nokv.migrate.init import init
 from nokv.migrate.original import keep_original, open_original
 from nokv.migrate.plan import plan
@@ -87,3 +88,13 @@ def test_a_wait_ends_only_when_progress_stops() -> None:
     with pytest.raises(DeadlineExceeded, match="copying"):
         waiter.until(lambda: "copying")
     assert sum(pauses) == 104
+
+
+def test_a_lagging_replica_is_awaited_while_it_advances(monkeypatch) -> None:
+    verification, polls = verify.Verification(None, None, 10.0, print), itertools.count()
+    monkeypatch.setattr(verify, "CATCH_UP_POLL_S", 0)
+    monkeypatch.setattr(verify, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    store = SimpleNamespace(address="a:1", region_status=lambda _: SimpleNamespace(applied_index=min(next(polls), 50)))
+    verification._await_index(store, 1, 50)
+    with pytest.raises(Busy, match="is behind"):
+        verification._await_index(store, 1, 51)
