@@ -254,12 +254,18 @@ class StoreCalls:
         }
 
     async def digest(
-        self, region_id: int, at_least_applied_index: int = 0, *, at_index: int = 0, timeout_s: float = 60.0
+        self,
+        region_id: int,
+        at_least_applied_index: int = 0,
+        *,
+        at_index: int = 0,
+        timeout_s: float = 60.0,
+        read_s: float = DIGEST_S,
     ) -> RegionDigest:
         """Return a digest of the replica's data.
 
         If `at_index` is not 0, the digest is taken at exactly that applied index. `timeout_s` limits only the wait for
-        it.
+        it, and `read_s` is the additional time for reading the region.
         """
         request = admin_pb2.RegionDigestRequest(
             region_id=region_id,
@@ -267,7 +273,7 @@ class StoreCalls:
             at_index=at_index,
             timeout_ms=int(timeout_s * 1000),
         )
-        answer = await self._call("RegionDigest", request, timeout_s + (DIGEST_S if at_index else 1.0))
+        answer = await self._call("RegionDigest", request, timeout_s + read_s)
         return RegionDigest(answer.digest, answer.keys, answer.bytes, answer.applied_index)
 
     async def range_checksum(self, request: admin_pb2.RangeChecksumRequest) -> admin_pb2.RangeChecksumResponse:

@@ -13,7 +13,8 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack
 from dataclasses import dataclass
 
 from nokv.admin.blocking import AdminClient
@@ -31,6 +32,8 @@ AHEAD = (0, 10, 0, 100, 1_000, 10, 100, 1_000, 0)
 """How many entries ahead each attempt aims. 0 is repeated because the writers may have stopped meanwhile."""
 REACH_S = 2.0
 PAGE_S = 60.0
+PROBE_EVERY_S, PROBE_S, READ_S = 5.0, 55.0, 86_400.0
+"""A digest reports no progress. It is awaited for up to READ_S, as long as its store answers other calls."""
 CUT_OFF_MS = 5_000
 """The second comparison leaves out the values that expire within this time."""
 
@@ -116,15 +119,31 @@ def _ask(stores: Mapping[int, str], region_id: int, ahead: int, tls: Tls | None)
     if ahead:
         index = ahead + max((_applied(address, region_id, tls) for address in stores.values()), default=0)
 
-    def ask(store_id: int) -> _Answer:
-        try:
-            with AdminClient(stores[store_id], tls=tls) as store:
-                return _Answer(store_id, store.digest(region_id, at_index=index, timeout_s=REACH_S if index else 60.0))
-        except NoKVError as error:
-            return _Answer(store_id, error=str(error))
+    answers = [_Answer(store_id) for store_id in sorted(stores)]
+    # Closing the clients cancels their calls, so the pool does not wait for a silent store, or after Ctrl-C.
+    with ThreadPoolExecutor(max(len(stores), 1), thread_name_prefix="check") as pool, ExitStack() as clients:
+        calls = []
+        for answer in answers:
+            try:
+                store = clients.enter_context(AdminClient(stores[answer.store_id], tls=tls))
+            except NoKVError as error:
+                answer.error = str(error)
+                continue
+            call = pool.submit(store.digest, region_id, at_index=index, timeout_s=REACH_S, read_s=READ_S)
+            calls.append((answer, call))
+        for answer, call in calls:
+            try:
+                answer.digest = _while_alive(call, stores[answer.store_id], region_id, tls)
+            except NoKVError as error:
+                answer.error = str(error)
+    return answers
 
-    with ThreadPoolExecutor(max(len(stores), 1), thread_name_prefix="check") as pool:
-        return list(pool.map(ask, sorted(stores)))
+
+def _while_alive(call: Future[RegionDigest], address: str, region_id: int, tls: Tls | None) -> RegionDigest:
+    while not wait([call], PROBE_EVERY_S).done:
+        with AdminClient(address, timeout_s=PROBE_S, tls=tls) as store:
+            store.region_status(region_id)
+    return call.result()
 
 
 def _equal_apart_from_expiry(stores: Mapping[int, str], region: Region, tls: Tls | None) -> bool:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
 import pytest
 
 from nokv.admin.store import RegionDigest
 from nokv.operator import check
 from nokv.operator.facts import Facts
+from nokv.pb import admin_pb2, admin_pb2_grpc
 from nokv.region import Peer, Region
 
 
@@ -20,3 +25,32 @@ def test_the_last_write_reaches_a_follower_after_the_first_question(monkeypatch:
 
     monkeypatch.setattr(check, "_ask", ask)
     assert check._check(Facts(0), Region(1, peers=(Peer(101, 1), Peer(201, 2))), None)["state"] == "equal"
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_digest_is_awaited_while_its_store_answers(monkeypatch: pytest.MonkeyPatch, answers: bool) -> None:
+    probed = threading.Event()
+
+    class Store(admin_pb2_grpc.AdminServicer):
+        def RegionDigest(self, request, context):
+            assert context.time_remaining() > 3600 and probed.wait(60)
+            return admin_pb2.RegionDigestResponse(digest="d")
+
+        def RegionStatus(self, request, context):
+            if not answers:
+                context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
+            probed.set()
+            return admin_pb2.RegionStatusResponse()
+
+    monkeypatch.setattr(check, "PROBE_EVERY_S", 0.01)
+    with ThreadPoolExecutor(2) as pool:
+        server = grpc.server(pool)
+        admin_pb2_grpc.add_AdminServicer_to_server(Store(), server)
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        try:
+            (answer,) = check._ask({1: f"127.0.0.1:{port}"}, 1, 0, None)
+        finally:
+            probed.set()
+            server.stop(0).wait()
+    assert answer.digest == RegionDigest("d", 0, 0, 0) if answers else "gone" in answer.error
