@@ -164,6 +164,7 @@ class _Group:
         self._host.read_index(ROOT_GROUP_ID, context)
 
     def apply_conf_change(self, entry: Entry) -> ConfState:
+        self._host.raftlog.sync()  # After a power loss, this member must not wait for one that has left.
         return self._raw.apply_conf_change(decode_conf_change(entry.kind, entry.data))
 
     def status(self) -> RaftStatus:

@@ -40,6 +40,7 @@ from nokv.multiraft.membership.directory import (
     write_member,
 )
 from nokv.region import Peer, Region, RegionEpoch, Store
+from nokv.testing.files import CrashFiles
 from tests.support.addresses import free_addresses
 from tests.unit.metaroot.harness import Roots, eventually
 
@@ -284,6 +285,32 @@ async def test_all_directories_moved_together_go_on(tmp_path: Path) -> None:
         assert sorted((await client.snapshot()).stores) == [1, 2]
         assert [server.driver.record.peer_id for server in moved.servers.values()] == [1, 2, 3]
         await client.close()
+
+
+async def test_the_last_member_leads_after_a_power_loss_that_follows_a_removal(tmp_path: Path) -> None:
+    roots, disks = Roots(tmp_path, 3), {node_id: CrashFiles() for node_id in (1, 2, 3)}
+
+    async def start(node_id: int, disk: CrashFiles) -> None:
+        config = replace(roots.config(node_id), workdir="root")
+        roots.servers[node_id] = RootServer(config, ports=ServerPorts(files=disk))
+        await roots.servers[node_id].start()
+
+    client = roots.client()
+    try:
+        for node_id, disk in disks.items():
+            await start(node_id, disk)
+        await eventually(roots.named, "the cluster has its members")
+        last = await roots.leader()
+        for node_id in disks.keys() - {last}:
+            await client.change_member("remove", node_id)
+        await eventually(lambda: roots.servers[last].node.peers == {last}, "one member is left")
+        after_power_loss = disks[last].crash_clone("drop")
+        await roots.close()
+        await start(last, after_power_loss)
+        assert await roots.leader() == last
+    finally:
+        await client.close()
+        await roots.close()
 
 
 async def test_one_grows_to_three_and_shrinks_again(tmp_path: Path) -> None:
