@@ -88,3 +88,26 @@ def test_too_many_reads_wait_in_the_client():
         assert {type(one) for one in outcomes[-150:]} == {type(None), Overloaded}
 
     play(script)
+
+
+def test_slow_writes_to_one_region_do_not_use_up_a_short_timeout_in_another(monkeypatch):
+    monkeypatch.undo()
+
+    async def script(stage):
+        db = await stage.client()
+        attempt = db.backend.sender.attempt
+
+        async def attempt_slowly(route, commands, **options):
+            if route.region.contains(A):
+                await asyncio.sleep(0.6)
+            return await attempt(route, commands, **options)
+
+        db.backend.sender.attempt = attempt_slowly
+        for _ in range(6):
+            await db.put(A, b"slow")
+        under_way = asyncio.create_task(db.put(A, b"slow"))
+        await asyncio.sleep(0.001)
+        await asyncio.gather(under_way, db.put(A, b"gathered"), db.put(Z, b"quick", timeout_s=0.3))
+        assert await db.get(Z) == b"quick"
+
+    play(script)

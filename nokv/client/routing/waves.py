@@ -22,7 +22,9 @@ __all__ = ["NOT_SENT", "Waves"]
 WAIT_S = 0.01
 """A wave holds back the next one for at most this long, because one of its calls may be waiting for a lock."""
 WAIT_S_MAX = 0.5
-"""That time grows up to this limit while answers are slow or missing, which gives the store fewer requests."""
+"""That time grows up to this limit while answers are slow or missing, which gives the store fewer requests.
+
+A call that would lose half of its time in this way waits only for WAIT_S."""
 SLOW_S = 0.05
 """An answer is slow if it takes this much longer than the network explains."""
 NETWORK_S_MAX = 0.2
@@ -62,6 +64,11 @@ class _Lane:
             self.fastest_s = took_s
         queued_s = took_s - self.fastest_s
         self.wait_s = min(queued_s, 2 * self.wait_s, WAIT_S_MAX) if queued_s > SLOW_S else WAIT_S
+
+    def is_too_late(self, until_s: float, latest_s: float) -> bool:
+        """Return True if a wait longer than WAIT_S would end after `latest_s`. Without a timer it ends at `until_s`."""
+        leaves_s = until_s if self.timer is None else self.timer.when()
+        return leaves_s > max(latest_s, self.sent_s + WAIT_S)
 
 
 class Waves:
@@ -116,6 +123,10 @@ class Waves:
                 waits, until_s = bool(lane.under_way), lane.sent_s + lane.wait_s
             if not waits or len(lane.queue) >= CALLS_MAX:
                 self._flush_soon(lane)
+            elif call.deadline - now < 2 * WAIT_S_MAX and lane.is_too_late(until_s, (now + call.deadline) / 2):
+                if lane.timer is not None:
+                    lane.timer.cancel()
+                lane.timer = waiter.get_loop().call_at(lane.sent_s + WAIT_S, self._flush, lane)
             elif lane.timer is None:
                 lane.timer = waiter.get_loop().call_at(until_s, self._flush, lane)
         return waiter
