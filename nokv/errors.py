@@ -276,7 +276,7 @@ class DeadlineExceeded(Unavailable):
 
 
 class Overloaded(Busy, DeadlineExceeded):
-    """A store is offered more than it can do, and could not take the write in time. Nothing was written."""
+    """A store is offered more than it can do, and could not take the call in time. Nothing was written."""
 
 
 class Indeterminate(Unavailable):
