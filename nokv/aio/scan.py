@@ -11,6 +11,7 @@ import functools
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import chain
 from types import TracebackType
 from typing import Any, Generic, TypeVar
@@ -18,16 +19,20 @@ from typing import Any, Generic, TypeVar
 from nokv._ext.read.iterator import Iterator
 from nokv.aio.threads import Host, outcome
 from nokv.env.ports import Buffer
-from nokv.errors import UsageError
+from nokv.errors import NoKVError, UsageError
 
 __all__ = ["AsyncIterator", "AsyncScan"]
 
 T = TypeVar("T")
+_Entry = tuple[tuple[bytes, bytes], int | None]
+"""An item and its expiry time."""
 
 CHUNK_FIRST = 32
 CHUNK_MAX = 512
 MEASURED_ITEMS = 16
 """If the host limits the bytes of a chunk, its size is checked after this many items."""
+AHEAD_BYTES = 256 << 10
+"""An iterator stops reading ahead at this size."""
 
 
 class AsyncScan(Generic[T]):
@@ -127,35 +132,81 @@ class AsyncIterator:
         self._mutex = threading.Lock()
         self._item: tuple[bytes, bytes] | None = None
         self._expires_at_ms: int | None = None
+        # The mutex guards `inner` and the following, because a cancelled move may still be running.
+        self._ahead: deque[_Entry] = deque()
+        self._ahead_max = 0  # grows while the steps keep their direction
+        self._reverse = False
+        self._position: bytes | None = None  # the current key, if `inner` has read beyond it
 
-    def _move(self, step: Callable[[], bool]) -> tuple[tuple[bytes, bytes] | None, int | None]:
-        with self._mutex:  # a cancelled move may still be running
-            return (self._inner.item, self._inner.expires_at_ms) if step() else (None, None)
+    def _seek(self, seek: Callable[[], bool]) -> _Entry | None:
+        with self._mutex:
+            self._ahead.clear()
+            found = seek()
+            self._ahead_max, self._position = 0, None
+            return (self._inner.item, self._inner.expires_at_ms) if found else None
 
-    async def _moved(self, step: Callable[[], bool]) -> bool:
+    def _step(self, reverse: bool) -> _Entry | None:
+        inner = self._inner
+        step = inner.prev if reverse else inner.next
+        with self._mutex:
+            self._ahead.clear()
+            if self._position is not None:
+                inner.seek(self._position)
+                self._position = None
+            count = self._ahead_max if reverse == self._reverse else 0
+            self._ahead_max, self._reverse = min(2 * count + 1, CHUNK_MAX), reverse
+            if not step():
+                return None
+            item, expires_at_ms = inner.item, inner.expires_at_ms
+            size = len(item[1])
+            with suppress(NoKVError, OSError):  # `inner` raises it again, after the readable entries are taken.
+                while len(self._ahead) < count and size < AHEAD_BYTES:
+                    self._position = item[0]
+                    if not step():
+                        break
+                    key, value = inner.item
+                    self._ahead.append(((key, value), inner.expires_at_ms))
+                    size += len(key) + len(value)
+            return item, expires_at_ms
+
+    def _step_ahead(self, reverse: bool) -> bool:
+        """Move to the adjacent entry and return True, if that has been read already. This needs no thread."""
+        if self._item is None or self._host.closing is not None or not self._mutex.acquire(blocking=False):
+            return False
+        try:
+            if not self._ahead or reverse != self._reverse:
+                return False
+            _ = self._inner.valid  # raises if the iterator or its snapshot is closed
+            self._item, self._expires_at_ms = self._ahead.popleft()
+            self._position = self._item[0]
+            return True
+        finally:
+            self._mutex.release()
+
+    async def _moved(self, move: Callable[[T], _Entry | None], argument: T) -> bool:
         self._item = self._expires_at_ms = None
-        self._item, self._expires_at_ms = await self._host.call(self._move, step)
+        self._item, self._expires_at_ms = await self._host.call(move, argument) or (None, None)
         return self._item is not None
 
     async def seek_first(self) -> bool:
-        return await self._moved(self._inner.seek_first)
+        return await self._moved(self._seek, self._inner.seek_first)
 
     async def seek_last(self) -> bool:
-        return await self._moved(self._inner.seek_last)
+        return await self._moved(self._seek, self._inner.seek_last)
 
     async def seek(self, key: Buffer) -> bool:
         """Move to the first entry whose key is >= `key`."""
-        return await self._moved(functools.partial(self._inner.seek, key))
+        return await self._moved(self._seek, functools.partial(self._inner.seek, key))
 
     async def seek_for_prev(self, key: Buffer) -> bool:
         """Move to the last entry whose key is <= `key`."""
-        return await self._moved(functools.partial(self._inner.seek_for_prev, key))
+        return await self._moved(self._seek, functools.partial(self._inner.seek_for_prev, key))
 
     async def next(self) -> bool:
-        return await self._moved(self._inner.next)
+        return self._step_ahead(reverse=False) or await self._moved(self._step, False)
 
     async def prev(self) -> bool:
-        return await self._moved(self._inner.prev)
+        return self._step_ahead(reverse=True) or await self._moved(self._step, True)
 
     @property
     def valid(self) -> bool:
@@ -189,6 +240,7 @@ class AsyncIterator:
 
     def _end(self) -> None:
         with self._mutex:
+            self._ahead.clear()
             self._inner.close()
 
     async def close(self) -> None:
