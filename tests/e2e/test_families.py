@@ -68,7 +68,8 @@ def test_three_families_are_promoted_replicated_and_collapsed(tmp_path: Path, mo
     try:
         summary = json.loads(Path("artifacts/migration/summary.json").read_text())
         assert summary["ok"] and summary["digest_before"] == summary["client_digest"]
-        assert [stage["name"] for stage in summary["stages"]] == ["plan", "init", "start", "expand", "verify"]
+        stages = [stage["name"] for stage in summary["stages"]]
+        assert stages == ["plan", "init", "control", "serve", "stores", "expand", "verify"]
         split_region(cluster.coordinator_addresses, family_prefix(orders) + b"150", 0, Waiter(60.0, 0.05))
         ok("region", "check", "--dir", "c")
         use_blocking_client(cluster, wanted)

@@ -15,7 +15,7 @@ import pytest
 import nokv
 from nokv.local.cluster import free_ports
 from tests.e2e.commands import call, ok
-from tests.e2e.test_operations_guide import PAIRS, commands
+from tests.e2e.test_operations_guide import PAGE, PAIRS, commands
 from tests.support.waiting import until
 
 SERVERS = ("meta-root", "coordinator", "serve")
@@ -80,7 +80,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
                 line = line.replace("4 --addr 10.0.0.4", f"{number} --addr 10.0.0.{number}")
                 machines.start(number, line.replace("4=", "3=").replace("10.0.0.4", "10.0.0.3"))
         machines.wait_for(1, 2, 3, healthy=False)
-        machines.run(" ".join(commands("Under systemd")[-1][1:]))
+        machines.run(" ".join(commands("Under systemd", PAGE.with_name("deployment.md"))[-1][1:]))
         yield machines
     finally:
         for number in list(machines.servers):

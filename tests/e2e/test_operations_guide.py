@@ -30,9 +30,9 @@ PAIRS = {b"key-%03d" % number: b"value-%d" % number for number in range(200)}
 SPLIT_KEYS = ("key-070", "key-140")
 
 
-def commands(title: str) -> list[list[str]]:
+def commands(title: str, page: Path = PAGE) -> list[list[str]]:
     """Return the `nokv` command lines of the section, split into words."""
-    section = PAGE.read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
+    section = page.read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
     return [shlex.split(line) for line in re.findall(r"^nokv .*$", section, re.MULTILINE)]
 
 

@@ -78,7 +78,7 @@ def test_commands_and_their_hints_work_with_either_kind_of_target(cluster: Local
             follow_hint(*line.split(), *at)
         for line in ("lease", "root status", "root verify", "migrate transfer-leader --peer 201 --dry-run"):
             ok(*line.split(), *at)
-        assert "add store-2 as voter" in ok("execution", *at) and "store-1, store-2, store-3" in ok("regions", *at)
+        assert "swap voters" in ok("execution", *at) and "store-1, store-2, store-3" in ok("regions", *at)
         transition = ok("execution", "store-1", *at).partition("for --transition:")[2].split()[0]
         chosen = json.loads(ok("execution", "store-1", "--transition", transition, "--json", *at))
         assert chosen["store_id"] == 1 and {change["transition_id"] for change in chosen["topology"]} == {transition}
