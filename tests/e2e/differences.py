@@ -38,6 +38,18 @@ def racing(read, others, written, isolation=None):
     return experiment
 
 
+def listing_keys(changed):
+    """A transaction scans all keys without their values, and another writer puts a key before it commits."""
+
+    def experiment(db):
+        with db.transaction() as txn:
+            list(txn.scan(values=False))
+            db.put(changed, b"changed")
+            txn.put(b"z", b"")
+
+    return experiment
+
+
 def attempts_of_a_reader(db):
     attempts = []
 
@@ -155,6 +167,7 @@ SAME = [
     racing(b"a", [b"2"], b"z"),
     racing(b"a", [b"2"], None),
     racing(b"b", [b"2"], b"a"),
+    listing_keys(b"new"),
     after_drop(lambda family, _seen, _txn: family.get(b"a")),
     after_drop(lambda family, _seen, _txn: family.put(b"a", b"")),
     after_drop(lambda family, _seen, txn: txn.put(b"a", b"", family=family)),
@@ -179,6 +192,9 @@ DIFFERENT = {
     ],
     "a key that a transaction has read is written again with the same value": [
         (racing(b"a", [b"2", b"1"], b"z"), Conflict, None)
+    ],
+    "a value changes in a range that a transaction has only counted, or scanned for keys": [
+        (listing_keys(b"a"), Conflict, None)
     ],
     "a key expires after a transaction has read it": [(outlived, None, Conflict)],
     "a key changes between two reads of `run`": [(attempts_of_a_reader, 1, 2)],
