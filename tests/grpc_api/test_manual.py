@@ -87,7 +87,7 @@ def test_the_examples_and_the_roles_with_tls(folder):
                 assert page.read() == b"ok\n"
             with opener.open(f"http://{ready['metrics']}/metrics") as page:
                 metrics = page.read().decode()
-            assert "nokv_grpc_failures_permission_denied_total 3" in metrics
+            assert "nokv_grpc_failures_permission_denied_total 5" in metrics
             assert "Data/Get" in metrics
 
 
