@@ -215,12 +215,10 @@ class AsyncClusterRows:
             return
         if not self._listed:
             self._unread = list((await self.catalog()).ids)
-        backend.keep(hold)
         # Ask for the expiry times before reading the values, so that no value expires unnoticed in between.
         async for low, high, expiries in self._expiries(start, end, prefix, hold.timestamp):
-            async for page in backend.pages(Scan(low, high), hold, None):
-                if page:
-                    yield [(unwrap(key), value, expiries.get(key)) for key, value in page]
+            async for page in _pages(backend.scan(Scan(low, high), hold, None)):
+                yield [(unwrap(key), value, expiries.get(key)) for key, value in page]
 
     async def expiring(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
