@@ -31,7 +31,7 @@ from nokv.operator.leader import leader_soon
 from nokv.operator.split import split_region
 from nokv.transfer.digest import ContentDigest
 
-__all__ = ["Ledger", "Writer", "clear", "demo", "load", "verify_entries"]
+__all__ = ["Ledger", "Writer", "clear", "demo", "load", "swap_across", "verify_entries"]
 
 LOAD_BATCH = 200
 MISSING = b""  # the ledger's fingerprint of a deleted key
@@ -279,17 +279,24 @@ def _split_and_change(job: MigrationRun, ledger: Ledger, details: dict[str, obje
 
     def exchange() -> None:
         with nokv.connect(coordinators, timeout_s=30.0) as client:
-            first, last = (next(iter(client.scan(reverse=reverse, limit=1))) for reverse in (False, True))
-            if not first[0] < split["split_key"] <= last[0]:
-                raise PreconditionFailed(f"the split at {split['split_key']!r} leaves one region without keys")
-            exchanged = [(first[0], last[1]), (last[0], first[1])]
-            with client.transaction() as txn:
-                txn.put_many(exchanged)
-            for key, value in exchanged:
-                ledger.acknowledged(key, value)
+            swap_across(client, split["split_key"], ledger)
             verify_entries(ledger, client.scan())
 
     job.retrying(exchange)
+
+
+def swap_across(client: Any, border: bytes, ledger: Ledger) -> None:
+    """Swap the values of the first key below `border` and the last key from it on, in one transaction.
+
+    A split by size counts deleted values too, so one side may have no key. That side gets a new one.
+    """
+    first_key, first_value = next(iter(client.scan(end=border, limit=1)), (b"\0", b""))
+    last_key, last_value = next(iter(client.scan(start=border, reverse=True, limit=1)), (border, b""))
+    swapped = [(first_key, last_value), (last_key, first_value)]
+    with client.transaction() as txn:
+        txn.put_many(swapped)
+    for key, value in swapped:
+        ledger.acknowledged(key, value)
 
 
 def clear(base: Path) -> None:

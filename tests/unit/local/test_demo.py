@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
+import nokv
 from nokv.errors import NotFound, PreconditionFailed, UsageError
-from nokv.local.demo import Ledger, verify_entries
+from nokv.local.demo import Ledger, swap_across, verify_entries
 from nokv.local.demo_data import VALUE_MAX, Counts, default_source, read_entries
 
 
@@ -88,3 +89,22 @@ def test_an_unknown_outcome_allows_both() -> None:
     ledger.acknowledged(b"a", b"3")
     with pytest.raises(PreconditionFailed):
         verify_entries(ledger, [(b"a", b"2")])
+
+
+@pytest.mark.parametrize(
+    ("border", "expected"),
+    [
+        (b"c", {b"b": b"2", b"d": b"1"}),
+        (b"e", {b"b": b"", b"d": b"2", b"e": b"1"}),
+        (b"a", {b"\0": b"2", b"b": b"1", b"d": b""}),
+    ],
+)
+def test_the_swap_writes_to_both_regions_even_if_one_is_empty(tmp_path: Path, border: bytes, expected: dict) -> None:
+    ledger = Ledger()
+    with nokv.open(tmp_path) as db:
+        for key, value in ((b"b", b"1"), (b"d", b"2")):
+            db.put(key, value)
+            ledger.acknowledged(key, value)
+        swap_across(db, border, ledger)
+        assert dict(db.scan()) == expected
+        verify_entries(ledger, db.scan())
