@@ -17,7 +17,8 @@ The host works in Ready cycles (`nokv/_ext/cluster/cycle.pyx`). One cycle handle
 
 All work that arrives in one event-loop iteration forms one cycle, and the next cycle accumulates during the sync. A
 leader sends MsgApp before its own sync (thesis, section 10.2.1), but only in a term that is already durable. Votes and
-responses always wait for the sync. Before it, a leader may also apply entries that earlier cycles have made durable.
+responses always wait for the sync, and so does the news that a membership change has committed. Before the sync, a
+leader may also apply entries that earlier cycles have made durable.
 
 A quiet (hibernating) group costs nothing. It is not ticked, and one store heartbeat per pair of processes replaces the
 Raft heartbeats of all such groups (`RaftConfig.quiet_after_ticks`, `liveness.py`). Busy groups share their

@@ -297,6 +297,11 @@ cdef class ReadyLoop:
         if appends_may_go and state is not None:  # only in a term that is already durable
             saved = self.raftlog.group(group.group_id).hard_state
             appends_may_go = state.term == saved.term and state.vote == saved.vote
+            # A member that learns of its removal is gone. If a crash then made the leader forget that commit, it could
+            # wait forever for the member's vote.
+            if saved.commit < group.state.pending_conf_index:
+                appends_may_go = False
+                ready.must_sync = True
         for message in messages:
             kind = message.type
             if kind is SNAP:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -73,3 +74,28 @@ def test_a_joint_configuration_travels_in_a_snapshot_and_outlasts_a_restart(sim:
     sim.loop.run_until(lambda: not sim.stores[1].hosts() and not behind.peer().region.former_voters)
     assert set(behind.peer().raw.state.progress) == {201, 301, 401}
     assert sim.get([b"a", b"b"]) == [b"1", b"2"]
+
+
+def test_a_leader_that_dies_while_it_removes_the_only_other_voter_leads_again(tmp_path: Path) -> None:
+    with closing(Sim(tmp_path)) as sim:
+        leader = sim.seed({b"a": b"1"})
+        sim.empty(2)
+        sim.expand(2, 201)
+        sim.settle()
+        host, topology = leader.host, leader.store.topology
+        removal_index, save = leader.peer().log.last_index() + 1, host._save
+
+        def die_before_the_commit_is_saved(items, sync):
+            if any(state is not None and state.commit >= removal_index for _, state, *_ in items):
+                assert sync
+                host.stop()
+            else:
+                save(items, sync)
+
+        host._save = die_before_the_commit_is_saved
+        topology.propose(topology.plan_removal(1, 201), 1, 10_000, lambda *_: None)
+        sim.loop.run_for(1)
+        assert host._stopped
+        leader.restart()
+        sim.loop.run_until(lambda: leader.peer().is_leader and len(leader.peer().region.peers) == 1)
+        assert sim.get([b"a"]) == [b"1"]
