@@ -29,6 +29,7 @@ __all__ = ["argument_parts", "supplement", "with_supplement"]
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
 _UNSET = "-"  # No field has this name.
+_IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _fields_set = attrgetter("__pydantic_fields_set__")
 _zone = attrgetter("tzinfo")
 
@@ -140,18 +141,29 @@ class _Outline:
                 known = known if _compares_all(kind) else _Known.NOTHING
                 self._add_model_state(kind, group, known)
         elif known is not _Known.IN_JSON:
-            self._add_opaque(kind, group, known)
+            self._add_opaque(kind, group)
         for column in _columns(kind, group):
             self.add(column, known)
 
-    def _add_opaque(self, kind: Any, group: list[Any], known: _Known) -> None:
-        """Add objects that the JSON may lack. Even a derived one may come from elsewhere, such as the current user."""
-        if hasattr(kind, "get_secret_value"):  # All secrets of pydantic have the same repr.
-            self.add([secret.get_secret_value() for secret in group], known)
-        elif _has_repr(kind):
+    def _add_opaque(self, kind: Any, group: list[Any]) -> None:
+        """Add objects that the JSON may lack. Even a derived one may come from elsewhere, such as the current user.
+
+        A repr may omit state, and so may the attributes of a compiled class. A pickle has it, and is never loaded."""
+        import pickle
+
+        if kind is object:  # Sentinels differ only in their identity, so the argument gets no key.
+            self._add_others(group)
+            return
+        is_compiled = _is_compiled(kind)
+        if _has_repr(kind):
             self.plain.append(list(map(repr, group)))
-        else:
+        elif not is_compiled:
             self._add_others(map(attributes, group))
+            return
+        try:
+            self.plain.append([pickle.dumps(each, protocol=4) for each in group])
+        except (pickle.PicklingError, AttributeError, TypeError, RuntimeError, ValueError):
+            self._add_others(group if is_compiled else map(attributes, group))
 
     def _add_zones(self, zones: list[tzinfo | None]) -> None:
         distinct = dict(zip(map(id, zones), zones, strict=True))
@@ -245,6 +257,11 @@ def _is_model(kind: type) -> bool:
 def _compares_all(model: Any) -> bool:
     """Return True if a model has pydantic's own `==`, which compares all fields and private attributes."""
     return getattr(model.__eq__, "__module__", "").startswith("pydantic.")
+
+
+def _is_compiled(kind: Any) -> bool:
+    """Return True if the class or a base is not written in Python, so that it may have state outside its attributes."""
+    return kind.__new__ is not object.__new__ or any(base.__flags__ & _IMMUTABLE_TYPE for base in kind.__mro__[:-1])
 
 
 def _has_repr(kind: Any) -> bool:

@@ -3,12 +3,15 @@
 import dataclasses
 import enum
 import functools
+import io
 import ipaddress
 import logging
 import re
+import sqlite3
 import sys
 import threading
 from collections import defaultdict
+from contextlib import closing
 from datetime import date, datetime, timedelta, tzinfo
 from typing import Any, Generic, TypeVar
 from zoneinfo import ZoneInfo
@@ -72,6 +75,17 @@ class Rule(pydantic.BaseModel):
 class Tenant:
     def __init__(self, name):
         self.name = name
+
+
+class DiscreetTenant(Tenant):
+    def __repr__(self):
+        return "<tenant>"
+
+
+class LockedTenant(DiscreetTenant):
+    def __init__(self, name):
+        super().__init__(name)
+        self.lock = threading.Lock()
 
 
 class Office(tzinfo):
@@ -139,7 +153,7 @@ def test_equal_models_with_derived_state_share_a_result(cache):
     assert [number_of(each) for each in arguments() + arguments()] == 2 * [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("kind", [Tenant, pydantic.SecretStr])
+@pytest.mark.parametrize("kind", [Tenant, DiscreetTenant, LockedTenant, io.StringIO, pydantic.SecretStr])
 def test_a_private_attribute_from_the_context_tells_models_apart(cache, kind):
     current = []
 
@@ -151,6 +165,16 @@ def test_a_private_attribute_from_the_context_tells_models_apart(cache, kind):
     for name, number in (("ada", 0), ("bob", 1), ("ada", 0)):
         current.append(kind(name))
         assert number_of(Query()) == number
+
+
+def test_a_private_attribute_that_cannot_be_read_prevents_caching(cache):
+    class Query(pydantic.BaseModel):
+        _source: Any = pydantic.PrivateAttr(default_factory=lambda: source)
+
+    identity_of = cache.memoize()(lambda query: id(query._source))
+    with closing(sqlite3.connect(":memory:")) as one, closing(sqlite3.connect(":memory:")) as other:
+        for source in (one, other, object(), object()):
+            assert identity_of(Query()) == id(source)
 
 
 def test_a_longer_record_takes_no_more_python_calls():
