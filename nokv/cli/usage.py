@@ -1,4 +1,4 @@
-"""Measures the keys and bytes of families by prefix, for `du` and `families`: from samples, or by a scan."""
+"""Measures the keys and bytes of families by prefix, for `du`, `families` and `count`: from samples, or by a scan."""
 
 from __future__ import annotations
 
@@ -9,18 +9,22 @@ from operator import itemgetter
 from typing import Any
 
 from nokv.api.arguments import successor
+from nokv.cli.progress import ProgressLine
+from nokv.cli.selection import Selection, families_of
 from nokv.cli.target import Target, current_tls
-from nokv.errors import NotSupported
+from nokv.errors import NotSupported, Unavailable
 from nokv.keyspace import PLAIN, PREFIX_BYTES, Keyspace, in_area, own_ranges
 from nokv.keytext import next_prefix
 
-__all__ = ["FamilyUsage", "estimate", "refine", "scan_usage"]
+__all__ = ["FamilyUsage", "count_with_progress", "estimate", "refine", "scan_usage"]
 
 SCANNED_KEYS_MAX = 20_000
 SCANNED_BYTES_MAX = 16 << 20
 """The smallest families are scanned instead of estimated, as long as they stay within these limits together."""
 PREFIXES_MAX = 100_000
 """A scan that has met this many prefixes forgets the smaller half."""
+UNSHOWN_KEYS_MAX = 500_000
+"""A count shows its progress after this many keys, so that a short one does not pay for an estimate."""
 _PAGE_KEYS = 1000
 _PAGE_BYTES = 1 << 20
 
@@ -109,3 +113,31 @@ def scan_usage(store: Any, name: str, prefix: bytes, largest: int, advance: Call
     advance(page_keys, page_bytes)
     usage.exact = True
     return usage
+
+
+def count_with_progress(target: Target, selection: Selection, bounds: dict[str, bytes], timeout_s: float) -> int:
+    """Return the number of keys within `bounds`, which are keywords of `scan`."""
+    done, total = 0, None
+    with ProgressLine() as line:
+        if not line.shown:
+            return int(selection.data.count(**bounds))
+        keys = selection.data.scan(values=False, **bounds)
+        while page := keys.fetch(_PAGE_KEYS):
+            done += len(page)
+            if done > UNSHOWN_KEYS_MAX:
+                if total is None:
+                    total = _expected_keys(target, selection, bounds, timeout_s)
+                line.update("counting", done, total, "keys")
+    return done
+
+
+def _expected_keys(target: Target, selection: Selection, bounds: dict[str, bytes], timeout_s: float) -> int:
+    """Estimate the keys of a family or a prefix. Return 0 for another range, or if there is no estimate."""
+    if "start" in bounds or "end" in bounds:
+        return 0
+    store, wanted = selection.store, selection.family or PLAIN.name
+    try:
+        family = {name: number for name, number in families_of(store).items() if name == wanted}
+        return round(sum(usage.keys for usage in estimate(target, store, family, bounds.get("prefix", b""), timeout_s)))
+    except (NotSupported, Unavailable):
+        return 0

@@ -20,11 +20,11 @@ from nokv.admin.store import RegionStatus
 from nokv.coordinator.moves import WAIT, next_step
 from nokv.errors import Busy, NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.migrate.checkpoint import Rollout
-from nokv.migrate.meter import CopyMeter, ShowProgress
 from nokv.migrate.parts import PART_BYTES, Parts, progress, targets_in
 from nokv.migrate.reports import Member, TargetOutcome, membership
 from nokv.migrate.rollout import RolloutLog, Target, checked_status, disagree, format_target
 from nokv.operator.leader import Waiter, leader_soon, leader_status, with_leader
+from nokv.operator.meter import CopyMeter, ShowProgress
 from nokv.operator.move import check_room, take_step
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls

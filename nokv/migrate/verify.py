@@ -23,7 +23,7 @@ from nokv.admin.blocking import AdminClient
 from nokv.coordinator.placement import voters_of
 from nokv.errors import Busy, Closed, EpochNotMatch, PreconditionFailed
 from nokv.migrate.cluster import HOLD_MS, ControlPlane
-from nokv.migrate.meter import ShowProgress
+from nokv.operator.meter import ShowProgress
 from nokv.pb.admin_pb2 import RangeChecksumRequest
 from nokv.raftstore.kv.checksum import Checksum, ChecksumReader
 from nokv.raftstore.kv.views import region_view

@@ -34,6 +34,7 @@ from nokv.errors import (
 )
 from nokv.operator.facts import Facts, gather
 from nokv.operator.leader import Waiter, find_leader
+from nokv.operator.meter import CopyMeter, ShowProgress
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
@@ -44,13 +45,20 @@ ELECTION_S = 10.0
 
 
 def move_region(
-    coordinators: list[str], region_id: int, stores: Set[int], waiter: Waiter, tls: Tls | None = None
+    coordinators: list[str],
+    region_id: int,
+    stores: Set[int],
+    waiter: Waiter,
+    tls: Tls | None = None,
+    show: ShowProgress = lambda *_: None,
 ) -> Region:
     """Move the region until it has a voter on each of `stores` and no other replica, and return it."""
     facts = gather_led(coordinators, {region_id}, waiter, tls)
     _check_stores(facts, led_region(facts, region_id), stores, tls)
     move = RegionMove(coordinators, facts, region_id, stores, tls)
-    waiter.until(lambda: move.advance(waiter.left()))
+    targets = [facts.stores[number].address for number in stores - move.region.voter_stores()]
+    meter = CopyMeter(targets, len(targets) * facts.leaders[region_id].used_bytes, show, tls)
+    replace(waiter, progress=meter.arrived).until(lambda: move.advance(waiter.left()))
     return move.region
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
+from collections.abc import Callable
 from dataclasses import replace
 
 from nokv.engine.directory.checks import directory_name, typed_os_errors
@@ -31,7 +32,7 @@ class _ViewFiles(OsFiles):
         return super().mode(os.readlink(path) if os.path.islink(path) else path)
 
 
-def dry_run_repair(path: str) -> RepairReport:
+def dry_run_repair(path: str, progress: Callable[[int, int], None] | None = None) -> RepairReport:
     """Return the report that `repair` would give now, or raise its error. Nothing in `path` is changed."""
     path, files = directory_name(path), OsFiles()
 
@@ -43,7 +44,7 @@ def dry_run_repair(path: str) -> RepairReport:
         with tempfile.TemporaryDirectory(prefix="nokv-repair-") as scratch:
             view = os.path.join(scratch, "view")
             shutil.copytree(path, view, ignore=foreign, copy_function=_link_or_copy)
-            report = repair(view, files=_ViewFiles())
+            report = repair(view, files=_ViewFiles(), progress=progress)
     return replace(report, path=path, problems=tuple(problem.replace(view, path) for problem in report.problems))
 
 

@@ -143,7 +143,9 @@ def check(
     )
 
 
-def repair(path: str | os.PathLike[str], *, files: Files | None = None) -> RepairReport:
+def repair(
+    path: str | os.PathLike[str], *, files: Files | None = None, progress: Callable[[int, int], None] | None = None
+) -> RepairReport:
     """Make a damaged standalone directory open again, with all data that can still be read.
 
     Damaged files are moved to `lost/` inside it, and nothing is deleted. A healthy directory is left unchanged. The
@@ -151,13 +153,14 @@ def repair(path: str | os.PathLike[str], *, files: Files | None = None) -> Repai
     lost a write. Deleted keys may also come back if the manifest is unreadable, because all readable tables are then
     used, or if it has lost its last edits, because the newer tables are then added. The report says so.
 
+    `progress` follows the search for damage, as in `check`.
     Raises NotFound, Locked, ModeError (a cluster's store is replaced, not repaired), and NotSupported (a newer
     format)."""
     path = directory_name(path)
     files = files or OsFiles()
     with typed_os_errors(path), locked(files, path, shared=False):
         check_open(path, STANDALONE, read_mode(path, files))
-        found = find_damage(files, path)
+        found = find_damage(files, path, progress)
         if not found.problems:
             return RepairReport(
                 path, changed=False, problems=(), tables_kept=len(found.healthy), lost=(), batches_recovered=0, notes=()

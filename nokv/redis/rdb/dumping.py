@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -26,14 +26,23 @@ PREFETCHED_MEMBERS_MAX = 128
 
 def stored_keys(call: Call) -> Iterator[Key]:
     """Yield every key. Raise NotFound if no Redis gateway has ever used this store."""
-    if (catalog := call.step.get(layout.CATALOG)) is None:
-        raise NotFound("there is no Redis data here", hint="nokv export writes plain keys and values")
-    for db, space in enumerate(layout.decode_catalog(catalog)):
+    for db, space in enumerate(_spaces(call)):
         for entries in _pages(call, space):
             _fetch_small_collections(call, entries)
             for entry in entries:
                 call.step.moved_bytes = 0
                 yield stored_key(call, db, entry)
+
+
+def key_count(call: Call) -> int:
+    """Return the number of stored keys, which includes those that have just expired."""
+    return sum(call.stored_counts(space)[0] for space in _spaces(call))
+
+
+def _spaces(call: Call) -> Sequence[Space]:
+    if (catalog := call.step.get(layout.CATALOG)) is None:
+        raise NotFound("there is no Redis data here", hint="nokv export writes plain keys and values")
+    return layout.decode_catalog(catalog)
 
 
 def _pages(call: Call, space: Space) -> Iterator[list[Entry]]:

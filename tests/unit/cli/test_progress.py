@@ -41,6 +41,7 @@ def stages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, tuple[i
 
     monkeypatch.setattr(ProgressLine, "__enter__", as_on_a_terminal)
     monkeypatch.setattr(ProgressLine, "update", recorded)
+    monkeypatch.setattr("nokv.cli.usage.UNSHOWN_KEYS_MAX", 0)
     monkeypatch.chdir(tmp_path)
     return stages
 
@@ -73,6 +74,9 @@ def test_every_stage_ends_near_its_total(stages) -> None:
         "backup restore place --workdir restored",
         "compact --db data",
         "check --db data",
+        "repair --db data",
+        "repair --dry-run --db data",
+        "count --family other --db data",
     )
 
 
@@ -85,6 +89,7 @@ def test_the_totals_on_a_cluster(stages) -> None:
         check_totals(
             stages, "export rows.csv --db c", "backup create place --db c", "migrate collapse --workdir one --db c"
         )
+        check_totals(stages, "count --db c")
         assert "store 1 is empty" in ok("store", "drain", "1", "--follow", "--db", "c") and stages["draining"] == (0, 1)
         assert call("store", "drain", "2", "--follow", "--db", "c").returncode == 1  # Two stores would be left.
     finally:

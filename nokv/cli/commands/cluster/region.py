@@ -161,7 +161,7 @@ def _merge_text(payload: Merge) -> str:
     type=click.FloatRange(0),
     default=300.0,
     show_default=True,
-    help="Seconds to wait for the move to finish.",
+    help="Seconds to wait for the move while no data arrives.",
 )
 @output_option
 def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wait_s: float, output: str) -> None:
@@ -175,7 +175,8 @@ def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wa
     from nokv.operator.leader import Waiter
     from nokv.operator.move import move_region
 
-    moved = move_region(coordinators, region_id, set(store_ids), Waiter(wait_s), current_tls())
+    with ProgressLine() as line:
+        moved = move_region(coordinators, region_id, set(store_ids), Waiter(wait_s), current_tls(), line.update)
     text = f"region {region_id} lives on stores {', '.join(map(str, sorted(set(store_ids))))}"
     emit("region-move", {"region": region_json(moved)}, output, lambda _: text)
 

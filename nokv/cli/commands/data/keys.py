@@ -410,9 +410,11 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
 @output_option
 def count(target: Target, timeout_s: float, output: str, **where: str | None) -> None:
     """Count keys: all of them, those that start with PREFIX, or a range."""
+    from nokv.cli.usage import count_with_progress
+
     with select(target, write=False, timeout_s=timeout_s) as selection:
         bounds = _bounds(selection, **where)
-        found = selection.data.count(**bounds)
+        found = count_with_progress(target, selection, bounds, timeout_s)
         emit("count", {"count": found}, output, lambda _: f"{found:,}")
         if not found and output == "table":
             _note_hint(selection, bounds.get("prefix", b""), "count")

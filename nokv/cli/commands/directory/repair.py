@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import shlex
+from functools import partial
 from typing import Any
 
 import click
@@ -59,12 +60,16 @@ def repair(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
     from nokv.engine.tools.dry_run import dry_run_repair
 
     if dry_run or wants_name(confirm):
-        plan = {**dataclasses.asdict(dry_run_repair(workdir)), "dry_run": True}
+        with ProgressLine() as line:
+            report = dry_run_repair(workdir, partial(line.update, "checking"))
+        plan = {**dataclasses.asdict(report), "dry_run": True}
         if dry_run or not plan["changed"]:
             emit("repair", {**plan, "dry_run": dry_run}, output, _repair_text)
             return
         ask_name(name_of(workdir), confirm, _repair_text(plan))
-    emit("repair", {**dataclasses.asdict(nokv.repair(workdir)), "dry_run": False}, output, _repair_text)
+    with ProgressLine() as line:
+        report = nokv.repair(workdir, progress=partial(line.update, "repairing"))
+    emit("repair", {**dataclasses.asdict(report), "dry_run": False}, output, _repair_text)
 
 
 def _repair_text(p: dict[str, Any]) -> str:

@@ -26,7 +26,7 @@ from nokv.cli.target import Target, target_options
 from nokv.errors import Corruption, Locked, NotSupported, PreconditionFailed, UsageError
 from nokv.redis.core.call import Call
 from nokv.redis.rdb import loading
-from nokv.redis.rdb.dumping import has_expiring_fields, stored_keys
+from nokv.redis.rdb.dumping import has_expiring_fields, key_count, stored_keys
 from nokv.redis.rdb.keys import Key
 from nokv.redis.rdb.reader import PIECE_BYTES, RdbReader
 from nokv.redis.rdb.remote import Remote
@@ -300,11 +300,12 @@ async def _dump(target: Target, take: Callable[[Iterable[Key], Call], None]) -> 
     types, task, line = Counter[str](), asyncio.current_task(), ProgressLine()
 
     def keys(call: Call) -> Iterator[Key]:
-        for count, key in enumerate(stored_keys(call)):
+        total = key_count(call)
+        for count, key in enumerate(stored_keys(call), 1):
             if task is not None and task.cancelling():  # Ctrl-C cannot end a step by itself
                 raise InterruptedError
             types[TYPE_NAMES[key.kind]] += 1
-            line.update("exported", count, unit="keys")
+            line.update("exported", count, total, "keys")
             if key.kind == STREAM:
                 key.items = _with_warnings(key.name, key.items)
             yield key

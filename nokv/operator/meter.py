@@ -1,4 +1,4 @@
-"""Measures how much of a copy has arrived at its targets, so that `expand` waits for as long as the copy advances."""
+"""Measures how much of a copy has arrived at its targets, so that a command waits for as long as it advances."""
 
 from __future__ import annotations
 
