@@ -15,7 +15,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from nokv._ext.base.crc32c import crc32c
@@ -333,7 +333,8 @@ class Staging:
                     raise Corruption("wrong size or checksum of a file", path=path, expected=expected, found=found)
                 files.sync_file(path)
                 if file.entries:
-                    tables.append(open_linked(files, path, file.crc32c) if file.linked else check_table(files, path))
+                    table = open_linked(files, path, file.crc32c) if file.linked else check_table(files, path)
+                    tables.append(replace(table, synced=True))
             files.sync_dir(self._directory)
             self._tables = tables
         return self._tables

@@ -84,6 +84,8 @@ class CheckedTable:
     size: int
     crc32c: int
     linked: bool = False
+    synced: bool = False
+    """True if the file's content is durable already."""
 
 
 def encode_families(families: Mapping[str, int]) -> bytes:
@@ -278,7 +280,8 @@ def check_table(files: Files, path: str) -> CheckedTable:
         raise UsageError(f"{path}: not an external table", hint="make it with export_sst")
     if p["value_files"]:
         raise UsageError(f"{path}: its values are stored in separate value files", hint="make it with export_sst")
-    return CheckedTable(table, memoryview(data).nbytes, crc32c(data))
+    # Unmapping the pages that were read takes time. With a new mapping this thread spends it, and not the ingest.
+    return CheckedTable(Table(_content(files, path), path, BlockCache(0)), memoryview(data).nbytes, crc32c(data))
 
 
 def open_linked(files: Files, path: str, checksum: int) -> CheckedTable:
@@ -313,10 +316,10 @@ def _content(files: Files, path: str) -> Buffer:
         raise Unavailable(f"{path} cannot be read: {error.strerror or error}", hint="check the disk") from error
 
 
-def place(files: Files, source: str, target: str, *, link: bool = True) -> None:
+def place(files: Files, source: str, target: str, *, link: bool = True, synced: bool = False) -> None:
     """Hard-link `source` to `target`, or copy it if that is not possible.
 
-    This syncs the content, because the writer of `source` may not have done so. The caller syncs the directory.
+    This syncs the content, unless `source` is known to be `synced`. The caller syncs the directory.
     An existing `target` raises FileExistsError. An error leaves no new file."""
     try:
         if link:
@@ -327,9 +330,9 @@ def place(files: Files, source: str, target: str, *, link: bool = True) -> None:
         link = False
     if not link:
         _copy(files, source, target)
-        return
-    with _removed_after_error(files, target):
-        files.sync_file(target)
+    elif not synced:
+        with _removed_after_error(files, target):
+            files.sync_file(target)
 
 
 def _copy(files: Files, source: str, target: str) -> None:

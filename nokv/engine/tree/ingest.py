@@ -159,7 +159,7 @@ def ingest_tables(
             placed.append(join(versions.path, table_name(added[0].number)))
         for one, sequence in checked:
             path, (number, target) = one.table.path, versions.new_file()
-            external.place(versions.files, path, target, link=may_link(versions.files, path, target))
+            external.place(versions.files, path, target, link=may_link(versions.files, path, target), synced=one.synced)
             placed.append(target)
             added.append(external.ingested_meta(one, number, sequence))
             if one.linked or (any_linked and one.size >= versions.options.table_bytes // SINKING_SHARE):

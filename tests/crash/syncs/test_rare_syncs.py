@@ -2,6 +2,7 @@
 
 import importlib
 import os
+from types import SimpleNamespace
 
 import pytest
 
@@ -91,6 +92,25 @@ def test_on_a_full_disk_the_name_of_the_manifest_is_synced():
     with nokv.open("db", files=files, executor=StepExecutor(inline=True)) as db:
         db.put(b"key", b"value", sync=True)
     with nokv.open("db", files=files.crash_clone("drop"), read_only=True) as db:
+        assert db[b"key"] == b"value"
+
+
+def test_a_received_table_is_synced_before_its_ingest(monkeypatch):
+    """The ingest runs on the store's event loop, so it must not wait for the disk once for each table."""
+    files, snapshot = CrashFiles(), server_module("nokv.raftstore.snapshot")
+    with nokv.open("sender", files=files, executor=StepExecutor(inline=True)) as db:
+        db.put(b"key", b"value")
+        (table,) = db.export_sst("export", [("plain", None, None)])
+    files.makedirs("staging")
+    staging = snapshot.Staging(None, SimpleNamespace(files=[table]), "staging", files)
+    staging.write(table.name, files.read_file(f"export/{table.name}"))
+    staging._incoming.close()
+    tables = staging._open_tables()
+    with nokv.open("db", files=files, executor=StepExecutor(inline=True)) as db, monkeypatch.context() as patch:
+        patch.setattr(files, "sync_file", lambda path: pytest.fail(f"{path} was synced again"))
+        db.ingest_sst([tables])
+        disk = files.crash_clone("drop")
+    with nokv.open("db", files=disk, read_only=True) as db:
         assert db[b"key"] == b"value"
 
 
