@@ -390,6 +390,8 @@ class RaftLog:
     def __init__(self, wal: WalPort, *, rewrite_lag_segments: int = 4) -> None:
         if rewrite_lag_segments < 1:
             raise UsageError("rewrite_lag_segments must be at least 1")
+        self.retain: Callable[[str, int | None], None] = wal.retain
+        """The owner may replace this with a function that leaves the removal of segments to another thread."""
         self._wal = wal
         self._groups: dict[int, GroupLog] = {}
         self._rewrite_lag_segments = rewrite_lag_segments
@@ -551,7 +553,7 @@ class RaftLog:
         if not self._durable and oldest != self._retained:
             self.sync()  # A mark or rewrite must be durable before it frees any segment.
         self._retained = oldest
-        self._wal.retain(RETAINER, oldest)
+        self.retain(RETAINER, oldest)
 
     def _rewrite(self, group: GroupLog) -> None:
         metadata, hard_state, entries = group.live()

@@ -31,6 +31,7 @@ class Upkeep:
         self._stopped = False
         loop = asyncio.get_running_loop()
         store.db._call_after_flush(lambda: self._after_flush(loop))
+        store.raftlog.retain = self._retain
 
     def stop(self) -> None:
         self._stopped = True
@@ -59,6 +60,16 @@ class Upkeep:
             await self._tasks.in_thread(self._store.db.flush)
         except (Busy, ReadOnly) as error:  # reads go on; the next round tries again
             logger.warning("the store cannot flush to cut its logs: %s", error)
+
+    def _retain(self, name: str, oldest: int | None) -> None:
+        """Free segments of the log in the background, because a disk can take long to remove them."""
+        wal = self._store.db._wal
+        wal.declare_needed(name, oldest)
+        if not self._stopped and (oldest is None or wal.segments()[0] < oldest):
+            self._tasks.spawn(self._free_segments())
+
+    async def _free_segments(self) -> None:
+        await self._tasks.in_thread(self._store.db._wal.free_unneeded)
 
     def _after_flush(self, loop: asyncio.AbstractEventLoop) -> None:
         """Schedule the truncation of the logs after a flush. This is called on the engine's thread."""

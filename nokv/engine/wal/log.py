@@ -146,6 +146,7 @@ class Wal(WalCore):
         self._found = 0  # the resumed segment, if some of its old records may not be on disk
         self._unsynced: list[SegmentWriter | FoundSegment] = []  # rotated away, not synced yet, oldest first
         self._syncing_from = NEVER  # the oldest segment that a running sync uses
+        self._names_going = 0  # the number of unsynced segments that are being removed
         self._names_gone = 0  # the number of segments that were removed without a sync
         self._names_synced = 0  # how many of those removals are durable
         self._retained: dict[str, int | None] = dict.fromkeys(retainers, 0)  # 0 means unknown, and keeps all
@@ -621,8 +622,10 @@ class Wal(WalCore):
     def _sync_names(self) -> None:
         """Make the removal of unsynced segments durable. This must happen before later records are reported as durable:
         if a power loss brought such a segment back, the log would end inside it."""
-        with self._freeing:  # wait until the segments that were dropped are really removed
-            gone = self._names_gone
+        if self._names_going:
+            with self._freeing:  # wait until the segments that were dropped are really removed
+                pass
+        gone = self._names_gone
         if self._names_synced < gone:
             self._files.sync_dir(self._directory)
             self._names_synced = max(self._names_synced, gone)
@@ -651,20 +654,30 @@ class Wal(WalCore):
 
     # -- retention ----------------------------------------------------------------------------------------------------
     def retain(self, name: str, oldest_segment_needed: int | None) -> None:
-        """Declare that `name` needs this segment and all later ones, or none if it is None, and free the segments that
-        no retainer needs.
+        """Call `declare_needed`, and then `free_unneeded`."""
+        self.declare_needed(name, oldest_segment_needed)
+        self.free_unneeded()
+
+    def declare_needed(self, name: str, oldest_segment_needed: int | None) -> None:
+        """Declare that `name` needs this segment and all later ones, or none if it is None."""
+        with self._lock:
+            self._retained[name] = oldest_segment_needed
+
+    def free_unneeded(self) -> None:
+        """Free the segments that no retainer needs. Any thread may call this.
 
         Their content is durably stored and recorded elsewhere, so they need not have been synced."""
         with self._freeing:
             with self._lock:
                 if self._closed:
                     raise Closed("the WAL is closed")
-                self._retained[name] = oldest_segment_needed
                 assert self.active is not None
                 floor = min([self.active.number] + [needed for needed in self._retained.values() if needed is not None])
                 floor = min(floor, self._syncing_from, self._oldest_watched())
                 segments = [info for info in self._segments if info.number < floor]
                 unsynced = [writer for writer in self._unsynced if writer.number < floor]
+                going = len(unsynced)
+                self._names_going += going
                 del self._segments[: len(segments)], self._unsynced[: len(unsynced)]
                 self._group_commit.unfinished = bool(self._unsynced)
             try:  # outside `_lock`, so that appends and syncs continue
@@ -683,6 +696,7 @@ class Wal(WalCore):
                         self._segments[:0] = segments
                         self._unsynced[:0] = unsynced
                         self._group_commit.unfinished = bool(self._unsynced)
+                self._names_going -= going
 
     def _oldest_watched(self) -> int:
         """Return the oldest segment that is kept for watchers, or NEVER if there are none."""

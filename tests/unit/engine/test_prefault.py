@@ -204,8 +204,9 @@ def test_making_a_segment_holds_up_neither_appends_nor_syncs(tmp_path: Path) -> 
     wal.close()
 
 
-def test_removing_a_segment_holds_up_no_append(tmp_path: Path) -> None:
-    """It does not delay a switch of segments either, although removing a large file can be slow."""
+@pytest.mark.parametrize("synced", [False, True])
+def test_removing_a_segment_holds_up_no_append(tmp_path: Path, synced: bool) -> None:
+    """It does not delay a switch of segments either. A sync waits only for the removal of an unsynced segment."""
     removing, go_on = threading.Event(), threading.Event()
 
     class SlowFiles(OsFiles):
@@ -217,6 +218,8 @@ def test_removing_a_segment_holds_up_no_append(tmp_path: Path) -> None:
     wal = Wal(SlowFiles(), str(tmp_path / "wal"), 64 << 10, retainers=("test",))
     for number in range(3):
         wal.append(16, b"%d" % number * (60 << 10))
+    if synced:
+        wal.sync()
     first = wal.segments()
     thread = threading.Thread(target=wal.retain, args=("test", first[-1]))
     thread.start()
@@ -224,7 +227,13 @@ def test_removing_a_segment_holds_up_no_append(tmp_path: Path) -> None:
     for number in range(3):
         wal.append(16, b"%d" % number * (60 << 10))
     assert wal.segments() == [first[-1] + number for number in range(4)] and wal.stats()["freed"] == 0
+    syncing = threading.Thread(target=wal.sync)
+    syncing.start()
+    syncing.join(30 if synced else 0.1)
+    waited = syncing.is_alive()
     go_on.set()
+    syncing.join()
+    assert waited is not synced
     thread.join()
     wal.sync()
     assert wal.stats()["freed"] == 2

@@ -623,3 +623,20 @@ async def test_no_answer_of_the_control_plane_costs_the_data_path(
     monkeypatch.undo()
     await first.wait_until(lambda: not first.link.heartbeats.problem, 10, "it does not see that they are back")
     assert await problems() == [] and "takes the heartbeats of this store again" in caplog.text
+
+
+async def test_the_event_loop_removes_no_segment_of_the_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    seed(cluster.directory / "store-1", {})
+    first = await cluster.start(1)
+    await cluster.leads(1)
+    wal, threads = first.db._wal, []
+    oldest, release = wal.segments()[0], wal._release
+    monkeypatch.setattr(wal, "_release", lambda info: (threads.append(threading.current_thread()), release(info)))
+    while wal.active_segment < oldest + 2:
+        assert not (await cluster.clients[1].put(1, {b"key": bytes(1 << 20)})).HasField("error")
+    await asyncio.to_thread(first.db.flush)
+    peer = first.store.router.hosted(1)
+    peer.log.compact(peer.applied.index)
+    first.store.raftlog.maintain()
+    await first.wait_until(lambda: bool(threads), 30, "no segment was freed")
+    assert threading.current_thread() not in threads
