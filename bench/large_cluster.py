@@ -219,6 +219,7 @@ class Run:
         self._probes = {store.name: self._beside.probe(store) for store in self._cluster.role("store")}
         self._placement = Placement(self._coordinator)
         self._beside.repeat(self._placement.look, POLL_S)
+        self._between = self._beside.step  # the time outside the steps, in which this program removes its own files
         self.steps = [Step("promote", gigabytes_of(start.records), start.figures["total_s"])]
 
     def all_steps(self) -> None:
@@ -229,6 +230,7 @@ class Run:
         self._drain(stores[1])
         self._beside.freeze_data()
         self._copy_out()
+        self.steps[-1].failed += self._between.failed
 
     @contextmanager
     def _step(self, name: str, gigabytes: float = 0.0) -> Iterator[Step]:
@@ -237,6 +239,7 @@ class Run:
         began, placement = time.monotonic(), self._placement
         placement.moves = placement.taken_back = placement.moved_bytes = 0
         yield step
+        self._beside.step = self._between
         step.seconds = step.seconds or time.monotonic() - began
         step.gigabytes = step.gigabytes or placement.moved_bytes / 1e9
         if placement.moves:

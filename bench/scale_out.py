@@ -35,6 +35,7 @@ from dataclasses import dataclass
 from functools import partial
 from multiprocessing.pool import Pool
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import nokv
@@ -269,24 +270,49 @@ def measure(pool: Pool, machines: Machines, work: str, options: argparse.Namespa
     return Result(done / options.seconds, failed, stores_us, max(stores_s) / limit_s, coordinator_s / limit_s)
 
 
+def measure_shape(pool: Pool, shape: str, options: argparse.Namespace) -> dict[str, Result]:
+    """Measure each kind of work on a new cluster. Progress goes to standard error."""
+    stores, regions = map(int, shape.split(":"))
+    results = {}
+    with loaded_cluster(stores, regions, options.core) as machines:
+        for work in options.works:
+            results[work] = measure(pool, machines, work, options)
+            print(" | ".join([shape, work, *results[work].cells()]), file=sys.stderr)
+        print(f"{shape} | leaders on the stores: {sorted(leaders(machines.cluster).values())}", file=sys.stderr)
+    return results
+
+
+def median_of(results: list[Result]) -> Result:
+    """Return the median of each figure, and the sum of the failures."""
+    return Result(
+        per_s=median(result.per_s for result in results),
+        failed=sum(result.failed for result in results),
+        stores_us=median(result.stores_us for result in results),
+        busiest=median(result.busiest for result in results),
+        coordinator=median(result.coordinator for result in results),
+    )
+
+
+def rate_and_range(results: list[Result]) -> str:
+    rates = [result.per_s for result in results]
+    return f"{median(rates):,.0f} ({min(rates):,.0f} to {max(rates):,.0f})"
+
+
 def measure_shapes(pool: Pool, options: argparse.Namespace) -> str:
-    """Return tables of the rates, the costs and the calculated limits. Progress goes to standard error."""
+    """Return tables of the rates, the costs and the calculated limits. The shapes take turns."""
+    runs = [{shape: measure_shape(pool, shape, options) for shape in options.shapes} for _ in range(options.runs)]
     works = [work for work in options.works if work != "idle"]
     rates, costs = [], []
     for shape in options.shapes:
-        stores, regions = map(int, shape.split(":"))
-        label, results = f"{stores} : {regions}", {}
-        with loaded_cluster(stores, regions, options.core) as machines:
-            for work in options.works:
-                results[work] = measure(pool, machines, work, options)
-                costs.append([label, work, *results[work].cells()])
-                print(" | ".join(costs[-1]), file=sys.stderr)
-            print(f"{label} | leaders on the stores: {sorted(leaders(machines.cluster).values())}", file=sys.stderr)
-        rates.append([label, *(f"{results[work].per_s:,.0f}" for work in works)])
+        label = shape.replace(":", " : ")
+        results = {work: [run[shape][work] for run in runs] for work in options.works}
+        medians = {work: median_of(results[work]) for work in options.works}
+        rates.append([label, *(rate_and_range(results[work]) for work in works)])
+        costs += [[label, work, *medians[work].cells()] for work in options.works]
     header = ["shape", "work", "per second", "failed", "stores, us", "busiest store", "coordinator"]
     tables = [markdown(["stores : regions", *works], rates), markdown(header, costs)]
-    if "idle" in results:
-        tables.append(ceilings(results, stores, options.core))
+    if "idle" in medians:
+        tables.append(ceilings(medians, int(shape.partition(":")[0]), options.core))
     return "\n\n".join(tables)
 
 
@@ -350,6 +376,7 @@ def main() -> int:
     parser.add_argument("--works", nargs="+", choices=WORKS, default=WORKS)
     parser.add_argument("--core", type=float, default=0.1, help="the share of a core that each server gets")
     parser.add_argument("--seconds", type=float, default=5, help="the length of one measurement of a shape")
+    parser.add_argument("--runs", type=int, default=3, help="the number of new clusters for each shape")
     parser.add_argument("--tasks", type=int, default=32, help="the number of callers for each store")
     parser.add_argument("--clients", type=int, default=4, help="the number of client processes")
     parser.add_argument("--grow", action="store_true", help="add six stores to three, and leave the rest to NoKV")
