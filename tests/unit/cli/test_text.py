@@ -43,8 +43,9 @@ def test_execution_tells_the_restart_from_now() -> None:
         }
     ).splitlines()
     assert lines[0] == "PROBLEM  region 1 has no leader"
-    assert lines[2:5] == [
+    assert lines[2:6] == [
         "hosts regions: 1",
         "leads regions: none",
-        "at start: ready, 0 regions, 0 raft groups, 0 root events pending",
+        "at start: ready, 0 regions, 0 raft groups",
+        "now: 0 root events pending",
     ]

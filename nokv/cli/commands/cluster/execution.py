@@ -100,9 +100,8 @@ def _text(payload: Execution) -> str:
         f"hosts regions: {', '.join(str(r['id']) for r in payload['regions']) or 'none'}",
         f"leads regions: {', '.join(map(str, payload['leader_region_ids'])) or 'none'}",
         f"at start: {restart['state']}, {counted(restart['region_count'], 'region')}, "
-        f"{counted(restart['raft_group_count'], 'raft group')}, "
-        f"{counted(restart['pending_root_events'], 'root event')} pending"
-        + (f", missing pointers {missing}" if missing else ""),
+        f"{counted(restart['raft_group_count'], 'raft group')}" + (f", missing pointers {missing}" if missing else ""),
+        f"now: {counted(restart['pending_root_events'], 'root event')} pending",
         "",
         table(
             ["time", "last request", "region", "outcome", "detail"],
