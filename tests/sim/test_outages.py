@@ -132,6 +132,18 @@ def test_a_client_that_cannot_reach_the_lease_holder_gets_timestamps_through_the
     in_cluster(script)
 
 
+def test_a_client_keeps_its_route_through_an_election_without_a_coordinator() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        await db.put(b"key", b"before")
+        leader = next(store for store, peer in sim.operator.leaders() if peer.region.contains(b"key"))
+        for process in (*sim.coordinators, leader):
+            process.kill()
+        assert await db.get(b"key", timeout_s=20) == b"before"
+        await db.put(b"key", b"after", timeout_s=20)
+
+    in_cluster(script)
+
+
 @pytest.mark.long(ci=True)
 def test_a_write_waits_for_a_silent_store_that_still_leads() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:

@@ -52,6 +52,7 @@ class Locator:
             except NotTrusted:
                 raise
             except Unavailable as error:
+                self._cache.restore()  # The stores serve without a coordinator, and refuse an outdated route.
                 if isinstance(error, DeadlineExceeded) and backoff.cause is None:
                     raise
                 cause = error
@@ -81,6 +82,8 @@ class Locator:
         return route
 
     async def _look_up_before(self, low: bytes, before: bytes, deadline: float) -> Route | None:
+        if (known := self._cache.find_before(before)) is not None:
+            return known
         self._stats["route_lookups"] += 1
         position = low
         while True:

@@ -43,6 +43,10 @@ class Route:
 class RouteCache(SortedRoutes):
     """Routes that do not overlap, sorted by start key. The cache is emptied when it reaches `ROUTES_MAX`."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._aside: dict[int, Route] = {}
+
     def __len__(self) -> int:
         return len(self._routes)
 
@@ -77,7 +81,9 @@ class RouteCache(SortedRoutes):
             del self._starts[at], self._routes[at]
         if (stale := self.by_id(region.region_id)) is not None:
             self._drop(stale)
-        if len(self._routes) >= ROUTES_MAX:
+        self._aside.pop(region.region_id, None)
+        if len(self._routes) + len(self._aside) >= ROUTES_MAX:
+            self._aside.clear()
             self._starts.clear()
             self._routes.clear()
         at = bisect_left(self._starts, region.start_key)
@@ -88,6 +94,17 @@ class RouteCache(SortedRoutes):
     def invalidate(self, region_id: int) -> None:
         if (route := self.by_id(region_id)) is not None:
             self._drop(route)
+
+    def set_aside(self, region_id: int) -> None:
+        """Like `invalidate`, for a route that may still be right, because its region may only be electing a leader."""
+        if (route := self.by_id(region_id)) is not None:
+            self._drop(route)
+            self._aside[region_id] = replace(route, leader=None)
+
+    def restore(self) -> None:
+        """Use the routes again that were set aside, except where newer ones have arrived."""
+        while self._aside:
+            self.insert(self._aside.popitem()[1])
 
     def avoid_store(self, store_id: int, *, but: int = 0) -> None:
         """Try another voter first in every region that this store led, except in the region `but`."""

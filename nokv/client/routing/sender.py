@@ -368,7 +368,7 @@ class Sender:
         tried = self._next_voter.get(region_id, 0) + 1
         if tried >= max(READ_MISSES_BEFORE_ROUTE, len(route.candidates())):
             self._next_voter.pop(region_id, None)
-            self.cache.invalidate(region_id)
+            self.cache.set_aside(region_id)
             return
         self._next_voter[region_id] = tried
         self.cache.set_leader(region_id, None)
