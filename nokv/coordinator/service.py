@@ -57,7 +57,7 @@ __all__ = ["CoordinatorService"]
 
 SCAN_ROUTES_MAX = 10_000
 WINDOW_WAIT_S = 2.0
-STORE_WAIT_S = 0.9 * ATTEMPT_S_MAX
+STORE_WAIT_S = 0.7 * ATTEMPT_S_MAX
 """A store waits this long for a window. The error must reach it before it considers this server dead."""
 RELAY_CHECK_S = 0.05
 REPORTS_MAX = 10_000

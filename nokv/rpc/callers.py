@@ -21,6 +21,8 @@ MESSAGE_BYTES_MAX = 64 << 20
 ATTEMPT_S_MAX = 0.8
 CANCELLED_AFTER_S = 0.25
 """An attempt that the caller cancels after this many seconds counts as a timeout of the server."""
+FAIR_SHARE = 0.75
+"""An attempt that the deadline has cut to less than this share of its call says nothing about the server."""
 SILENCE_S = 1.0
 """How long a server is avoided after a timeout.
 
@@ -159,7 +161,8 @@ class Redirector(Generic[S]):
         Indeterminate otherwise.
         """
         now = asyncio.get_running_loop().time
-        deadline = now() + (self._timeout_s if timeout_s is None else timeout_s)
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        deadline = now() + timeout_s
         address = self._preferred or self._other("", now())
         unknown = False  # True if some attempt may have taken effect
         hops = 0  # redirects followed without a pause
@@ -185,7 +188,8 @@ class Redirector(Generic[S]):
                 sent = not rpc_error.unprocessed
                 untrusted = await self.untrusted(address, rpc_error)
                 error = last = untrusted if untrusted is not None else error_from_rpc(rpc_error)
-                if untrusted is not None or _timed_out_locally(rpc_error):
+                had_time = left >= min(ATTEMPT_S_MAX, FAIR_SHARE * timeout_s)
+                if untrusted is not None or (had_time and _timed_out_locally(rpc_error)):
                     self._silent[address] = now() + self._silence_s
                 refused = refused | {address} if untrusted is not None else set()
                 if refused.issuperset(self.addresses) and not unknown:

@@ -319,6 +319,28 @@ async def restart(sim: LivenessSim, process: Any) -> None:
     process.start()
 
 
+def test_stores_date_their_writes_again_before_a_new_lease_holder_serves_clients() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        async def write() -> None:
+            while True:
+                await db.put(b"0-a", b"2")
+                await asyncio.sleep(0.05)
+
+        holder, standby = holder_and_standby(sim)
+        for store in sim.stores:  # With a third address, a store that avoids the new holder always has another choice.
+            store.node.control.coordinators.append("stopped:2379")
+        writing = asyncio.create_task(write())
+        await asyncio.sleep(0)
+        holder.stop()
+        while not standby.serving():
+            await asyncio.sleep(0.01)
+        snapshot = await db.snapshot()
+        assert await snapshot.get(b"0-a") == b"2"
+        writing.cancel()
+
+    in_cluster(script)
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("way", ["firewall", "answers lost", "wrong address"])
 def test_a_standby_that_the_stores_do_not_reach_leaves_the_lease_to_the_other(way: str, monkeypatch: Any) -> None:
