@@ -26,7 +26,7 @@ import nokv
 from nokv.control import FORMAT_V4
 from nokv.coordinator.node import CoordinatorNode
 from nokv.coordinator.placement import voters_of
-from nokv.errors import NoKVError, PreconditionFailed
+from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
 from nokv.operator.recovery import Recovery
 from nokv.operator.repair import Goal, Repair
 from nokv.operator.retire import drain_store, retire_store, retire_unless_back
@@ -113,7 +113,13 @@ class RepairSim(ClusterSim):
         await self._check_writes()
 
     async def _check_writes(self) -> None:
-        found = {key async for key, _ in self._client().scan(timeout_s=WAIT_S)}
+        async def scan() -> set[bytes]:
+            return {key async for key, _ in self._client().scan(timeout_s=WAIT_S)}
+
+        try:
+            found = await scan()
+        except AmbiguousTimestamp:  # A region that had no leader when the coordinator returned has only now heard it.
+            found = await scan()
         if missing := (self.everywhere | self.acknowledged) - found:
             raise Violation(f"acknowledged writes are lost: {sorted(missing)}")
 
