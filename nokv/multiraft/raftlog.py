@@ -12,7 +12,8 @@ where a log starts. A group is damaged if it has a gap, a decreasing index or te
 
 Retention: the WAL keeps the segments from `oldest_needed()` on. If a group's records are more than
 `rewrite_lag_segments` behind, its mark, hard state and live entries are written again at the end, so that an idle group
-does not pin old segments. Rewrites are limited to a quarter of the appended bytes, which may delay a long log.
+does not pin old segments. Rewrites are limited to a quarter of the appended bytes. The rewrite of a long log would
+stall the caller, so it waits three times as long, in which the owner can truncate the log up to `stale_index()`.
 
 An owner that keeps applied data in the engine, such as a store, must follow these rules:
 
@@ -53,6 +54,7 @@ RECORD_TYPES = {RECORD_ENTRIES, RECORD_HARD_STATE, RECORD_MARK, RECORD_REMOVED}
 RETAINER = "raft"
 REWRITE_SHARE = 4  # One byte may be rewritten for this many appended bytes.
 REWRITE_CREDIT_BYTES = 1 << 20  # the initial allowance for rewrites
+REWRITE_STEP_BYTES = 4 << 20  # No more is rewritten at a time, unless a single log is longer.
 NOWHERE = -1
 
 SaveItem = tuple[int, HardState | None, list[Entry], SnapshotMetadata | None]
@@ -148,6 +150,13 @@ class GroupLog(LiveLog):
                 break
             index = entry.index
         return index
+
+    def stale_index(self) -> int:
+        """Return the index up to which a long log should be truncated so that it need not be rewritten, or else 0."""
+        if self.live_bytes <= REWRITE_STEP_BYTES or self.oldest_segment() >= (limit := self._log.segment_behind(2)):
+            return 0
+        recent = next((start for start, segment in self._runs if segment >= limit), self.last_index() + 1)
+        return max(recent - 1, self.first_index() + 1)  # If only the mark is old, any truncation replaces it.
 
     def recover_applied(
         self, index: int, term: int, conf_state: ConfState | None = None, *, from_snapshot: bool = False
@@ -528,14 +537,17 @@ class RaftLog:
         """Return the oldest WAL segment that any group needs, or None if nothing is stored."""
         return min((g.oldest_segment() for g in self._groups.values() if g.stored), default=None)
 
+    def segment_behind(self, lags: int) -> int:
+        """Return the segment that is `lags` times `rewrite_lag_segments` older than the active one."""
+        return self._wal.active_segment - lags * self._rewrite_lag_segments
+
     def maintain(self) -> None:
         """Rewrite lagging groups, and tell the WAL which segments are still needed.
 
         This is called when a segment fills up. It is also called when the first group is stored, because the engine
         frees segments that are not retained, for example when it closes.
         """
-        active = self._wal.active_segment
-        limit = active - self._rewrite_lag_segments
+        limit, before, finished = self.segment_behind(1), self.rewritten_bytes, True
         lagging = [
             group
             for group in self._groups.values()
@@ -543,10 +555,14 @@ class RaftLog:
         ]
         for group in sorted(lagging, key=GroupLog.oldest_segment):
             credit = REWRITE_CREDIT_BYTES + self.appended_bytes // REWRITE_SHARE - self.rewritten_bytes
-            if group.live_bytes > credit:
+            awaits_cut = group.live_bytes > REWRITE_STEP_BYTES and group.oldest_segment() >= self.segment_behind(3)
+            if group.live_bytes > credit or awaits_cut:
                 break  # This group pins the segments that rewriting the others would free.
+            if (done := self.rewritten_bytes - before) and done + group.live_bytes > REWRITE_STEP_BYTES:
+                finished = False  # The next save continues.
+                break
             self._rewrite(group)
-        self._maintained_segment = self._wal.active_segment
+        self._maintained_segment = self._wal.active_segment if finished else NOWHERE
         oldest = self.oldest_needed()
         if any(group.damaged for group in self._groups.values()):
             oldest = 0  # Keep all segments for diagnosis until `remove` is called.

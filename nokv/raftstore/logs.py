@@ -41,15 +41,15 @@ def cut_logs(
 def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: Exported, *, crowded: bool) -> None:
     log = peer.log
     first, last = log.first_index(), log.last_index()
-    many = last - first >= options.log_entries_max
-    if not (many or log.live_bytes > options.log_bytes_max or (crowded and last > first)):
+    many, stale = last - first >= options.log_entries_max, log.stale_index()
+    if not (many or stale or log.live_bytes > options.log_bytes_max or (crowded and last > first)):
         return
     flushed = meta.flushed_applied(peer.region_id)
     if flushed is None:
         return
     target = flushed.index
     if not crowded:
-        kept = peer.applied.index - options.log_entries_slack if many else first
+        kept = max(stale, peer.applied.index - options.log_entries_slack if many else first)
         if log.live_bytes > options.log_bytes_max:
             kept = max(kept, log.suffix_start(options.log_bytes_max // 2) - 1)
         needed = needed_index(peer.raw.state, first, exported(peer.region_id))

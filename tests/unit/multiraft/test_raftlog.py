@@ -294,3 +294,21 @@ def test_the_log_keeps_a_group_from_its_first_record_on(disk: Disk) -> None:
     assert disk.wal.retainers["raft"] is None
     disk.log.save([(2, HardState(1, 2, 0), [], None)], sync=False)
     assert disk.wal.retainers["raft"] == disk.wal.active_segment
+
+
+def test_no_save_rewrites_more_than_a_step_if_the_owner_truncates_stale_logs(disk: Disk, monkeypatch) -> None:
+    monkeypatch.setattr("nokv.multiraft.raftlog.REWRITE_STEP_BYTES", 16_000)
+    log = disk.log
+    for group_id, count in {2: 60, 3: 10, 4: 10, 5: 10}.items():
+        log.save([(group_id, HardState(1, 1, count), entries(1, count, 1, 1000), None)], sync=True)
+    assert log.group(2).stale_index() == 0
+    for index in range(1, 300):
+        before = log.rewritten_bytes
+        log.save([(1, HardState(1, 1, index), entries(index, index, 1, 4000), None)], sync=False)
+        assert log.rewritten_bytes - before <= 16_000
+        log.group(1).compact(index)
+        log.group(2).compact(log.group(2).stale_index())
+    assert len(disk.wal.segments()) <= 4
+    assert [log.group(group_id).first_index() for group_id in (3, 4, 5)] == [1, 1, 1]
+    expected = [(group_id, image(log.group(group_id))) for group_id in log.group_ids()]
+    check(disk.reopen(), *expected)

@@ -327,6 +327,23 @@ def test_logs_are_cut_by_their_bytes(sim: Sim) -> None:
     assert sim.get([b"k"]) == [bytes([29]) * 10_000]
 
 
+def test_a_long_log_is_cut_once_the_store_has_logged_much_since(sim: Sim) -> None:
+    store = sim.seed(PLAIN)
+    log, wal = store.peer().log, store.db._wal
+    for i in range(5):
+        sim.put({b"k": bytes([i]) * 1_000_000})
+    store.db.flush()
+    store.store.cut_logs()
+    assert log.live_bytes > 5_000_000
+    for _ in range(9):
+        wal.shrink()  # This begins a new segment.
+        sim.put({b"small": b"1"})
+    store.store.cut_logs()
+    assert 0 < log.live_bytes < 10_000
+    store.restart()
+    assert sim.get([b"k", b"small"]) == [bytes([4]) * 1_000_000, b"1"]
+
+
 def test_a_replica_that_just_came_outlives_a_restart(sim: Sim) -> None:
     """Closing flushes the data and starts a new log segment. The Raft records in the old segment must be kept."""
     sim.seed({b"k": b"old"})
