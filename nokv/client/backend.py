@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from nokv._ext.base.batch import expiry_after
@@ -262,6 +262,10 @@ class Backend(ABC):
 
         If the server cannot do that, call `warn_not_atomic` and return False without writing anything.
         """
+
+    def regions_of(self, keys: Iterable[bytes]) -> int:
+        """Return the number of regions that these keys are known to be in."""
+        return 1
 
     async def put_expiring(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
         """Write values with a time to live in groups, each of which is atomic."""

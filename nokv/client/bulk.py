@@ -24,6 +24,8 @@ __all__ = ["BulkLoad", "update_pairs"]
 SLICE_PAIRS, SLICE_BYTES = 2048, 256 << 10
 """A slice ends at one of these sizes. A store applies it without a pause, while the calls of other clients wait."""
 SLICES_UNDER_WAY_MAX = 4
+SAMPLED_KEYS, REGIONS_FOR_A_SLICE, JOINED_MAX = 32, 3, 8
+"""Each region gets a request of its own. So where the keys are scattered, up to `JOINED_MAX` slices are joined."""
 
 
 def _slices_of(pairs: Pairs) -> Iterator[list[Pair]]:
@@ -61,6 +63,7 @@ class BulkLoad:
         deadline = backend.deadlines.deadline(timeout_s)
         self._deadline = None if timeout_s is None else deadline
         self._under_way: deque[_Slice] = deque()
+        self._joined: list[list[Pair]] = []  # these are sent together with the next slice
         self._stored = 0  # this many pairs at the beginning of the input have been written
 
     async def run(self, pairs: Pairs) -> None:
@@ -86,10 +89,18 @@ class BulkLoad:
             raise
 
     async def _add(self, pairs: list[Pair]) -> None:
+        self._joined.append(pairs := self._space.wrap_pairs(pairs))
+        regions = self._backend.regions_of(key for key, _ in pairs[:SAMPLED_KEYS]) if self._ttl is None else 1
+        if len(self._joined) >= min(regions // REGIONS_FOR_A_SLICE, JOINED_MAX):
+            await self._start()
+
+    async def _start(self) -> None:
         """Start to write a slice. It waits for earlier slices with one of its keys, so that the last value wins."""
-        values, under_way = dict(self._space.wrap_pairs(pairs)), self._under_way
+        joined, self._joined = self._joined, []
+        pairs = list(chain.from_iterable(joined))
+        values, under_way = dict(pairs), self._under_way
         while (
-            len(under_way) >= SLICES_UNDER_WAY_MAX
+            len(under_way) >= (SLICES_UNDER_WAY_MAX if len(joined) == 1 else 2)
             or (under_way and under_way[0].written.done())
             or not all(earlier.values.keys().isdisjoint(values.keys()) for earlier in under_way)
         ):
@@ -100,6 +111,8 @@ class BulkLoad:
 
     async def _finish(self) -> None:
         """Wait until all slices are written."""
+        if self._joined:
+            await self._start()
         while self._under_way:
             await self._finish_oldest()
 

@@ -6,7 +6,7 @@ import asyncio
 import os
 import random
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -228,6 +228,9 @@ class ClusterBackend(Backend):
             parts.append((low, end))
             low = end
         return [*parts, (low, high)]
+
+    def regions_of(self, keys: Iterable[bytes]) -> int:
+        return len({route.region.region_id for key in keys if (route := self._find(key)) is not None})
 
     # -- writes -------------------------------------------------------------------------------------------------------
     async def commit(self, commit: Commit, deadline: float) -> None:

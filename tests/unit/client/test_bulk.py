@@ -44,6 +44,9 @@ class SlowStores:
             raise self.errors[number]
         self.data.update(pairs)
 
+    def regions_of(self, keys):
+        return 1
+
     def load(self, pairs, timeout_s=None):
         return bulk.BulkLoad(self, PLAIN, None, timeout_s).run(pairs)
 
@@ -88,6 +91,18 @@ async def test_a_cancelled_load_leaves_nothing_running():
         await asyncio.wait_for(stores.load(rows(100)), 0.5)
     await asyncio.sleep(10)
     assert not stores.data
+
+
+async def test_scattered_keys_do_not_cost_each_region_a_request_for_each_slice(cluster: FakeCluster) -> None:
+    for region in range(1, 10):
+        cluster.split(b"%d" % region)
+    pairs = [(b"%d-%d" % (number % 10, number % 250), b"%d" % number) for number in range(295)]
+    async with AsyncClusterClient([cluster.coordinator_address]) as db:
+        assert await db.count() == 0  # The client learns the routes.
+        before = db.backend.stats["attempts"]
+        await db.put_many(iter(pairs), atomic=False)
+        assert db.backend.stats["attempts"] - before == 100
+        assert [pair async for pair in db.scan()] == sorted(dict(pairs).items())
 
 
 @pytest.mark.parametrize("form", ["plain", "typed", "update"])
