@@ -165,7 +165,8 @@ def ingest_tables(
             if one.linked or (any_linked and one.size >= versions.options.table_bytes // SINKING_SHARE):
                 versions.sinking[number] = one.linked
         if added:
-            versions.apply(VersionEdit(added=added, families=families, last_sequence=max(sequences)))
+            edit = VersionEdit(added=added, families=families, last_sequence=max(sequences))
+            versions.apply(edit, removes_files=False)
     except Exception:
         if not versions.failure:  # otherwise the edit may be on disk, and would need these tables
             for target in placed:

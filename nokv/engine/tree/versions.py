@@ -322,11 +322,12 @@ class VersionSet:
             self._next_file_number += 1
         return number, join(self.path, table_name(number))
 
-    def apply(self, edit: VersionEdit) -> None:
+    def apply(self, edit: VersionEdit, *, removes_files: bool = True) -> None:
         """Write `edit` durably to the manifest and make it visible through `current`.
 
         The caller has synced the added files, and this method syncs their names. If it raises, the next open may or may
-        not find the edit, and every later change raises ReadOnly."""
+        not find the edit, and every later change raises ReadOnly. A caller for which writers wait passes
+        `removes_files=False`, and leaves the obsolete files to the next compaction."""
         with self.lock:
             if self.read_only:
                 raise ReadOnly(f"{self.path}: opened read-only", hint="open it without read_only")
@@ -364,7 +365,8 @@ class VersionSet:
             version.families = self.families
             self.current = version
             del opened, tables
-        self.remove_obsolete()
+        if removes_files:
+            self.remove_obsolete()
 
     def _write_edit(self, edit: VersionEdit) -> None:
         """Write an edit without syncing it. After an error this may be repeated, and then starts a new manifest."""
@@ -572,7 +574,7 @@ class VersionSet:
         if not self.runner.stopped:
             compaction = self.pick(cleanup=cleanup, first=first, loaded=loaded)
         if compaction is None:
-            self.remove_obsolete()
+            self.remove_inputs()
             return False
         try:
             self.run(compaction, snapshots, expired_ms, resumable=compaction.output_level > 0)

@@ -249,6 +249,21 @@ def test_moving_a_table_rewrites_nothing() -> None:
     assert len(contents(reopen(versions))) == 300
 
 
+def test_an_ingest_leaves_the_removal_of_dropped_tables_to_the_compaction_thread() -> None:
+    versions = fresh()
+    flush(versions, [(key(i), i + 1, b"v") for i in range(10)])
+    old, reader = set(sst_names(versions.files)), versions.current
+    versions.compact_all()
+    del reader
+    gc.collect()
+    path = f"{versions.path}/incoming"
+    write_external(versions.files, path, [(0, b"k", b"v")], families={"plain": 0})
+    ingest_tables(versions, [[path]], [100])
+    assert old < set(sst_names(versions.files))
+    versions.maybe_compact()
+    assert not old & set(sst_names(versions.files))
+
+
 def test_a_dropped_table_stays_while_it_is_read() -> None:
     versions = fresh()
     flush(versions, [(key(i), i + 1, b"v") for i in range(10)])
