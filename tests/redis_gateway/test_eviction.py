@@ -83,6 +83,32 @@ async def test_a_key_that_was_just_written_counts_as_used(steps):
     assert await evict(steps, "allkeys-lru", 2) == "cd"
 
 
+async def test_many_small_evictions_take_similar_shares_of_small_and_of_large_keys(steps):
+    sizes, sampler = {b"a": 1, b"b": 10}, Sampler(Random(1))
+    await command(steps, "MSET " + " ".join(f"{prefix}{number} 1" for prefix in "ab" for number in range(2000)))
+
+    async def sizes_of(_read, victims):
+        return [sizes[victim.entry.key[:1]] for victim in victims]
+
+    for _ in range(12):
+        async with steps.snapshot() as read:
+            eviction = Eviction(
+                database=steps,
+                read=read,
+                sampler=sampler,
+                indexes=await steps.run(partial(evictable, "allkeys-random")),
+                policy="allkeys-random",
+                now_ms=steps.now_ms,
+                sizes_of=sizes_of,
+                is_wanted=lambda _call: True,
+            )
+            wanted = 500
+            while wanted > 0:
+                wanted -= sum(await sizes_of(read, await eviction.step(wanted)))
+    small, large = [2000 - len(await command(steps, f"KEYS {prefix}*")) for prefix in "ab"]
+    assert small < 1.4 * large
+
+
 async def test_a_use_at_another_gateway_counts(steps):
     await one_each_second(steps, *(f"SET {key} 1" for key in "abcd"))
     own, steps.state.uses = steps.state.uses, (other := UseTable(17))

@@ -92,6 +92,7 @@ class Eviction:
                 break
         victims = await self._enough(victims, wanted_bytes)
         del self._victims[: len(victims)]
+        self.sampler.unused.difference_update(victim.row for victim in victims)
         return victims
 
     async def _read_victims(self) -> None:

@@ -101,6 +101,10 @@ class Sampler:
     """The position of the walk, and its samples. They last from one eviction to the next."""
 
     def __init__(self, rng: Random) -> None:
+        self.unused: set[bytes] = set()
+        """The chosen rows of the last page. An eviction removes those that it takes, and the next one gets the rest.
+
+        Sparing them would favour large keys and their neighbours, because most evictions end among those."""
         self._rng = rng
         self._page_keys = PAGE_KEYS_MIN
         self._next_row = b""
@@ -146,6 +150,8 @@ class Sampler:
             self._next_sample = []
             self._begin_lap(keys)
         chance = 1 / 2 if spares_half and keys > FEW_KEYS else 1
+        if self.unused and (chosen := self._choose_unused(indexes, rank, EVICTED_SHARE / chance)):
+            return chosen
         lowest: tuple[float, Index, list[bytes]] | None = None  # the page that would have the lowest cutoff
         for _ in range(PAGES_MAX):
             index, rows = await self._next_page(read, indexes, keys)
@@ -155,6 +161,7 @@ class Sampler:
             chosen = self._choose(index, rows, ranks, _cutoff(rank(self._sample), EVICTED_SHARE / chance), chance)
             self._add_to_sample([row for row in rows if row not in index.chosen])
             if chosen:
+                self.unused = {row for _, row in chosen}
                 return chosen
             if lowest is None or _cutoff(ranks) < lowest[0]:
                 lowest = _cutoff(ranks), index, rows
@@ -163,6 +170,15 @@ class Sampler:
         _, index, rows = lowest
         ranks = rank(rows)
         return self._choose(index, rows, ranks, _cutoff(ranks))
+
+    def _choose_unused(self, indexes: list[Index], rank: Ranking, share: float) -> list[Candidate]:
+        """Choose the unused rows again, unless they have risen above the cutoff."""
+        chosen, cutoff = [], ceil(_cutoff(rank(self._sample), share))
+        for index in indexes:
+            rows = sorted(row for row in self.unused - index.chosen if row.startswith(index.space.heads))
+            chosen += self._choose(index, rows, rank(rows), cutoff)
+        self.unused = {row for _, row in chosen}
+        return chosen
 
     def _begin_lap(self, keys: int) -> None:
         self._sample, self._next_sample = self._next_sample, []
