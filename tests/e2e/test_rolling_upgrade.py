@@ -34,7 +34,7 @@ from tests.e2e.commands import ROOT, call, ok
 from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import until
 
-# The clients must see no error within their default deadline, and no leader may miss an election timeout.
+# The clients must see no error within their deadlines, and no leader may miss an election timeout.
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 BROKEN_STREAM = re.compile(r"Indeterminate\(.the connection broke while a write was under way")

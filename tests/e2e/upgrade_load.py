@@ -11,11 +11,14 @@ import json
 import sys
 import threading
 import time
+from functools import partial
 
 import nokv
 
 THREADS = 4
 WRITES_MIN = 51
+HAND_OVER_S = 15
+"""The manual's timeout for transactions and scans, because earlier stores can be slow to find a new lease holder."""
 
 
 def increment(txn) -> None:
@@ -37,10 +40,10 @@ def main() -> None:
                 db.put(key, key)
                 assert db.get(key) == key
                 if number % 20 == 0:  # a scan needs a timestamp, and so the control plane
-                    db.put_many([(b"a-" + key, key), (b"z-" + key, key)])
-                    assert list(db.scan(prefix=key)) == [(key, key)]
+                    patient.put_many([(b"a-" + key, key), (b"z-" + key, key)])
+                    assert list(patient.scan(prefix=key)) == [(key, key)]
                     if options and name.endswith("-0"):
-                        db.run(increment)
+                        patient.run(increment)
                         increments.append(number)
                 number += 1
             except Exception as error:
@@ -48,7 +51,8 @@ def main() -> None:
             found["longest_s"] = max(found["longest_s"], time.monotonic() - began)
         found["written"][name] = number
 
-    with nokv.connect(coordinators.split(","), tls_dir=tls_dir or None) as db:
+    connect = partial(nokv.connect, coordinators.split(","), tls_dir=tls_dir or None)
+    with connect() as db, connect(timeout_s=HAND_OVER_S) as patient:
         threads = [threading.Thread(target=work, args=(f"{prefix}-{number}",)) for number in range(THREADS)]
         for thread in threads:
             thread.start()
