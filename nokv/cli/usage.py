@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Any
 
-from nokv.api.arguments import successor
+from nokv.api.arguments import is_empty, scan_range, successor
+from nokv.api.types import Range
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, families_of
 from nokv.cli.target import Target, current_tls
@@ -16,7 +17,7 @@ from nokv.errors import NotSupported, Unavailable
 from nokv.keyspace import PLAIN, PREFIX_BYTES, Keyspace, in_area, own_ranges
 from nokv.keytext import next_prefix
 
-__all__ = ["FamilyUsage", "count_with_progress", "estimate", "refine", "scan_usage"]
+__all__ = ["FamilyUsage", "count_with_progress", "estimate", "estimate_selected", "refine", "scan_usage"]
 
 SCANNED_KEYS_MAX = 20_000
 SCANNED_BYTES_MAX = 16 << 20
@@ -48,14 +49,17 @@ class FamilyUsage:
 
 
 def estimate(
-    target: Target, store: Any, families: dict[str, int], prefix: bytes, timeout_s: float
+    target: Target, store: Any, families: dict[str, int], prefix: bytes, timeout_s: float, keys: Range | None = None
 ) -> list[FamilyUsage]:
-    """Estimate the keys with this prefix in each family. Raise NotSupported if the target has no estimates."""
+    """Estimate the keys with this prefix, or those in the range `keys`, in each family.
+
+    Raise NotSupported if the target has no estimates."""
+    start, end = keys or (prefix, successor(prefix))
     found = {name: FamilyUsage(name) for name in families}
     if target.workdir is not None:
         from nokv.engine.tree.live_sample import sample_live
 
-        ranges = [(name, prefix, successor(prefix)) for name in families]
+        ranges = [(name, start, end) for name in families]
         for name, key, value_bytes, copies in sample_live(store, ranges, lambda _, key: next_prefix(key, len(prefix))):
             found[name].add(next_prefix(key, len(prefix)), copies, copies * (len(key) + value_bytes))
         return list(found.values())
@@ -64,11 +68,20 @@ def estimate(
     from nokv.operator.usage import cluster_usage
 
     spaces = {space.prefix: space for space in map(Keyspace, families, families.values())}
-    spans = [span for space in spaces.values() for span in own_ranges(*space.bounds(prefix, successor(prefix) or b""))]
+    spans = [span for space in spaces.values() for span in own_ranges(*space.bounds(start, end or b""))]
     for one in cluster_usage(target.coordinators, spans, len(prefix), current_tls(), timeout_s):
         space = spaces[one.prefix[:PREFIX_BYTES]] if in_area(one.prefix) else PLAIN
         found[space.name].add(space.unwrap(one.prefix), one.keys, one.bytes)
     return list(found.values())
+
+
+def estimate_selected(target: Target, selection: Selection, bounds: dict[str, bytes], timeout_s: float) -> FamilyUsage:
+    """Like `estimate`, for the selected family within `bounds`, which are keywords of `scan`."""
+    store, wanted = selection.store, selection.family or PLAIN.name
+    family = {name: number for name, number in families_of(store).items() if name == wanted}
+    keys = scan_range(bounds.get("start"), bounds.get("end"), bounds.get("prefix"))
+    found = [] if is_empty(*keys) else estimate(target, store, family, b"", timeout_s, keys)
+    return found[0] if found else FamilyUsage(wanted)
 
 
 def refine(store: Any, estimates: list[FamilyUsage], prefix: bytes) -> list[FamilyUsage]:
@@ -132,12 +145,8 @@ def count_with_progress(target: Target, selection: Selection, bounds: dict[str, 
 
 
 def _expected_keys(target: Target, selection: Selection, bounds: dict[str, bytes], timeout_s: float) -> int:
-    """Estimate the keys of a family or a prefix. Return 0 for another range, or if there is no estimate."""
-    if "start" in bounds or "end" in bounds:
-        return 0
-    store, wanted = selection.store, selection.family or PLAIN.name
+    """Estimate the keys within `bounds`. Return 0 if there is no estimate."""
     try:
-        family = {name: number for name, number in families_of(store).items() if name == wanted}
-        return round(sum(usage.keys for usage in estimate(target, store, family, bounds.get("prefix", b""), timeout_s)))
+        return round(estimate_selected(target, selection, bounds, timeout_s).keys)
     except (NotSupported, Unavailable):
         return 0

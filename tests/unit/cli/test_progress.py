@@ -77,6 +77,8 @@ def test_every_stage_ends_near_its_total(stages) -> None:
         "repair --db data",
         "repair --dry-run --db data",
         "count --family other --db data",
+        "count --start 0100 --end 0400 --db data",
+        "compact --start 0000 --db imported",
     )
 
 
@@ -89,7 +91,8 @@ def test_the_totals_on_a_cluster(stages) -> None:
         check_totals(
             stages, "export rows.csv --db c", "backup create place --db c", "migrate collapse --workdir one --db c"
         )
-        check_totals(stages, "count --db c")
+        ok("compact", "--db", "c")  # Until now, the data was not in tables.
+        check_totals(stages, "count --db c", "count --start 0100 --db c", "compact --db c")
         assert "store 1 is empty" in ok("store", "drain", "1", "--follow", "--db", "c") and stages["draining"] == (0, 1)
         assert call("store", "drain", "2", "--follow", "--db", "c").returncode == 1  # Two stores would be left.
     finally:

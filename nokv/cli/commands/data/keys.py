@@ -434,20 +434,15 @@ def compact(target: Target, start: str | None, end: str | None, timeout_s: float
 
     Compaction also runs in the background, so this is only needed to get the space back now, after a large deletion.
     """
-    from nokv.cli.progress import ProgressLine
-    from nokv.engine.db import DB
+    from nokv.cli.compaction import compact_with_progress
 
-    with select(target, write=True, timeout_s=timeout_s) as selection, ProgressLine() as line:
+    with select(target, write=True, timeout_s=timeout_s) as selection:
         db, bounds = selection.data, selection.bounds(start=start, end=end)
         measured = target.workdir is not None and target.family is None
         if measured:
             db.flush()
         before = db.table_bytes() if measured else None
-        line.update("compacting")
-        if type(db) is DB and not bounds:
-            db._compact_reporting(lambda done, total: line.update("compacting", done, total))
-        else:
-            db.compact(**bounds)
+        compact_with_progress(target, selection, bounds)
         after = db.table_bytes() if measured else None
     text = "compacted" if before is None or after is None else f"compacted {size_text(before)} to {size_text(after)}"
     emit("compact", {"bytes_before": before, "bytes_after": after}, output, lambda _: text)

@@ -1,0 +1,85 @@
+"""Runs `nokv compact`, and shows its progress on a terminal."""
+
+from __future__ import annotations
+
+import json
+import threading
+from contextlib import suppress
+from typing import Any
+
+from nokv.cli.progress import ProgressLine
+from nokv.cli.selection import Selection, families_of
+from nokv.cli.target import Target, current_tls
+from nokv.cli.usage import estimate, estimate_selected
+from nokv.engine.db import DB
+from nokv.errors import NoKVError
+
+__all__ = ["compact_with_progress"]
+
+POLL_S = 1.0
+ASK_S = 5.0
+
+
+def compact_with_progress(target: Target, selection: Selection, bounds: dict[str, bytes]) -> None:
+    """Compact the selected data within `bounds`, which are keywords of `compact`."""
+    db = selection.data
+    with ProgressLine() as line:
+        line.update("compacting")
+        if type(db) is DB and not bounds:
+            db._compact_reporting(lambda done, total: line.update("compacting", done, total))
+            return
+        ended, follower = threading.Event(), None
+        if line.shown:
+            with suppress(NoKVError):  # The compaction needs no estimate, and reports a failure by itself.
+                follower = threading.Thread(target=_Counters(target, selection, bounds).follow, args=(line, ended))
+                follower.start()
+        try:
+            db.compact(**bounds)
+        finally:
+            ended.set()
+            if follower is not None:
+                follower.join()
+
+
+class _Counters:
+    """Compares the bytes that compactions have read with the size of the tables, in a directory or on all stores."""
+
+    def __init__(self, target: Target, selection: Selection, bounds: dict[str, bytes]) -> None:
+        self._store = store = selection.store
+        whole = sum(usage.size for usage in estimate(target, store, families_of(store), b"", ASK_S))
+        part = estimate_selected(target, selection, bounds, ASK_S).size if bounds or selection.family else whole
+        self._addresses = None if target.workdir is not None else _store_addresses(target)
+        self._read_before, table_bytes = self._ask()
+        self._total = round(table_bytes * part / max(whole, 1))
+
+    def follow(self, line: ProgressLine, ended: threading.Event) -> None:
+        is_last = False
+        while not is_last:
+            is_last = ended.wait(POLL_S)
+            with suppress(NoKVError):  # The line stays as it is while a store does not answer.
+                line.update("compacting", max(self._ask()[0] - self._read_before, 0), self._total)
+
+    def _ask(self) -> tuple[int, int]:
+        """Return the bytes that compactions have read so far, and those of the tables."""
+        engines = [self._store.stats()] if self._addresses is None else list(map(_engine_stats, self._addresses))
+        return (
+            sum(stats["compaction"]["bytes_read"] for stats in engines),
+            sum(level["bytes"] for stats in engines for level in stats["lsm"]["levels"]),
+        )
+
+
+def _store_addresses(target: Target) -> list[str]:
+    from nokv.admin.blocking import CoordinatorAdmin, first_answer
+
+    def ask(address: str) -> list[str]:
+        with CoordinatorAdmin(address, tls=current_tls(), timeout_s=ASK_S) as coordinator:
+            return [view.store.address for view in coordinator.stores().stores if view.stats.region_count]
+
+    return first_answer(target.coordinators, ask)
+
+
+def _engine_stats(address: str) -> Any:
+    from nokv.admin.blocking import AdminClient
+
+    with AdminClient(address, tls=current_tls(), timeout_s=ASK_S) as store:
+        return json.loads(store.stats().json)["engine"]
