@@ -492,7 +492,7 @@ class RegionSnapshots:
         def close() -> None:
             ready.sending -= 1
             if ready.sending == 0 and self._ready.get(region_id) is not ready:
-                self._remove_export(directory)
+                self._remove_later(directory)
 
         return SnapshotPayload(ready.snapshot.data, manifest.total_bytes, lambda: contents, close, open_file)
 
@@ -500,16 +500,21 @@ class RegionSnapshots:
         """Forget the export. Its files are removed when the last transfer of them ends."""
         ready = self._ready.pop(region_id, None)
         if ready is not None and ready.sending == 0:
-            self._remove_export(ready.directory)
+            self._remove_later(ready.directory)
 
-    def _remove_export(self, directory: str) -> None:
-        """Remove an export in the background, because freeing its files takes time."""
+    def _remove_later(self, directory: str, tables: list[CheckedTable] | None = None) -> None:
+        """Close a snapshot's tables and remove it in the background, because freeing its files takes time."""
+
+        def remove() -> None:
+            if tables is not None:
+                tables.clear()
+            self._remove_directory(directory)
 
         def done(_result: object, error: BaseException | None) -> None:
             if error is not None:
                 logger.warning("%s keeps its disk space until the next start: %s", directory, error)
 
-        self._store.background(lambda: self._remove_directory(directory), done)
+        self._store.background(remove, done)
 
     # -- receiver -----------------------------------------------------------------------------------------------------
     def begin(self, offer: SnapshotOffer, /) -> SnapshotStaging:
@@ -580,7 +585,7 @@ class RegionSnapshots:
         key = (manifest.region.region_id, manifest.applied_index, manifest.applied_term)
         old = self._staged.pop(key, None)
         if old is not None:
-            self._remove_directory(old.directory)
+            self._remove_later(old.directory, old.tables)
         self._staged[key] = _Staged(directory, manifest, tables, EXPORT_TICKS_MAX)
 
     def discard(self, directory: str) -> None:
@@ -664,7 +669,7 @@ class RegionSnapshots:
             staged.ticks_left -= 1
             if staged.ticks_left <= 0:
                 del self._staged[key]
-                self._remove_directory(staged.directory)
+                self._remove_later(staged.directory, staged.tables)
 
     def _next_directory(self, root: str, region_id: int, index: int) -> str:
         self._sequence += 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -342,6 +343,19 @@ def test_a_long_log_is_cut_once_the_store_has_logged_much_since(sim: Sim) -> Non
     assert 0 < log.live_bytes < 10_000
     store.restart()
     assert sim.get([b"k", b"small"]) == [bytes([4]) * 1_000_000, b"1"]
+
+
+def test_a_received_snapshot_that_raft_does_not_take_is_freed_in_the_background(sim: Sim, monkeypatch) -> None:
+    monkeypatch.setattr("nokv.raftstore.snapshot.EXPORT_TICKS_MAX", 1)
+    store = sim.seed({})
+    snapshots, tables = store.store.snapshots, [object()]
+    directory = Path(snapshots.staging_directory(1))
+    manifest = SimpleNamespace(linked=[], region=store.peer().region, applied_index=1, applied_term=1)
+    snapshots.staged(str(directory), manifest, tables)
+    snapshots.tick()
+    assert directory.exists()
+    sim.loop.run_until(lambda: not directory.exists())
+    assert not tables
 
 
 def test_a_replica_that_just_came_outlives_a_restart(sim: Sim) -> None:
