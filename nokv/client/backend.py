@@ -23,6 +23,7 @@ from nokv.errors import Conflict, NoKVError, NotSupported
 from nokv.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 
 if TYPE_CHECKING:
+    from nokv.client.txn.pacing import Pacing
     from nokv.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 
@@ -88,6 +89,7 @@ class Backend(ABC):
     """Translates the keys of the plain family to raw keys."""
 
     tls: Tls | None = None
+    pacing: Pacing | None = None
 
     def __init__(self, deadlines: Deadlines) -> None:
         self.deadlines = deadlines
@@ -262,6 +264,9 @@ class Backend(ABC):
 
         If the server cannot do that, call `warn_not_atomic` and return False without writing anything.
         """
+
+    def pace_transactions(self) -> None:  # noqa: B027  (only a cluster reports overload)
+        """Set `pacing` after a failed commit, if a server is overloaded."""
 
     def regions_of(self, keys: Iterable[bytes]) -> int:
         """Return the number of regions that these keys are known to be in."""

@@ -248,6 +248,12 @@ class ClusterBackend(Backend):
         if commit.writes:
             sender.seen_ts = await self._committer(commit, locks).commit(deadline, first)
 
+    def pace_transactions(self) -> None:
+        from nokv.client.txn.pacing import Pacing
+
+        if self.pacing is None and not self.deadlines.loop_thread:  # The threads of a blocking client pace themselves.
+            self.pacing = next((Pacing(address) for address, write in self.sender.throttles if write), None)
+
     def _committer(self, commit: Commit, locks: RangeLocks | None) -> Committer:
         if self._new_committer is None:
             from nokv.client.txn.commit import Committer

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nokv.errors import Overloaded
+from nokv.errors import Indeterminate, Overloaded
 from nokv.raftstore import backlog
 from tests.sim.cluster.stage import A, Z, play
 
@@ -64,6 +64,39 @@ def test_lasting_overload_is_refused_in_the_client_while_the_store_keeps_working
         acknowledged = await load
         assert 8 / WRITE_S < acknowledged < 200
         assert db.backend.stats["attempts"] < 1.5 * acknowledged
+
+    play(script)
+
+
+@pytest.mark.long(ci=True)
+def test_an_excess_of_transactions_is_refused_before_they_read():
+    async def script(stage):
+        db, have_read = await stage.client(), set()
+
+        async def transact(number):
+            async def work(txn):
+                await txn.get(key := b"%s %d" % (A, number))
+                have_read.add(number)
+                txn.put(key, VALUE * 8)
+
+            await asyncio.sleep(number / 50)
+            await db.run(work, timeout_s=5)
+
+        outcomes = await asyncio.gather(*map(transact, range(900)), return_exceptions=True)
+        assert {type(one) for one in outcomes[650:]} == {type(None), Overloaded}
+        values = await db.get_many([b"%s %d" % (A, number) for number in range(900)])
+        for outcome, value in zip(outcomes, values, strict=True):
+            assert isinstance(outcome, Indeterminate) or (outcome is None) == (value is not None)
+        assert outcomes[650:].count(None) == len(have_read & set(range(650, 900))) > 40
+
+        async def nest(txn):
+            await txn.get(A)
+            await db.run(lambda inner: inner.get(Z))
+
+        await asyncio.gather(*(db.run(nest, timeout_s=1) for _ in range(200)))
+        await asyncio.sleep(6)
+        await db.run(nest)
+        assert db.backend.pacing is None
 
     play(script)
 

@@ -23,10 +23,11 @@ from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.txn.holds import Hold
 from nokv.client.txn.oracle import IDS_S
+from nokv.client.txn.pacing import Pacing
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.readset import ReadSet
 from nokv.client.txn.scans import AsyncClusterScan, Pages, selected
-from nokv.errors import Closed, Conflict, NotFound, NotSupported, UsageError
+from nokv.errors import Closed, Conflict, Indeterminate, NotFound, NotSupported, Overloaded, UsageError
 from nokv.keyspace import PLAIN_NAME, KeyRange, Keyspace
 
 __all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
@@ -152,12 +153,19 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             found = {key: own.get(key) for key in wanted}
             missing = [key for key, value in found.items() if value is ABSENT]
         if missing:
-            self._has_read = True
             raw = space.wrap_keys(missing)
-            values = await self._read_lazily(raw) if self._lazy and self._reads is not None else None
-            if values is None:
-                hold = await point.hold()
-                values = await self.backend.read_keys(raw, hold.timestamp, self._deadline(), False)
+            pacing = None if self.backend.pacing is None or self._has_read else self._pacing()
+            self._has_read = True
+            if pacing is not None:
+                await pacing.admit(self._deadline())
+            try:
+                values = await self._read_lazily(raw) if self._lazy and self._reads is not None else None
+                if values is None:
+                    hold = await point.hold()
+                    values = await self.backend.read_keys(raw, hold.timestamp, self._deadline(), False)
+            finally:
+                if pacing is not None:
+                    pacing.has_read()
             if self._reads is not None:
                 self._reads.values.update(zip(raw, values, strict=True))
             if own is None:
@@ -403,7 +411,18 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if reads is not None and (reads.ranges or not reads.values.keys() <= writes.keys()):
             checked = reads.without(writes)
         commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, cleared, values=values)
-        await self._commit_with_restarts(commit, reads, deadline)
+        pacing = None if self.backend.pacing is None else self._pacing()
+        try:
+            committing = self._commit_with_restarts(commit, reads, deadline)
+            await (committing if pacing is None else pacing.commit(committing))
+        except (Overloaded, Indeterminate):
+            self.backend.pace_transactions()
+            raise
+
+    def _pacing(self) -> Pacing | None:
+        if self.backend.pacing is not None and not self.backend.pacing.is_needed:
+            self.backend.pacing = None
+        return self.backend.pacing
 
     async def _start_of_commit(
         self, point: ReadPoint, pending: dict[str, PendingWrites], deadline: float, *, by_value: bool
