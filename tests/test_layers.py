@@ -105,6 +105,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/txn/feed.py",
         "nokv/client/txn/listings.py",
         "nokv/client/txn/oracle.py",
+        "nokv/client/txn/pacing.py",
         "nokv/client/txn/reads.py",
         "nokv/client/txn/readpoint.py",
         "nokv/client/txn/steps.py",

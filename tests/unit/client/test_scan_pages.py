@@ -20,6 +20,7 @@ class Stores:
     """The part of a backend that scans use. A value is "=" and its key. `scans` has every scan that began."""
 
     plain = PLAIN
+    pacing = None
 
     def __init__(self, keys, page_size=2):
         self.deadlines = Deadlines(5, lambda _: 0, (), "")
