@@ -635,8 +635,12 @@ class Wal(WalCore):
         only syncs that state again."""
         with self._lock:
             if self.active is not None and self.failure is None and self.active.fits(len(what)):
-                with _unless_full():
-                    self.active.append(TYPE_WITNESS, what)
+                try:
+                    with _unless_full():
+                        self.active.append(TYPE_WITNESS, what)
+                except ValueError:  # Writers append without this lock, so one may just have taken the room.
+                    if self.active.fits(len(what)):
+                        raise
 
     # -- reading back -------------------------------------------------------------------------------------------------
     def replay(self, types: set[int] | None) -> Iterator[tuple[LogPosition, int, bytes]]:

@@ -718,3 +718,20 @@ def test_a_kill_while_a_segment_is_zeroed_for_reuse_leaves_its_header(tmp_path):
     header = segment.read_bytes()[:DATA_START]
     assert subprocess.run([sys.executable, "-c", program, segment], check=False).returncode == -signal.SIGBUS
     assert segment.read_bytes()[:DATA_START] == header
+
+
+def test_a_witness_is_left_out_if_a_writer_takes_its_room(tmp_path, monkeypatch) -> None:
+    from nokv.engine.wal import log
+
+    wal, unless_full = Wal(OsFiles(), str(tmp_path / "wal"), 4096), log._unless_full
+
+    def after_a_writer():
+        while wal.active.fits(1):
+            wal.active.append(log.TYPE_WITNESS, b"x")
+        return unless_full()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(log, "_unless_full", after_a_writer)
+        wal.witness(b"the manifest")
+    assert wal.failure is None and not wal.active.fits(1)
+    wal.close()
