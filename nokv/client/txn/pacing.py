@@ -10,12 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 
-from nokv.client.routing.throttle import REQUEST_BYTES, WINDOW_BYTES_MIN, Throttle
+from nokv.client.routing.throttle import Throttle
 
 __all__ = ["Pacing"]
 
-SIZE = WINDOW_BYTES_MIN // 8 - REQUEST_BYTES
-"""The smallest window has room for eight transactions. Fewer would no longer share their requests."""
+SIZE = 0
+"""A transaction counts as an empty request, so the smallest window holds eight. Fewer would not share messages."""
 USUAL_S = 0.25
 """A commit may take this long without waiting for anything, if the stores are far apart."""
 CALM_S = 5.0
