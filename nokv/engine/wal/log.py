@@ -582,11 +582,8 @@ class Wal(WalCore):
                     self._unsynced.remove(writer)
                 if older:
                     self._group_commit.unfinished = bool(self._unsynced)
-                # The mark lets recovery tell bit rot from a torn tail. It needs no sync of its own, and is left out if
-                # the segment is full.
-                mark = _SYNCED.pack(*through)
-                if self.active is not None and self.active.fits(len(mark)):
-                    self.active.append(TYPE_SYNCED, mark)
+                # The mark lets recovery tell bit rot from a torn tail. It needs no sync of its own.
+                self._append_if_room(TYPE_SYNCED, _SYNCED.pack(*through))
         finally:
             self._syncing_from = NEVER
         for writer in older:
@@ -634,13 +631,19 @@ class Wal(WalCore):
         """Record that some state outside the log is on disk. The record is not synced, because an open that misses it
         only syncs that state again."""
         with self._lock:
-            if self.active is not None and self.failure is None and self.active.fits(len(what)):
-                try:
-                    with _unless_full():
-                        self.active.append(TYPE_WITNESS, what)
-                except ValueError:  # Writers append without this lock, so one may just have taken the room.
-                    if self.active.fits(len(what)):
-                        raise
+            if self.failure is None:
+                with _unless_full():
+                    self._append_if_room(TYPE_WITNESS, what)
+
+    def _append_if_room(self, record_type: int, payload: bytes) -> None:
+        """Append a record on which nothing depends, unless the segment is full. The caller holds `_lock`."""
+        writer = self.active
+        if writer is None:
+            return
+        if writer.mapped:  # Other threads append without the lock, so the check and the append must be one step.
+            writer.try_append(record_type, payload)
+        elif writer.fits(len(payload)):
+            writer.append(record_type, payload)
 
     # -- reading back -------------------------------------------------------------------------------------------------
     def replay(self, types: set[int] | None) -> Iterator[tuple[LogPosition, int, bytes]]:

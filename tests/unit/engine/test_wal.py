@@ -720,18 +720,29 @@ def test_a_kill_while_a_segment_is_zeroed_for_reuse_leaves_its_header(tmp_path):
     assert segment.read_bytes()[:DATA_START] == header
 
 
-def test_a_witness_is_left_out_if_a_writer_takes_its_room(tmp_path, monkeypatch) -> None:
-    from nokv.engine.wal import log
+@pytest.mark.parametrize("call", [Wal.sync, lambda wal: wal.witness(b"the manifest")], ids=["sync", "witness"])
+def test_a_mark_is_left_out_if_a_writer_takes_its_room(tmp_path, call):
+    """Writers append without the log's lock, so one fills the segment before each instruction that holds it."""
 
-    wal, unless_full = Wal(OsFiles(), str(tmp_path / "wal"), 4096), log._unless_full
+    def trace(frame, _event, _argument):
+        nonlocal left
+        frame.f_trace_opcodes = True
+        left -= wal.is_locked()
+        while left == 0 and wal.active.try_append(16, b"") >= 0:
+            pass
+        return trace if frame.f_globals["__name__"] == Wal.__module__ else None
 
-    def after_a_writer():
-        while wal.active.fits(1):
-            wal.active.append(log.TYPE_WITNESS, b"x")
-        return unless_full()
-
-    with monkeypatch.context() as patch:
-        patch.setattr(log, "_unless_full", after_a_writer)
-        wal.witness(b"the manifest")
-    assert wal.failure is None and not wal.active.fits(1)
+    wal = Wal(OsFiles(), str(tmp_path / "wal"), 1024)
+    for instruction in itertools.count(1):
+        wal.append(16, b"a record")
+        left, tracer = instruction, sys.gettrace()
+        sys.settrace(trace)
+        try:
+            call(wal)
+        finally:
+            sys.settrace(tracer)
+        assert wal.failure is None and wal.active.fits(0) == (left > 0)
+        if left > 0:
+            break
+    assert instruction > 3
     wal.close()
