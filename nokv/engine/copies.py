@@ -10,7 +10,9 @@ Any thread may use this module.
 
 from __future__ import annotations
 
+import gc
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Hashable
@@ -58,14 +60,24 @@ def withdraw(ticket: Ticket) -> None:
     with _mutex:
         _open_tickets.discard(ticket)
         dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry[0] == ticket]
-    dropped.clear()  # outside the lock, because a handle that leaves its directory may wait
+    _release(dropped)
 
 
 def forget(handle: weakref.ref[Any]) -> None:
     """Stop keeping this handle. It stays open if the program still has it."""
     with _mutex:
         dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry[2] is handle()]
-    dropped.clear()  # outside the lock, as in `withdraw`
+    _release(dropped)
+
+
+def _release(dropped: list[Any]) -> None:
+    """Free the handles that only this list holds. Call it outside the lock, because leaving a directory may wait."""
+    if not dropped:
+        return
+    dropped.clear()
+    if "t" in sys.abiflags:
+        # A free-threaded interpreter leaves an object to the thread that created it, which may be idle for minutes.
+        gc.collect()
 
 
 def is_foreign(ticket: Ticket) -> bool:
