@@ -4,6 +4,7 @@
 `--skips-file FILE` lists the skipped tests, so that `pytest @FILE` can run them in another environment.
 `--no-processes` skips a test as soon as it tries to start a process.
 `--gate` leaves out the long tests, except those whose closest mark with a `ci` argument says `long(ci=True)`.
+`--nightly` keeps the tests that `--gate` leaves out, and the counted ones, which do more at night.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--skips-file", type=Path, help="Write the ids of the skipped tests to a file.")
     group.addoption("--no-processes", action="store_true", help="Skip the tests that start processes.")
     group.addoption("--gate", action="store_true", help="Leave out the long tests that run only at night.")
+    group.addoption("--nightly", action="store_true", help="Leave out the tests that would only repeat the gate.")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -52,6 +54,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("gate"):
         items[:] = filter(_is_in_gate, items)
+    if config.getoption("nightly"):
+        items[:] = [item for item in items if item.get_closest_marker("counted") or not _is_in_gate(item)]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

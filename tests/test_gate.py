@@ -51,6 +51,8 @@ def test_the_marks_choose_the_tests_of_the_gate(pytester):
     )
     run(pytester, source, "--gate").assert_outcomes(passed=3)
     run(pytester, source, "--gate", "-m", "long").assert_outcomes(passed=2)
+    source += "@pytest.mark.counted\ndef test_repeated_more_often(): pass\n"
+    run(pytester, source, "--nightly").assert_outcomes(passed=1, failed=2)
 
 
 @pytest.mark.long(ci=True)

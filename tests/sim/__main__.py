@@ -1,8 +1,7 @@
 """The command line of the simulators.
 
-python -m tests.sim raft|control|cluster|ledger|percolator|liveness|moves|repair --seeds 0:200 [--mutant NAME]
-python -m tests.sim raft|control|cluster|ledger|percolator|liveness|moves|repair --mutants [--seeds 0:500]
-python -m tests.sim watch --seeds 0:200
+python -m tests.sim SYSTEM --seeds 0:200 [--mutant NAME]
+python -m tests.sim SYSTEM --mutants [--seeds 0:500]
 python -m tests.sim lease [--states 200000]
 """
 

@@ -11,6 +11,7 @@ from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
 from tests.sim.cluster.moves import MOVE_MUTANTS, MoveSim
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.percolator import PERCOLATOR_MUTANTS, PercolatorSim
+from tests.sim.cluster.ranges import RANGE_MUTANTS, RangeSim
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.watching import WATCH_MUTANTS, run_watch
 from tests.sim.cluster.world import ClusterReport, ClusterSim
@@ -91,6 +92,11 @@ def _run_liveness(seed: int, mutant: str) -> ClusterReport:
         return LivenessSim(seed).run()
 
 
+def _run_ranges(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, RANGE_MUTANTS):
+        return RangeSim(seed).run()
+
+
 def _run_repair(seed: int, mutant: str) -> ClusterReport:
     with planted(mutant, REPAIR_MUTANTS):
         return RepairSim(seed).run()
@@ -109,6 +115,7 @@ SYSTEMS = {
     "percolator": System(_run_percolator, tuple(PERCOLATOR_MUTANTS)),
     "liveness": System(_run_liveness, tuple(LIVENESS_MUTANTS), draws_knobs=False),
     "moves": System(_run_moves, tuple(MOVE_MUTANTS), draws_knobs=False),
+    "ranges": System(_run_ranges, tuple(RANGE_MUTANTS)),
     "repair": System(_run_repair, tuple(REPAIR_MUTANTS), draws_knobs=False),
     "watch": System(run_watch, tuple(WATCH_MUTANTS)),
 }

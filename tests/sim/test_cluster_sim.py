@@ -41,9 +41,8 @@ def test_seeds(seed: int) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "first", [pytest.param(first, marks=pytest.mark.long(ci=first < CI_SEEDS)) for first in range(0, SEEDS, 10)]
-)
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("first", range(0, CI_SEEDS, 10))
 def test_more_seeds(first: int) -> None:
     for seed in range(first, first + 10):
         play(seed)

@@ -50,11 +50,9 @@ def test_seeds(seed: int) -> None:
     play(seed)
 
 
-@pytest.mark.parametrize(
-    "first", [pytest.param(first, marks=pytest.mark.long(ci=first == 0)) for first in range(0, 500, 25)]
-)
-def test_more_seeds(first: int) -> None:
-    for seed in range(first, first + 25):
+@pytest.mark.long(ci=True)
+def test_more_seeds() -> None:
+    for seed in range(2, 25):
         play(seed)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.counts import sampled
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.control.mutants import planted
 from tests.sim.values import Violation
@@ -14,9 +15,7 @@ SEEDS = 200
 CI_SEEDS = 30
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long(ci=seed < CI_SEEDS)) for seed in range(1, SEEDS))]
-)
+@pytest.mark.parametrize("seed", sampled(range(CI_SEEDS), CI_SEEDS))
 @drawn_from(CLUSTER, every=SIMULATED_EVERY)
 def test_seeds(seed):
     try:

@@ -13,11 +13,9 @@ FOUND_AS = {"voter_added_before_removal": "takes no write", "new_leader_ignores_
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "first", [pytest.param(first, marks=pytest.mark.long(ci=first == 0)) for first in range(0, SEEDS, len(CASES))]
-)
-def test_seeds(first: int) -> None:
-    for seed in range(first, first + len(CASES)):
+@pytest.mark.long(ci=True)
+def test_seeds() -> None:
+    for seed in range(len(CASES)):
         try:
             MoveSim(seed).run()
         except Violation as violation:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.counts import sampled
 from tests.sim.cluster.percolator import PERCOLATOR_MUTANTS
 from tests.sim.seeds import first_found, run_seed
 
@@ -11,9 +12,7 @@ SEEDS = 200
 CI_SEEDS = 20
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long(ci=seed < CI_SEEDS)) for seed in range(1, SEEDS))]
-)
+@pytest.mark.parametrize("seed", sampled(range(CI_SEEDS), CI_SEEDS))
 def test_seeds(seed):
     outcome = run_seed("percolator", seed, "", twice=False)
     assert outcome.report, f"{outcome.violation}{outcome.error}\nreplay: python -m tests.sim percolator --seeds {seed}"

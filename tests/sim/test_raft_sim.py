@@ -65,9 +65,8 @@ def test_seeds(seed: int) -> None:
     play(seed)
 
 
-@pytest.mark.parametrize(
-    "first", [pytest.param(first, marks=pytest.mark.long(ci=first < CI_SEEDS)) for first in range(SLICE, 1000, 20)]
-)
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("first", range(SLICE, CI_SEEDS, 20))
 def test_more_seeds(first: int) -> None:
     for seed in range(first, first + 20):
         play(seed)

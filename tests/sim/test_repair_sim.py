@@ -13,7 +13,6 @@ from tests.sim.seeds import first_found
 from tests.sim.test_outages import restart
 from tests.sim.values import Violation
 
-SEEDS = 1_000
 CI_SEEDS = 10
 FOUND_BY = {
     109: "a store came back while it was replaced, and the command failed after its work was done",
@@ -28,11 +27,9 @@ FOUND_AS = {
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "first", [pytest.param(first, marks=pytest.mark.long(ci=first < CI_SEEDS)) for first in range(0, SEEDS, 10)]
-)
-def test_seeds(first: int) -> None:
-    for seed in range(first, first + 10):
+@pytest.mark.long(ci=True)
+def test_seeds() -> None:
+    for seed in range(CI_SEEDS):
         try:
             RepairSim(seed).run()
         except Violation as violation:

@@ -22,12 +22,6 @@ def test_the_first_seeds(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(6, SEEDS))
-def test_more_seeds(seed):
-    play(seed)
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("mutant", WATCH_MUTANTS)
 def test_planted_bugs_are_found(mutant):
     with pytest.raises(

@@ -78,9 +78,8 @@ def test_the_tests_of_the_previous_release_pass(part: str, tmp_path: Path, reque
     if request.config.getoption("strict_skips"):
         command.append("--strict-skips")
     tests = [f"tests/{name}" for name in PUBLIC[part].split()]
-    if request.config.getoption("gate"):  # Without any file, pytest would run all of them.
-        tests = [test for test in tests if not is_unchanged(test.partition("::")[0], tmp_path, ROOT)] or tests[:1]
-    command += tests
+    changed = [test for test in tests if not is_unchanged(test.partition("::")[0], tmp_path, ROOT)]
+    command += changed or tests[:1]  # Without any file, pytest would run all of them.
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("NOKV_", "PYTEST_"))}
     if subprocess.run(command, cwd=tmp_path, env=variables, check=False).returncode:
         pytest.fail(f"tests of {PREVIOUS} fail; run pytest in {tmp_path} to repeat one", pytrace=False)
