@@ -93,6 +93,14 @@ async def test_a_cancelled_load_leaves_nothing_running():
     assert not stores.data
 
 
+@virtual
+async def test_a_write_has_a_bounded_size_however_many_regions_there_are():
+    stores = SlowStores()
+    stores.regions_of = lambda keys: 1000
+    await stores.load(rows(25 * bulk.JOINED_MAX))
+    assert stores.writes == 3 and stores.data == dict(rows(25 * bulk.JOINED_MAX))
+
+
 async def test_scattered_keys_do_not_cost_each_region_a_request_for_each_slice(cluster: FakeCluster) -> None:
     for region in range(1, 10):
         cluster.split(b"%d" % region)
