@@ -568,15 +568,13 @@ def test_names_and_elements_may_be_longer_than_a_row(port):
 
 # -- crashes and clusters ---------------------------------------------------------------------------------------------
 @pytest.mark.counted
-@pytest.mark.parametrize(
-    ("name", "kills"), [("directory", 1), *(pytest.param(name, 2, marks=IN_GATE) for name in ("directory", "cluster"))]
-)
+@pytest.mark.parametrize("name", ["directory", "cluster"])
 @pytest.mark.long(ci=True)
-def test_kill_9_of_the_gateway_loses_nothing_and_tears_nothing(request, tmp_path, name, kills):
+def test_kill_9_of_the_gateway_loses_nothing_and_tears_nothing(request, tmp_path, name):
     options = ["--workdir", tmp_path]
     if name == "cluster":
         options = ["--coordinator", request.getfixturevalue("cluster").coordinator_addresses[0]]
-    loads = [load.Load(f"kill{number}") for number in range(kills * count(1, 6, 50))]
+    loads = [load.Load(f"kill{number}") for number in range(count(2, 12, 100))]
     for each in loads:
         with Gateway(*options) as gateway:
             each.run(gateway.port, gateway.kill)

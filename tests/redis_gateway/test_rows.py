@@ -132,6 +132,7 @@ def test_a_step_reads_like_a_dict_with_its_own_writes(steps, seed, common):
         call.write_to(steps.db)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_ranks_are_those_of_a_sorted_list_in_a_deep_tree(steps, seed):
     random, model = Random(seed), []

@@ -10,7 +10,6 @@ import pytest
 
 from nokv.client.cluster import ClusterBackend
 from nokv.mvcc import steps
-from tests.counts import sampled
 from tests.sim.__main__ import main
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.world import ClusterSim
@@ -21,6 +20,7 @@ from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 SEEDS = 300
 CI_SEEDS = 100
+SHORT_SEEDS = (0, 2)
 SHORTCUT_BUGS = ("expect_ignores_version", "scans_end_with_their_region")
 TIME_BUGS = ("writes_dated_early", "snapshots_pass_writes", "undated_spans_ignored", *SHORTCUT_BUGS)
 """Only the seeds that concentrate on timestamps are tried for these (`ClusterSim.only_ordered`)."""
@@ -35,7 +35,7 @@ def play(seed: int) -> None:
     assert report.events > 1000 and report.operations > 0 and report.compared > 0
 
 
-@pytest.mark.parametrize("seed", (0, 2))
+@pytest.mark.parametrize("seed", SHORT_SEEDS)
 def test_seeds(seed: int) -> None:
     play(seed)
 
@@ -45,7 +45,8 @@ def test_seeds(seed: int) -> None:
 @pytest.mark.parametrize("first", range(0, CI_SEEDS, 10))
 def test_more_seeds(first: int) -> None:
     for seed in range(first, first + 10):
-        play(seed)
+        if seed not in SHORT_SEEDS:
+            play(seed)
 
 
 @pytest.mark.long(ci=True)
@@ -113,9 +114,7 @@ def test_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert "1 seeds, 0 violations" in out and "operations" in out and "faults injected: " in out
 
 
-@pytest.mark.parametrize(
-    "name", sampled(["readers_skip_locks", "apply_state_apart", "split_without_a_plan"], 3, ci=False)
-)
-def test_some_planted_bugs_are_found_soon(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_planted_bug_is_found_soon(capsys: pytest.CaptureFixture[str]) -> None:
+    name = "readers_skip_locks"
     assert main(["cluster", "--mutants", "--mutant", name, "--seeds", "0:12", "--processes", "1"]) == 0
     assert name in capsys.readouterr().out

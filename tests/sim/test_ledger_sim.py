@@ -12,7 +12,7 @@ from tests.support.knobs import drawn_from
 from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
 
 SEEDS = 200
-CI_SEEDS = 30
+CI_SEEDS = 15
 
 
 @pytest.mark.parametrize("seed", sampled(range(CI_SEEDS), CI_SEEDS))

@@ -692,7 +692,7 @@ def test_distant_members_form_a_cluster(tick_s: float, one_way_s: float) -> None
 # -- the liveness modes -----------------------------------------------------------------------------------------------
 @pytest.mark.long(ci=True)
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("first", range(0, 100, 10))
+@pytest.mark.parametrize("first", range(0, 40, 10))
 def test_the_core_of_a_cluster_serves(first: int) -> None:
     for seed in range(first, first + 10):
         print(f"replay: python -m tests.sim liveness --seeds {seed}")

@@ -1,7 +1,7 @@
 """The previous release's own tests of public interfaces pass on this checkout.
 
-The tests, their data and the manual whose examples they run come from git, so a change cannot adjust them. The gate
-leaves out the files that have not changed since, because it would run them twice.
+The tests, their data and the manual whose examples they run come from git, so a change cannot adjust them. Files
+that have not changed since are left out, because they would run twice.
 """
 
 from __future__ import annotations

@@ -102,8 +102,9 @@ def look(db: nokv.DB) -> int:
     return n
 
 
-@pytest.mark.long(ci=True)
-@pytest.mark.parametrize("target", [TARGET, 30_001])
+@pytest.mark.parametrize(
+    "target", [pytest.param(target, marks=pytest.mark.long(ci=target == TARGET)) for target in (TARGET, 30_001)]
+)
 def test_every_refresh_beside_a_busy_writer_is_a_later_prefix(tmp_path: Path, target: int) -> None:
     path = str(tmp_path / "db")
     writer = start_writer(path, target, paced=True)

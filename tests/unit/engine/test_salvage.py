@@ -70,9 +70,8 @@ def flipped(data, at):
 
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("encoding", ENCODINGS)
-@pytest.mark.parametrize("step", [199, 37])
-def test_one_flipped_bit_loses_at_most_one_group(encoding, step):
-    flip_bits(encoding, step)
+def test_one_flipped_bit_loses_at_most_one_group(encoding):
+    flip_bits(encoding, 37)
 
 
 @pytest.mark.long

@@ -173,6 +173,6 @@ def test_seed(tmp_path: Path, seed: int) -> None:
     run(tmp_path, seed)
 
 
-@pytest.mark.parametrize("seed", [2, 3, 5])
+@pytest.mark.parametrize("seed", sampled([2, 3, 5], 3))
 def test_seed_with_read_leases(tmp_path: Path, seed: int) -> None:
     run(tmp_path, seed, read_lease=True)
