@@ -137,6 +137,14 @@ def with_engine_lock(code: str) -> str:
     return code.replace('#include "Python.h"', '#define NOKV_ENGINE_LOCK\n#include "lock.h"', 1)
 
 
+def correct_list_appends(source: Path) -> None:
+    """If a list comprehension runs out of memory, Cython 3.3 releases the item twice. Leave that to the caller."""
+    code = source.read_text("utf-8")
+    code, count = re.subn(r"(result = PyList_Append\(list, x\);\s+)(?=Py_DECREF\(x\);)", r"\1if (result == 0) ", code)
+    if count:
+        source.write_text(code, "utf-8")
+
+
 def extension(name: str, source: str) -> Extension:
     declared = FREE_THREADED and name.split(".")[2] not in NEED_THE_GIL
     return Extension(
@@ -174,6 +182,7 @@ class BuildExtensions(build_ext):
         version = subprocess.run([*self.compiler.compiler_so, "--version"], capture_output=True, text=True).stdout
         for ext in self.extensions:
             ext.sources = sources[ext.name]
+            correct_list_appends(Path(ext.sources[0]))
             ext.extra_compile_args += optimization(ext.name, gcc="Free Software Foundation" in version)
         super().build_extensions()
 

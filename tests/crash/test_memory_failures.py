@@ -69,6 +69,30 @@ def test_the_interpreters_allocations(operation: str) -> None:
         run(operation, "python", 201, deeper, 11, {})
 
 
+def test_a_compiled_list_comprehension_keeps_its_item_alive_if_it_fails(tmp_path: Path) -> None:
+    pytest.importorskip("_testcapi", reason="this Python was built without its test module")
+    program = """if True:
+        import sys, nokv, _testcapi as hooks
+        with nokv.open(sys.argv[1]) as db:
+            db[b"key"] = bytes(range(256)) * 2
+            db.flush()
+        with nokv.open(sys.argv[1], read_only=True) as db:
+            version, failures = db.view.version, 0
+            sizes = [meta.size for level in version.files() for meta in level] * 20
+            before = sys.getrefcount(sizes[0])
+            for n in range(10):
+                try:
+                    hooks.set_nomemory(n, n + 1)
+                    version.stored_bytes()
+                except MemoryError:
+                    failures += 1
+                finally:
+                    hooks.remove_mem_hooks()
+            assert failures and sys.getrefcount(sizes[0]) == before
+    """
+    subprocess.run([sys.executable, "-c", program, tmp_path], check=True)
+
+
 FORGETFUL = """
 import gc, sys, _testcapi
 sys.path.insert(0, sys.argv[1])
