@@ -106,6 +106,7 @@ class Flusher:
     def _flush_on_full_disk(self, store: WritableStore) -> None:
         """Free space and flush again. Even if there is no garbage, a merge may have held the room at the first try."""
         self._compactor.free_space(store)
+        self._wal.trim()
         error = self._try_oldest(store)
         if error is None:
             return

@@ -490,3 +490,13 @@ def test_the_last_reader_leaves_the_freeing_of_dropped_files_to_the_engine(tmp_p
         db.compact()
         until(lambda: not old & mapped() and not any(map(os.path.exists, old)))
         assert not any("deleted" in name for name in mapped())
+
+
+def test_a_flush_takes_the_room_of_a_segment_that_was_only_prepared(tmp_path):
+    options = {"executor": StepExecutor(inline=True), "durability": "process"}
+    with nokv.open(tmp_path, files=SmallDisk(tmp_path, 11 * MB // 2), **options) as db:
+        for number in range(1000):
+            db.put(b"%d" % number, os.urandom(1000), sync=number % 10 == 0)
+        assert db.wal._spare.capacity == 4 << 20
+        db.flush()
+        assert db.table_bytes() > 1_000_000
