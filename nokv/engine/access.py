@@ -47,6 +47,7 @@ class Access:
         self.path = path
         self.read_only = read_only
         self.refusal = "it was opened with read_only=True" if read_only else ""  # why writes are refused, or ""
+        self.has_refused = False  # a caller has been told that the database is read-only
         self.last_error: BaseException | None = None  # the last error of a background task, until a flush succeeds
         self.in_child = False  # the process forked after the directory was opened, and this is the child
         self.calls = calls
@@ -81,9 +82,11 @@ class Access:
         if self.exiting_thread and self.exiting_thread != threading.get_ident():
             raise Closed("the database is closed, because the interpreter exits")
         if self.refusal:
+            self.has_refused = True
             hint = "open it without read_only" if self.read_only else "close and reopen"
             raise ReadOnly(f"{self.path} is read-only: {self.refusal}", cause=self.refusal, hint=hint)
         if store._wal.failure is not None:
+            self.has_refused = True
             raise ReadOnly(
                 f"{self.path} is read-only: {store._wal.failure}", cause=store._wal.failure, hint="close and reopen"
             )
@@ -166,6 +169,7 @@ class Access:
         hint = "reads go on; free some space, then retry"
         if not may_pass(error):
             self.refuse_writes(store, f"{what} failed: {error}")
+            self.has_refused = True
             hint = "close and reopen"
         return ReadOnly(f"{self.path}: {what} failed: {error}", cause=str(error), hint=hint)
 

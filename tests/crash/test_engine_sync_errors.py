@@ -7,6 +7,7 @@ the workload passed through, including everything that was acknowledged as durab
 
 from __future__ import annotations
 
+import shutil
 from collections import Counter
 
 import pytest
@@ -101,3 +102,42 @@ def test_a_close_reports_a_failed_sync_before_its_flush(at: int) -> None:
     files.fail("sync", at=at, path=".wal")
     with pytest.raises(nokv.ReadOnly, match="sync failed"):
         db.close()
+
+
+def close_after_a_failed_sync(files: FaultFiles, work: str, refused=None) -> None:
+    executor = StepExecutor()
+    db = nokv.open("db", files=files, executor=executor, durability="process")
+    db.put(b"key", bytes(200_000))
+    files.fail("sync", path=".sst" if work == "flush_soon" else ".wal")
+    getattr(db._parts.writer, work)(db)
+    executor.run_all()
+    assert files.struck and db.stats()["write"]["read_only"]
+    if refused is not None:
+        with pytest.raises(nokv.ReadOnly):
+            refused(db)
+    db.close()
+
+
+@pytest.mark.parametrize("work", ["sync_interval", "prepare_segment"])
+def test_a_close_reports_a_failed_sync_of_background_work(work: str) -> None:
+    with pytest.raises(nokv.ReadOnly, match="may not be on the disk"):
+        close_after_a_failed_sync(FaultFiles(CrashFiles()), work)
+
+
+@pytest.mark.parametrize("call", [lambda db: db.put(b"next", b""), nokv.DB.sync, nokv.DB.flush])
+def test_a_close_does_not_repeat_an_error_that_the_program_has_seen(call) -> None:
+    close_after_a_failed_sync(FaultFiles(CrashFiles()), "sync_interval", call)
+
+
+def test_a_close_syncs_the_log_although_a_flush_has_failed() -> None:
+    disk = CrashFiles()
+    close_after_a_failed_sync(FaultFiles(disk), "flush_soon")
+    with open_db(disk.crash_clone("drop", seed=0)) as after:
+        assert b"key" in after
+
+
+def test_a_directory_that_has_been_removed_closes_without_an_error(tmp_path) -> None:
+    with nokv.open(tmp_path / "db", durability="process") as db:
+        db.put(b"key", b"value")
+        shutil.rmtree(tmp_path / "db")
+        db._parts.writer.sync_interval(db)

@@ -142,6 +142,21 @@ def test_nothing_is_written_over_half_a_record_that_may_be_on_the_disk(start, jo
     assert list(db) == [b"before", b"synced"]
 
 
+def test_a_failed_sync_is_reported_once_to_each_member_that_has_written(join, monkeypatch):
+    syncs, writes, closes, reads = (join(durability="process") for _ in range(4))
+    for db in (writes, closes, syncs):
+        db.put(b"key", b"value")
+    with monkeypatch.context() as patch, pytest.raises(nokv.ReadOnly):
+        patch.setattr(MappedLogFile, "sync", lambda *_: os.fsync(1 << 20))
+        syncs.sync()
+    with pytest.raises(nokv.ReadOnly):
+        writes.put(b"next", b"")
+    with pytest.raises(nokv.ReadOnly, match="may not be on the disk"):
+        closes.close()
+    for db in (closes, reads, writes, syncs):
+        db.close()
+
+
 def test_a_member_takes_over_after_the_next_write(start, join):
     holder, db = start(), join()
     holder.run("db.put(b'a', b'1')")

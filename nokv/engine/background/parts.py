@@ -23,6 +23,7 @@ from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.background.timers import Timers
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.recovery import ENGINE, recover
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
@@ -191,12 +192,15 @@ class Background:
             thread.close()
 
     def close(self, store: WritableStore) -> None:
-        had_failed = self.wal.failure is not None
+        has_refused = self.access.has_refused or (self.wal.has_refused and self.wal.failure is not None)
         self._finish(store)
-        loses_writes = not had_failed and self.wal.failure is not None and self.wal.stats()["unsynced_records"]
         try:
+            if self.access.refusal:  # The log may still be intact.
+                self.writer.sync_interval(store)
+            loses_writes = self.wal.failure is not None and self.wal.stats()["unsynced_records"]
             self.wal.close(sync=not self.access.refusal)
-            if loses_writes:  # No later write can report this failure.
+            # No later write can report this failure. A program that has removed the directory misses nothing.
+            if loses_writes and not has_refused and self.versions.files.exists(f"{self.access.path}/{WAL_DIRECTORY}"):
                 message = f"{self.access.path}: the last writes may not be on the disk: {self.wal.failure}"
                 raise ReadOnly(message, cause=str(self.wal.failure), hint="check the disk, and reopen")
         finally:

@@ -146,7 +146,16 @@ class SharedDB(SharedCore, DB):
         self._check_open()
         member, page = self._membership()
         page.check_outside()
-        return member.ask(operation, *arguments)
+        try:
+            return member.ask(operation, *arguments)
+        except ReadOnly:
+            self._note_refusal()
+            raise
+
+    def _note_refusal(self) -> None:
+        """Call this when the program gets ReadOnly. If the log has failed, the close then need not report that."""
+        if (page := self._page) is not None and page[Word.FAILED]:
+            self._access.has_refused = True
 
     # -- reads --------------------------------------------------------------------------------------------------------
     def _catch_up(self) -> Tail:
@@ -216,6 +225,7 @@ class SharedDB(SharedCore, DB):
         except ReadOnly as error:
             from copy import copy
 
+            self._note_refusal()
             refusal = copy(error)  # A sync on another thread may raise the same object.
             refusal.wrote_nothing = True
             raise refusal from error.__cause__
@@ -300,8 +310,12 @@ class SharedDB(SharedCore, DB):
                         member.provide_holder_soon()
                 if not (member.in_process or (page[Word.HOLDER] and page.has_holder())):
                     self._dirty = False  # first, because another thread may write during the sync
-                    if not self._sync_alone(page):
-                        self._dirty = True
+                    is_synced = False
+                    try:
+                        is_synced = self._sync_alone(page)
+                    finally:
+                        if not is_synced:
+                            self._dirty = True
                     cost_s = max(time.monotonic() - now, SYNC_S_MIN)
                     self._own_syncs_paid_at = max(self._own_syncs_paid_at, now) + cost_s / OWN_SYNCS_SHARE
                     return
@@ -369,10 +383,14 @@ class SharedDB(SharedCore, DB):
             if not page[Word.EPOCH]:  # a page that has been lost reads as zeros
                 member.folder.check_page()
             return  # a holder has synced everything and closed, and nothing can be appended before the next one
-        if self._writer is None and not page[Word.HOLDER]:
-            self._remove_obstacle(0, False)
-        if self._sync_alone(page):
-            return
+        try:
+            if self._writer is None and not page[Word.HOLDER]:
+                self._remove_obstacle(0, False)
+            if self._sync_alone(page):
+                return
+        except ReadOnly:
+            self._note_refusal()
+            raise
         try:
             self._ask("sync")
         except Busy as error:
@@ -566,9 +584,11 @@ class SharedDB(SharedCore, DB):
             if not is_last_copy(self):
                 if self._dirty and not (self._page is not None and self._page[Word.FAILED]):
                     self.sync()
+                self._report_failure()
                 return
         self._withdraw_ticket()
         try:
+            self._report_failure()
             if not self.closed and not (self._page is not None and self._page[Word.FAILED]):
                 if self._dirty and self._member is not None and self._member.holder is None:
                     with contextlib.suppress(Closed):  # by another thread
@@ -585,6 +605,16 @@ class SharedDB(SharedCore, DB):
                 self._member.leave()
             self._setup.files.let_go()
             _shared_databases.discard(self)
+
+    def _report_failure(self) -> None:
+        """Raise ReadOnly if the log has failed after a write of this handle, and no other call has said so."""
+        member, page = self._member, self._page
+        if self.closed or member is None or page is None or not page[Word.FAILED] or page[Word.RETIRED]:
+            return
+        if self._dirty and not self._access.has_refused and not member.folder.is_removed:
+            self._note_refusal()
+            cause, hint = "a write or a sync failed", "check the disk, close it in all processes and reopen"
+            raise ReadOnly(f"{self.path}: the last writes may not be on the disk: {cause}", cause=cause, hint=hint)
 
     def _await_cleaning_helper(self) -> None:
         """Wait for the helper that this member has started, if its close would clean up. A helper that arrives after

@@ -70,6 +70,7 @@ class LentWal(Wal):
     """A log to which other processes append. It is thread-safe, but only one thread at a time may call `lend`,
     `take_back` and `unread`."""
 
+    has_refused = True  # Each member reports a failure itself.
     lent = False
     leaving = False  # the holder wants to close, and waits no longer for a member that is stopped with the lock
     _page: ControlPage | None = None

@@ -100,6 +100,8 @@ class Companion(Protocol):
 class Wal(WalCore):
     """A write-ahead log in one directory. No segment is freed before each of `retainers` has called `retain`."""
 
+    has_refused = False  # a caller has got the error of the failed log, and not only background work
+
     def __init__(
         self,
         files: Files,
@@ -291,6 +293,9 @@ class Wal(WalCore):
                     self._drop_spare()
                 spare, self._spare = self._spare, None
                 self._rotate(spare or self._create_next(payload_size, deletes=deletes))
+        except ReadOnly:
+            self.has_refused = True
+            raise
         finally:
             self.count_waiting(-1)
 
@@ -484,6 +489,14 @@ class Wal(WalCore):
         """Make all earlier appends durable. Concurrent callers share the next fdatasync.
 
         `background` says that no caller is waiting for the result, so the sync should not disturb writers."""
+        try:
+            self._sync_with_others(background)
+        except ReadOnly:
+            if not background:
+                self.has_refused = True
+            raise
+
+    def _sync_with_others(self, background: bool) -> None:
         self._check_usable()
         if self._is_syncing() and not self._doubtful and not self._found:
             self._sync_nested()

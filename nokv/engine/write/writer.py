@@ -352,6 +352,7 @@ class Writer(WritePort):
                 written = store._append(batch, log, nested, after)
             except OSError as error:
                 self._wal.failure = f"append failed: {error}"
+                self._access.has_refused = True
                 raise ReadOnly(f"{self._access.path} is read-only: {self._wal.failure}", cause=str(error)) from error
             if written is not None:
                 return written
