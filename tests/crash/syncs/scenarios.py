@@ -15,7 +15,7 @@ from pathlib import Path
 import nokv
 from nokv.engine.shared import launch
 from tests.crash.syncs.promises import Database, Exactly, Keeps, Logged, Outlasts, Repairable, Restorable
-from tests.crash.syncs.recorder import promise
+from tests.crash.syncs.recorder import FAILING, promise
 from tests.support.waiting import until
 
 LARGE = 70_000  # a value that goes to a value file
@@ -225,6 +225,7 @@ def backup():
 
 
 def repair():
+    fillers = {b"filler %d" % number: bytes(1000) for number in range(100)}
     for name, pattern in {
         "values": "*.val",
         "current": "CURRENT",
@@ -233,11 +234,16 @@ def repair():
     }.items():
         kept = {b"000": filled(name).values[b"000"]}
         with nokv.open(name) as db:  # this close empties the log, so that only a table has the kept value
-            db.put_many((b"filler %d" % number, bytes(1000)) for number in range(100))
+            db.put_many(fillers)
         os.mkdir(f"{name}/lost")  # as after an earlier repair; creating it would sync the directory
-        (file,) = Path(name).glob(pattern)
+        files = list(Path(name).glob(pattern))
+        if len(files) > 1 and FAILING in os.environ:
+            # A failed sync has ended the close's clean-up, which is no error as long as the log has the data.
+            promise(repaired=Database(name, kept | fillers))
+            continue
+        (file,) = files
         file.write_bytes(file.read_bytes()[:20])
-        sync_all(file, name)
+        sync_all(file, *Path(name).glob("MANIFEST-*"), name)
         promise(repaired=Repairable(name, kept), evidence=Keeps(name, [file]))
         nokv.repair(name)
         promise(repaired=Database(name, kept))

@@ -58,4 +58,5 @@ if os.environ.get(VARIABLE):
 if __name__ == "__main__":
     import pytest
 
-    sys.exit(pytest.main(sys.argv[1:]))
+    # NoKV brings a plugin, so pytest would otherwise load its modules itself, with the sync.
+    sys.exit(pytest.main(["--assert=plain", *sys.argv[1:]]))

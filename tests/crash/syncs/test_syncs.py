@@ -96,8 +96,9 @@ def test_a_failed_sync_is_no_success(recorded, scenario, site):
     assert replay.find_loss(first=first) is None
 
 
-# An exit has no caller to report to, and a cluster would wait for its store in each run.
-@pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name not in ("unclosed", "store")])
+# An exit has no caller to report to, and a cluster would wait for its store in each run. A cache with a size limit
+# takes a failed sync for damage, which costs only entries, and goes on.
+@pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name not in ("unclosed", "store", "cache")])
 @pytest.mark.long(ci=False)
 @pytest.mark.timeout(1800)
 def test_no_caller_swallows_a_failed_sync(recorded, scenario):
@@ -109,7 +110,8 @@ def test_no_caller_swallows_a_failed_sync(recorded, scenario):
         replay = recorded(scenario, failing=callers)
         if (first := first_failure(replay)) is not None:  # Another thread may have done this sync now.
             losses[callers] = replay.find_loss(first=first)
-    assert losses and not {callers: loss for callers, loss in losses.items() if loss}
+    found = [f"{callers}: {loss}" for callers, loss in losses.items() if loss]
+    assert losses and not found, "\n".join(found)
 
 
 def test_every_sync_is_listed():
