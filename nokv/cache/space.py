@@ -55,7 +55,7 @@ class DiskSpace:
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
         self._credit = 0  # the bytes that this process may write before it measures again
-        self._unavoidable = 0  # the size of the directory when waiting and evicting last failed to make room
+        self._unavoidable = 0  # the size of the files that stayed when waiting and evicting last failed to make room
         self._others_bytes = 0  # the room of the other namespaces
         self._others_due = 0.0
         self._waits_for_turn = True
@@ -81,6 +81,7 @@ class DiskSpace:
         # The entry is in the log and in a value file until its segment is freed.
         if (over := self._excess(db, limit, 2 * size)) <= 0:
             return
+        earlier = _file_sizes(db.path)
         total = limit + self._others_bytes
         margin, share = int(FREED_SHARE * total), limit / total
         needed = 2 * max(size - replaced, 0)
@@ -98,12 +99,14 @@ class DiskSpace:
         if may_evict and (over := self._excess(db, limit, needed)) > 0 and sweeper.shrink(db, int(share * over)):
             database_of(db)._compact_garbage(over + margin)
         if self._excess(db, limit, needed) > 0:
-            self._unavoidable = _file_bytes(db.path) + _log_bytes(db)
+            # Newer files do not count, because other processes may have filled the room that was made.
+            stayed = sum(size for name, size in _file_sizes(db.path).items() if name in earlier)
+            self._unavoidable = stayed + _log_bytes(db)
 
     def _excess(self, db: Any, limit: int, more: int) -> int:
         """Return the amount by which the database's files would be too large with `more` bytes. Return 0 if they hold
         data that no limit is for."""
-        used = _file_bytes(db.path) + _log_bytes(db)
+        used = sum(_file_sizes(db.path).values()) + _log_bytes(db)
         self._unavoidable = min(self._unavoidable, used)
         if used + more > self._ceiling(limit) or time.monotonic() > self._others_due:
             if (others_bytes := self._room_of_others(db, limit)) is None:
@@ -183,17 +186,17 @@ def _holds_only(db: Any, prefix: bytes) -> bool:
 
 
 def _log_bytes(db: Any) -> int:
-    return _file_bytes(f"{db.path}/{WAL_DIRECTORY}")
+    return sum(_file_sizes(f"{db.path}/{WAL_DIRECTORY}").values())
 
 
-def _file_bytes(folder: str) -> int:
-    """Return the size of the engine's files in a folder. A table counts with its share of the room for a merge."""
-    total = 0
+def _file_sizes(folder: str) -> dict[str, int]:
+    """Return the sizes of the engine's files in a folder. A table counts with its share of the room for a merge."""
+    sizes = {}
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
         for entry in entries:
             if not re.fullmatch(OWN_NAME, entry.name):
                 continue
             with contextlib.suppress(FileNotFoundError):
                 size = entry.stat(follow_symlinks=False).st_size
-                total += int(size * (1 + MERGED_SHARE)) if entry.name.endswith(".sst") else size
-    return total
+                sizes[entry.name] = int(size * (1 + MERGED_SHARE)) if entry.name.endswith(".sst") else size
+    return sizes

@@ -2,10 +2,12 @@
 must. The seeded test runs the engine in this process, on a clock of its own."""
 
 import contextlib
+import itertools
 import json
 import multiprocessing
 import os
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -190,6 +192,24 @@ def test_a_stopped_process_with_the_turn_holds_a_writer_up_only_once(cache, monk
     with space.DiskSpace(b"").turn(cache._store.db):
         assert all(cache.set(number, bytes(20_000)) for number in range(3))
     assert pauses.count(space.TURN_PAUSE_S) < 20
+
+
+def test_a_wait_does_not_count_as_useless_because_others_have_refilled_the_room(tmp_path, monkeypatch):
+    """Otherwise each process would raise its bound in turn, and the directory would keep growing."""
+    limit, numbers, disk = 1000, itertools.count(), space.DiskSpace(b"")
+
+    def refill(size=None):
+        for file in sorted(tmp_path.iterdir())[: 3 if size else 0]:
+            file.unlink()
+        while directory_bytes(tmp_path) < 1.3 * limit:
+            (tmp_path / f"{next(numbers):06}.val").write_bytes(bytes(100))
+
+    monkeypatch.setattr(disk, "_room_of_others", lambda *_: 0)
+    sweeper = SimpleNamespace(overflows=lambda _: False, shrink=lambda *_: False)
+    refill()
+    for compact, bound in [(refill, space.FULL_FROM), (lambda _: None, 1.3 + space.FREED_SHARE)]:
+        disk.make_room(SimpleNamespace(path=tmp_path, _compact_garbage=compact), sweeper, limit, 0, 0)
+        assert disk._ceiling(limit) == pytest.approx(bound * limit, abs=1)
 
 
 def write(path, size, count):
