@@ -223,6 +223,7 @@ class Run:
         self._functions = [one for one in gc.get_objects() if type(one) is FunctionType]
         gc.freeze()
         self._items = {item.nodeid: item for item in session.items}
+        print(f"The seed is {self.options.seed}.", flush=True)
         self._measure()
         every = [one for path, tree in self._trees.items() for one in mutants_of(path, tree)]
         every = [one for one in every if not self.options.only or any(part in str(one) for part in self.options.only)]

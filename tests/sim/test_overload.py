@@ -68,6 +68,7 @@ def test_lasting_overload_is_refused_in_the_client_while_the_store_keeps_working
     play(script)
 
 
+@pytest.mark.sample(1)  # This lets the mutants of the transaction code meet it.
 @pytest.mark.long(ci=True)
 def test_an_excess_of_transactions_is_refused_before_they_read():
     async def script(stage):

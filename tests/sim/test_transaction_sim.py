@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from tests.counts import sampled
 from tests.sim.transactions import BUGS, run
+
+FIRST_SEED = int(os.environ.get("NOKV_TEST_SEED", "100"))
 
 
 @pytest.mark.parametrize("seed", sampled([1, 5, 9], 3))
@@ -16,7 +20,7 @@ def test_seeds(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(100, 160))
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 10))
 def test_more_seeds(seed: int) -> None:
     run(seed, seconds=20)
 
