@@ -15,6 +15,7 @@ __all__ = [
     "in_the_way",
     "is_file",
     "is_socket",
+    "make_folder",
     "partial_path",
     "read_part",
 ]
@@ -64,6 +65,15 @@ def check_replaceable(files: Files, path: str, magic: bytes) -> None:
     """Raise UsageError unless `path` is missing, or `begins_with` shows that it is ours."""
     if file_mode(files, path) and not begins_with(files, path, magic):
         raise in_the_way(path)
+
+
+def make_folder(files: Files, path: str) -> None:
+    """Create a folder unless it exists. Raise UsageError if a file or a broken link has its name."""
+    files.makedirs(path)
+    try:
+        files.listdir(path)
+    except (NotADirectoryError, FileNotFoundError):
+        raise in_the_way(path) from None
 
 
 def in_the_way(path: str, inside: str = "") -> UsageError:

@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager
 
 import nokv
 from nokv._ext.cluster.etcdrows import fill_batch, rows_bytes
+from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import holds_database, refuse_foreign_files, refuse_other_store
 from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
 from nokv.engine.options import Options
@@ -141,7 +142,8 @@ class Directory:
 
     def __init__(self, workdir: str, node_id: int, files: Files, executor: Executor | None, options: Options) -> None:
         self._files = files
-        self.db = _open_database(workdir, node_id, files, executor, options)
+        with typed_os_errors(workdir, "opened"):
+            self.db = _open_database(workdir, node_id, files, executor, options)
         try:
             if read_mode(workdir, files).store_id == _NO_MEMBER:
                 if self.db.get(_IMPORTED_ROW) is None:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from nokv.control import no_rolling_upgrade
+from nokv.env.ownership import make_folder
 from nokv.errors import MemberRefused, PreconditionFailed, UsageError
 from nokv.etcd.core.commands import Op
 from nokv.etcd.core.members import Member
@@ -50,7 +51,7 @@ class Membership:
         config = node.config
         self._driver = MembershipDriver(self._id, "member", config.workdir, node.ports.files, config.timeout_scale)
         self._check_options()
-        node.ports.files.makedirs(f"{node.config.workdir}/root")
+        make_folder(node.ports.files, f"{node.config.workdir}/root")
         if not self._driver.load():
             if node.directory.has_log:
                 raise PreconditionFailed(f"{node.config.workdir}/root/MEMBER.json is missing", hint=_RECOVER_HINT)

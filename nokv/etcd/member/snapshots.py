@@ -14,7 +14,7 @@ from itertools import count
 from typing import Any
 
 from nokv.engine.directory.contents import remove_copies
-from nokv.env.ownership import PARTIAL
+from nokv.env.ownership import PARTIAL, make_folder
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Corruption, Unavailable
 from nokv.etcd.core.commands import decode
@@ -89,7 +89,7 @@ class Snapshots:
         self._export: _Export | None = None
         self._busy = False  # True while a flush or an export is running
         self._staged: dict[str, int] = {}  # the index of the snapshot in each complete folder
-        files.makedirs(self._root)
+        make_folder(files, self._root)
         for folder in _paths(files, self._root):
             remove_copies(files, folder)
 
