@@ -107,7 +107,7 @@ ENGINE = [f"tests/unit/engine/test_{name}.py" for name in ("db", "scan", "transa
 def test_the_tests_of_the_engine(tests):
     command = [*SANDBOX, sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-m", "not long", *tests]
     command += ["-k", "not (keep_the_gil or another_user or has_rested)"]  # These call mincore or chown themselves.
-    subprocess.run(command, cwd=ROOT, env=os.environ | {"PYTEST_ADDOPTS": ""}, check=True)
+    subprocess.run(command, cwd=ROOT, env=os.environ | {"PYTEST_ADDOPTS": "", "NOKV_TEST_COUNTS": "few"}, check=True)
 
 
 def serves(words, client):
