@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import itertools
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,6 +23,8 @@ pytestmark = pytest.mark.skipif(not LINUX, reason="reads /proc")
 
 def footprint(path: Path) -> tuple[int, int, int]:
     """Return the resident KiB, and the numbers of descriptors and mappings of files in `path`."""
+    if "t" in sys.abiflags:  # A free-threaded interpreter collects cycles only once the process has grown by a tenth.
+        gc.collect()
     with open("/proc/self/status") as status:
         resident = next(int(line.split()[1]) for line in status if line.startswith("VmRSS"))
     descriptors = 0
