@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.counts import sampled
 from tests.sim.__main__ import main
 from tests.sim.cluster import mutants as cluster_mutants
 from tests.sim.control.mutants import CONTROL_MUTANTS, planted
@@ -23,16 +22,8 @@ FOUND_BY: dict[int, str] = {
     493: "a member that moved while there was no leader was not found by the one that waited for it",
 }
 """Seeds that once found a bug in the product, with a description of that bug."""
-SLICE = {
-    "serve_past_deadline": range(4, 5),
-    "grant_without_seal": range(1),
-    "take_beyond_fence": range(1),
-    "tail_skips_after_state": range(1),
-    "restore_forgets_changes": range(1, 2),
-    "forgetful_members_vote": range(3, 4),
-    "strangers_are_served": range(1),
-}
-"""Seeds that are known to find each mutant quickly. The full search is a long test."""
+SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(1, 2)}
+"""Seeds that are known to find these mutants quickly. The full search is a long test."""
 
 
 @drawn_from(CLUSTER, every=SIMULATED_EVERY)
@@ -70,7 +61,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("name", sampled(SLICE, 4, ci=False))
+@pytest.mark.parametrize("name", SLICE)
 def test_planted_bugs_are_found_at_once(name: str) -> None:
     for seed in SLICE[name]:
         try:
