@@ -190,9 +190,11 @@ endif
 # tests' subprocesses, is checked for leaks in the engine when it exits (set ASAN_LEAKS=0 where ptrace is forbidden).
 # Standard error is not captured, so that reports are visible. ASan does not handle SIGBUS, because the tests cover the
 # engine's own handler. Nor does it intercept `__tls_get_addr`: up to GCC 13 it can misjudge the bounds of thread-local
-# storage there, and the leak check then crashes. This takes about ten minutes on two cores.
+# storage there, and the leak check then crashes.
 ASAN_LEAKS ?= 1
-ASAN_TESTS ?= tests/model tests/crash tests/fuzz $(addprefix tests/unit/,engine mvcc raftstore/test_command.py)
+# The recorded syncs test decisions that Python code makes, with hundreds of processes.
+ASAN_TESTS ?= tests/model tests/crash tests/fuzz $(addprefix tests/unit/,engine mvcc raftstore/test_command.py) \
+  --ignore=tests/crash/syncs/test_syncs.py
 # These tests run without leak detection, because they fork or load grpc, OpenSSL or LevelDB, which leak. The tests that
 # use curl are left out, because they hang when ASan is preloaded.
 ASAN_TESTS_BESIDE ?= tests/redis_gateway tests/shared $(addprefix tests/unit/,compat raftstore multiraft rpc)

@@ -16,6 +16,7 @@ import nokv
 from tests.counts import count
 from tests.crash import full_disk
 from tests.crash.test_file_systems import MIB, mount, system  # noqa: F401
+from tests.sanitizer import without_leaks
 
 pytestmark = pytest.mark.long(ci=True)
 
@@ -58,7 +59,7 @@ def test_nothing_is_lost_and_deleting_leads_out(small_disk, tmp_path, kind):
     folder, environment = small_disk(kind), dict(os.environ)
     if kind == "sparse":
         compiler = ["cc", "-shared", "-fPIC", "-o", tmp_path / "sparse.so", "-xc", "-"]
-        subprocess.run(compiler, input=SPARSE.encode(), check=True)
+        subprocess.run(compiler, input=SPARSE.encode(), env=without_leaks(), check=True)
         environment["LD_PRELOAD"] = f"{environment.get('LD_PRELOAD', '')} {tmp_path}/sparse.so"
     seeds = range(FIRST_SEED + KINDS.index(kind), FIRST_SEED + SEEDS, len(KINDS))
     subprocess.run([sys.executable, full_disk.__file__, folder, *map(str, seeds)], env=environment, check=True)
