@@ -104,7 +104,7 @@ def test_a_close_reports_a_failed_sync_before_its_flush(at: int) -> None:
         db.close()
 
 
-def close_after_a_failed_sync(files: FaultFiles, work: str, refused=None) -> None:
+def close_after_a_failed_sync(files: FaultFiles, work: str, refused=None, close=nokv.DB.close) -> None:
     executor = StepExecutor()
     db = nokv.open("db", files=files, executor=executor, durability="process")
     db.put(b"key", bytes(200_000))
@@ -115,7 +115,7 @@ def close_after_a_failed_sync(files: FaultFiles, work: str, refused=None) -> Non
     if refused is not None:
         with pytest.raises(nokv.ReadOnly):
             refused(db)
-    db.close()
+    close(db)
 
 
 @pytest.mark.parametrize("work", ["sync_interval", "prepare_segment"])
@@ -129,9 +129,10 @@ def test_a_close_does_not_repeat_an_error_that_the_program_has_seen(call) -> Non
     close_after_a_failed_sync(FaultFiles(CrashFiles()), "sync_interval", call)
 
 
-def test_a_close_syncs_the_log_although_a_flush_has_failed() -> None:
+@pytest.mark.parametrize("close", [nokv.DB.close, lambda db: db._parts.exit(db)], ids=["close", "exit"])
+def test_a_close_syncs_the_log_although_a_flush_has_failed(close) -> None:
     disk = CrashFiles()
-    close_after_a_failed_sync(FaultFiles(disk), "flush_soon")
+    close_after_a_failed_sync(FaultFiles(disk), "flush_soon", close=close)
     with open_db(disk.crash_clone("drop", seed=0)) as after:
         assert b"key" in after
 

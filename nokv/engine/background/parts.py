@@ -195,10 +195,12 @@ class Background:
         has_refused = self.access.has_refused or (self.wal.has_refused and self.wal.failure is not None)
         self._finish(store)
         try:
-            if self.access.refusal:  # The log may still be intact.
-                self.writer.sync_interval(store)
+            try:
+                if self.access.refusal:  # The log may still be intact.
+                    self.writer.sync_interval(store)
+            finally:
+                self.wal.close(sync=not self.access.refusal)
             loses_writes = self.wal.failure is not None and self.wal.stats()["unsynced_records"]
-            self.wal.close(sync=not self.access.refusal)
             # No later write can report this failure. A program that has removed the directory misses nothing.
             if loses_writes and not has_refused and self.versions.files.exists(f"{self.access.path}/{WAL_DIRECTORY}"):
                 message = f"{self.access.path}: the last writes may not be on the disk: {self.wal.failure}"
@@ -214,8 +216,8 @@ class Background:
     def exit(self, store: WritableStore) -> None:
         """Leave on disk what a close would leave, and stay open. The threads have been stopped."""
         self._finish(store)
+        self.writer.sync_interval(store)
         if not self.access.refusal:
-            self.writer.sync_interval(store)
             self.wal.record_end()
 
     def _finish(self, store: WritableStore) -> None:
