@@ -39,6 +39,8 @@ from nokv.mvcc.locks import is_outcome, lock_key
 from nokv.mvcc.requests import (
     CheckStatus,
     Records,
+    Step,
+    StepGroup,
     carry_out,
     decode_step,
     encode_answer,
@@ -179,7 +181,7 @@ class World:
                 return kv_pb2.RegionReply(), self.read(live, commands, read_ts, passing)
             live.newest_ts = max(live.newest_ts, live.heard_ts - MILLISECOND, read_ts)
             if is_step(commands):
-                return self.step(live, commands)
+                return kv_pb2.RegionReply(), self.step(live, decode_step(commands, region.start_key, region.end_key))
             writes = unpack_writes(commands)
         except KeyNotInRegion as error:
             raise Again(error) from None
@@ -195,9 +197,10 @@ class World:
             )
         return kv_pb2.RegionReply(commit_ts=live.newest_ts), pack_done(len(writes))
 
-    def step(self, live: LiveRegion, commands: bytes) -> tuple[kv_pb2.RegionReply, bytes]:
+    def step(self, live: LiveRegion, step: Step) -> bytes:
+        if isinstance(step, StepGroup):
+            return pack_results([self.step(live, member) for member in step.members])
         region, records = live.region, Records()
-        step = decode_step(commands, region.start_key, region.end_key)
         answer = carry_out(
             step,
             self.view,
@@ -219,7 +222,7 @@ class World:
         if answer.outcome is Outcome.DONE and step.kind.value in (1, 3):
             live.newest_ts = max(live.newest_ts, answer.ts)
         live.newest_ts = max(live.newest_ts, step.start_ts)
-        return kv_pb2.RegionReply(), encode_answer(answer)
+        return encode_answer(answer)
 
     def read(self, live: LiveRegion, commands: bytes, read_ts: int, passing: Sequence[int]) -> bytes:
         live.newest_ts = max(live.newest_ts, read_ts)
