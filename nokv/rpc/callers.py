@@ -22,7 +22,8 @@ ATTEMPT_S_MAX = 0.8
 CANCELLED_AFTER_S = 0.25
 """An attempt that the caller cancels after this many seconds counts as a timeout of the server."""
 FAIR_SHARE = 0.75
-"""An attempt that the deadline has cut to less than this share of its call says nothing about the server."""
+"""An attempt that the deadline has cut to less than this share of its call says nothing about the server,
+unless its last attempt has timed out too."""
 SILENCE_S = 1.0
 """How long a server is avoided after a timeout.
 
@@ -121,6 +122,7 @@ class Redirector(Generic[S]):
         self._rotation = itertools.chain.from_iterable(itertools.repeat(self.addresses))
         self._silence_s = silence_s
         self._silent: dict[str, float] = {}  # the time until which each address is avoided
+        self._timed_out: set[str] = set()  # the addresses whose last attempt has timed out
         self._leader = ""  # the leader that the servers named last
         self._closed = False
 
@@ -178,6 +180,7 @@ class Redirector(Generic[S]):
                 self._preferred = address
                 self._leader = self._leader or address
                 self._silent.pop(address, None)
+                self._timed_out.discard(address)
                 return answer
             except asyncio.CancelledError:
                 if now() - asked >= CANCELLED_AFTER_S:
@@ -188,7 +191,11 @@ class Redirector(Generic[S]):
                 sent = not rpc_error.unprocessed
                 untrusted = await self.untrusted(address, rpc_error)
                 error = last = untrusted if untrusted is not None else error_from_rpc(rpc_error)
-                had_time = left >= min(ATTEMPT_S_MAX, FAIR_SHARE * timeout_s)
+                had_time = left >= min(ATTEMPT_S_MAX, FAIR_SHARE * timeout_s) or address in self._timed_out
+                if _timed_out_locally(rpc_error):
+                    self._timed_out.add(address)
+                else:
+                    self._timed_out.discard(address)
                 if untrusted is not None or (had_time and _timed_out_locally(rpc_error)):
                     self._silent[address] = now() + self._silence_s
                 refused = refused | {address} if untrusted is not None else set()

@@ -700,7 +700,7 @@ def test_the_core_of_a_cluster_serves(first: int) -> None:
 
 
 @pytest.mark.long(ci=True)
-@pytest.mark.parametrize("seed", [180, 229, 446])
+@pytest.mark.parametrize("seed", [180, 229, 446, 798840002])
 def test_a_seed_that_found_a_fault(seed: int) -> None:
     LivenessSim(seed).run()
 
