@@ -39,22 +39,22 @@ def entries(it: Any) -> Any:
 
 
 class Both(RuleBasedStateMachine):
-    """`self.dbs` are plyvel's and ours; every rule does the same to both."""
+    """`self.dbs` are plyvel's and ours. The rules read and write both, but compact and reopen only ours.
+
+    LevelDB must have no tables to compact in the background. Its thread would need the GIL to call the comparator,
+    and plyvel holds the GIL while `close` waits for that thread.
+    """
 
     @initialize(name=st.sampled_from(sorted(ORDERS)))
     def begin(self, name: str) -> None:
         self.directories = [tempfile.TemporaryDirectory(dir=IN_MEMORY) for _ in range(2)]
         self.compare, self.name = ORDERS[name], name.encode()
         self.stride, order.STRIDE = order.STRIDE, 1 << 5  # labels run out soon
-        self.dbs: list[Any] = []
         self.snapshots: list[list[Any]] = []
-        self.open()
+        self.dbs = [self.open(plyvel, self.directories[0].name), self.open(ours, self.directories[1].name)]
 
-    def open(self) -> None:
-        self.dbs = [
-            module.DB(directory.name, create_if_missing=True, comparator=self.compare, comparator_name=self.name)
-            for module, directory in zip((plyvel, ours), self.directories, strict=True)
-        ]
+    def open(self, module: Any, path: str) -> Any:
+        return module.DB(path, create_if_missing=True, comparator=self.compare, comparator_name=self.name)
 
     def same(self, answers: Any) -> None:
         theirs, mine = answers
@@ -161,15 +161,13 @@ class Both(RuleBasedStateMachine):
 
     @rule(start=st.none() | KEYS, stop=st.none() | KEYS)
     def compact(self, start: bytes | None, stop: bytes | None) -> None:
-        for db in self.dbs:
-            db.compact_range(start=start, stop=stop)
+        self.dbs[1].compact_range(start=start, stop=stop)
 
     @rule()
     def reopen(self) -> None:
         self.snapshots.clear()
-        for db in self.dbs:
-            db.close()
-        self.open()
+        self.dbs[1].close()
+        self.dbs[1] = self.open(ours, self.directories[1].name)
 
     @invariant()
     def agree(self) -> None:
