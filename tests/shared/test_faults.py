@@ -157,6 +157,22 @@ def test_a_failed_sync_is_reported_once_to_each_member_that_has_written(join, mo
         db.close()
 
 
+@pytest.mark.parametrize("later", [None, ("put", b"", b""), ("delete", b"key"), ("delete_range", b"a", b"z")])
+def test_a_failed_sync_is_not_reported_to_a_member_that_has_synced_all_its_writes(join, monkeypatch, later):
+    fails, syncs, always_syncs = (join(durability=durability) for durability in ("process", "process", "sync"))
+    for db in (always_syncs, syncs):
+        db.put(b"key", b"value")
+    syncs.sync()
+    if later:
+        getattr(syncs, later[0])(*later[1:])
+    with monkeypatch.context() as patch, pytest.raises(nokv.ReadOnly):
+        patch.setattr(MappedLogFile, "sync", lambda *_: os.fsync(1 << 20))
+        fails.put(b"key", b"other", sync=True)
+    always_syncs.close()
+    with pytest.raises(nokv.ReadOnly, match="may not be on the disk") if later else contextlib.nullcontext():
+        syncs.close()
+
+
 def test_a_member_takes_over_after_the_next_write(start, join):
     holder, db = start(), join()
     holder.run("db.put(b'a', b'1')")

@@ -108,6 +108,7 @@ class SharedDB(SharedCore, DB):
         self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
         self._start_at = 0.0  # no helper is started for syncs before this time
         self._synced_end = NO_END  # how far this process has synced the log by itself
+        self._synced_writes = 0  # how many writes this handle had made before its last successful sync
         self._reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
         self._state = 0
         _shared_databases.add(self)
@@ -377,7 +378,15 @@ class SharedDB(SharedCore, DB):
                 self._mark(epoch, TYPE_SYNCED, struct.pack("<QQ", writer.number, end))
         return not page[Word.FAILED]
 
+    def _count_writes(self) -> int:
+        return self._puts + self._deletes + self._range_deletes
+
     def _sync_log(self) -> None:
+        writes = self._count_writes()  # first, because another thread may write during the sync
+        self._sync_or_ask_holder()
+        self._synced_writes = writes
+
+    def _sync_or_ask_holder(self) -> None:
         member, page = self._membership()
         if page[Word.CLOSED] == page[Word.EPOCH] and not page[Word.FAILED]:
             if not page[Word.EPOCH]:  # a page that has been lost reads as zeros
@@ -607,11 +616,12 @@ class SharedDB(SharedCore, DB):
             _shared_databases.discard(self)
 
     def _report_failure(self) -> None:
-        """Raise ReadOnly if the log has failed after a write of this handle, and no other call has said so."""
+        """Raise ReadOnly if the log has failed before this handle synced its writes, and no call has said so."""
         member, page = self._member, self._page
         if self.closed or member is None or page is None or not page[Word.FAILED] or page[Word.RETIRED]:
             return
-        if self._dirty and not self._access.has_refused and not member.folder.is_removed:
+        may_lose_writes = self._dirty and self._synced_writes != self._count_writes()
+        if may_lose_writes and not self._access.has_refused and not member.folder.is_removed:
             self._note_refusal()
             cause, hint = "a write or a sync failed", "check the disk, close it in all processes and reopen"
             raise ReadOnly(f"{self.path}: the last writes may not be on the disk: {cause}", cause=cause, hint=hint)
