@@ -282,6 +282,10 @@ class DB(Core, DirectoryMapping):
         """Return True if writes are about to wait for a flush or a compaction. An event loop should hold them back."""
         return self._background is not None and not self._state and self._background.writer.nears_stall(self)
 
+    def _set_table_format(self, version: int | None) -> None:
+        """Write tables of this version from now on, or with None those of the configured one."""
+        self._writable().versions.set_table_format(version)
+
     def _enable_table_format(self) -> None:
         """Do nothing, because every directory writes the newest table format. This name was released."""
 

@@ -128,6 +128,8 @@ class RegionStore(StoreContext):
                 self.replicas.open_peer(region)
             else:
                 self.waiting.append(region)
+        if self.waiting and not self.meta.format_v3():
+            self.db._set_table_format(2)  # Every release reads it, so a flush does not rule out the way back.
         self.catching_up.add(self.hosted())
         if trusted:
             self.children.clear_gaps()

@@ -90,7 +90,7 @@ class VersionSet:
         self.options = options or LsmOptions()
         self.read_only = read_only
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
-        self.table_format = self.options.table_format or FORMAT_VERSION  # of flushes and compactions
+        self.set_table_format(None)
         self.values = ValueFiles(path, files, self.options, self.cache)
         self._runner: CompactionRunner | None = None
         self.current = Version([[] for _ in range(self.options.levels_max)])
@@ -124,6 +124,10 @@ class VersionSet:
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
         self.lock = lock if lock is not None else interrupt_safe(threading.RLock())
         self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
+
+    def set_table_format(self, version: int | None) -> None:
+        """Choose the format that flushes and compactions write from now on. None stands for the configured one."""
+        self.table_format: int = version or self.options.table_format or FORMAT_VERSION
 
     @property
     def runner(self) -> CompactionRunner:

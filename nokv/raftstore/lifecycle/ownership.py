@@ -115,6 +115,7 @@ class StoreIdClaim:
         store.meta.save_identity(self.identity)
         if not store.meta.format_v3():
             store.meta.save_format_v3()
+            store.db._set_table_format(None)
         if record.v4 and not store.meta.format_v4():
             store.meta.save_format_v4()
         self.done = self.allowed = True

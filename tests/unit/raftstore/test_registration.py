@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from nokv.engine.directory.mode import read_mode
+from nokv.engine.tools.inspect import table_properties
 from nokv.env.files import OsFiles
 from nokv.errors import MemberRefused
 from nokv.pb import admin_pb2
+from nokv.raftstore.lifecycle import registration
 from nokv.raftstore.localmeta import LocalMeta
 from tests.unit.raftstore.test_node import Cluster, MemoryControl, node, seed
 
@@ -145,3 +148,33 @@ async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_
         assert await cluster.clients[1].get(1, [b"k"]) == [b"old"] and store.meta.format_v3()
     finally:
         await cluster.close()
+
+
+@pytest.mark.parametrize("is_refused", [True, False])
+async def test_the_earlier_release_can_read_the_tables_until_the_format_is_on(tmp_path, monkeypatch, is_refused):
+    cluster, workdir = Cluster(tmp_path), tmp_path / "store-1"
+    cluster.control = truth = MemoryControl()
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)
+        seed(workdir, {b"k": b"old"})
+    before = set(workdir.glob("*.sst"))
+
+    def newest_format():
+        tables = set(workdir.glob("*.sst")) - before
+        return max(table_properties(OsFiles(), str(path))["format_version"] for path in tables)
+
+    truth.formats = {"switches_formats": not is_refused}
+    monkeypatch.setattr(registration, "FIRST_WAIT_S", 30 if is_refused else 0)
+    early = node(workdir, 1, truth)
+    early.config.coordinators = ["127.0.0.1:1"]  # A start records them, so the stop has something to flush.
+    with pytest.raises(MemberRefused) if is_refused else nullcontext():
+        await early.start()
+    await early.stop()
+    assert newest_format() <= 2
+    truth.formats = {"v3": True}
+    try:
+        await cluster.start(1)
+        await cluster.leads(1)
+    finally:
+        await cluster.close()
+    assert newest_format() == 4
