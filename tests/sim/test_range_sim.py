@@ -7,6 +7,7 @@ import pytest
 from tests.counts import sampled
 from tests.sim.cluster.ranges import RANGE_MUTANTS, RangeSim
 from tests.sim.control.mutants import planted
+from tests.sim.seeds import run_seed
 from tests.sim.values import Violation
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import CLUSTER, SIMULATED_EVERY
@@ -30,3 +31,9 @@ def test_planted_bugs_are_found(name: str) -> None:
     with planted(name, RANGE_MUTANTS), pytest.raises(Violation):
         for seed in range(SEEDS):
             RangeSim(seed).run()
+
+
+@pytest.mark.long(ci=False)
+def test_contending_range_deletes_recover_once_their_locks_stop_expiring() -> None:
+    outcome = run_seed("ranges", 798840044, "", False)
+    assert outcome.report is not None, outcome.violation or outcome.error

@@ -26,6 +26,7 @@ from functools import partial
 from typing import Any
 
 import nokv
+from nokv.client.txn.commit import TTL_MS
 from nokv.coordinator.server import CoordinatorConfig
 from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import NoKVError
@@ -48,6 +49,7 @@ from tests.sim.control.node import CoordinatorProcess, Process, RootProcess
 from tests.sim.control.transport import Links, RpcNetwork, WorldScheduler
 from tests.sim.control.world import watched_log
 from tests.sim.values import Violation
+from tests.support.knobs import knobs
 
 __all__ = ["ClusterReport", "ClusterSim"]
 
@@ -58,6 +60,7 @@ EVENTS_MAX = 30_000
 PREPARE_S = 30.0
 SERVICE_S = 20.0
 """A lease of the coordinators, some election timeouts, and the pauses of those who try again."""
+USUAL_LOCKS = {"client.txn.commit.TTL_MS": TTL_MS}
 LAST_S = 20.0
 LATE_S = 4.0
 """A message that is in flight arrives within this time, or never."""
@@ -258,7 +261,7 @@ class ClusterSim:
         self.until(self.seconds, lambda: self.loop.events > events_max)
         self.faults.heal()
         healed_at = self.told.healed_ns = self.loop.now_ns
-        if not self.until(SERVICE_S, lambda: self._served(healed_at), every_s=LOOK_S):
+        if not self._serves_in_time(healed_at):
             raise Violation(f"not everything is served {SERVICE_S:g} s after healing: {self.picture(healed_at)}")
         served_after = self.loop.now_ns - healed_at
         for client in list(self.clients):
@@ -266,6 +269,21 @@ class ClusterSim:
         self.operator_life.kill()
         self._settle()
         return self._report(served_after)
+
+    def _serves_in_time(self, healed_at: int) -> bool:
+        """Run until everything is served, for at most SERVICE_S.
+
+        A knob can let locks expire before their heartbeats arrive, and contending transactions then keep rolling each
+        other back. So locks have their usual time to live in the second half.
+        """
+
+        def serves() -> bool:
+            return self.until(SERVICE_S / 2, lambda: self._served(healed_at), every_s=LOOK_S)
+
+        if serves():
+            return True
+        with knobs(USUAL_LOCKS):
+            return serves()
 
     def _found(self) -> None:
         """Create the first store by promoting an embedded directory."""
