@@ -287,7 +287,7 @@ class DB(Core, DirectoryMapping):
         self._writable().versions.set_table_format(version)
 
     def _enable_table_format(self) -> None:
-        """Do nothing, because every directory writes the newest table format. This name was released."""
+        """Do nothing, because the newest table format is the default. This name was released."""
 
     def _call_after_flush(self, callback: Callable[[], None]) -> None:
         """Register `callback()` to run on the thread that finishes a flush, after its manifest edit is durable."""

@@ -166,7 +166,7 @@ def test_a_failed_sync_is_not_reported_to_a_member_that_has_synced_all_its_write
     if later:
         getattr(syncs, later[0])(*later[1:])
     with monkeypatch.context() as patch, pytest.raises(nokv.ReadOnly):
-        patch.setattr(MappedLogFile, "sync", lambda *_: os.fsync(1 << 20))
+        patch.setattr(MappedLogFile, "sync", lambda *_: os.fsync(1 << 20))  # This fails with a real OSError.
         fails.put(b"key", b"other", sync=True)
     always_syncs.close()
     with pytest.raises(nokv.ReadOnly, match="may not be on the disk") if later else contextlib.nullcontext():

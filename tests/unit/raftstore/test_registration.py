@@ -154,7 +154,7 @@ async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_
 async def test_the_earlier_release_can_read_the_tables_until_the_format_is_on(tmp_path, monkeypatch, is_refused):
     cluster, workdir = Cluster(tmp_path), tmp_path / "store-1"
     cluster.control = truth = MemoryControl()
-    with monkeypatch.context() as earlier_release:
+    with monkeypatch.context() as earlier_release:  # Its promotion did not record the format.
         earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)
         seed(workdir, {b"k": b"old"})
     before = set(workdir.glob("*.sst"))
@@ -164,6 +164,7 @@ async def test_the_earlier_release_can_read_the_tables_until_the_format_is_on(tm
         return max(table_properties(OsFiles(), str(path))["format_version"] for path in tables)
 
     truth.formats = {"switches_formats": not is_refused}
+    # A start must wait for its refusal, but need not wait for a format that stays off.
     monkeypatch.setattr(registration, "FIRST_WAIT_S", 30 if is_refused else 0)
     early = node(workdir, 1, truth)
     early.config.coordinators = ["127.0.0.1:1"]  # A start records them, so the stop has something to flush.
