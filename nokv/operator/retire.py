@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from nokv.control import STORE_SILENT_MS
 from nokv.errors import PreconditionFailed
 from nokv.metaroot.events import StoreLeft
 from nokv.operator.repair import default_replicas
 from nokv.operator.reports import Drain
 from nokv.operator.witness import ClusterState, Witness
+from nokv.pb.coordinator_pb2 import StoreView
 from nokv.region import Region
 
 __all__ = ["drain_store", "retire_store", "retire_unless_back"]
@@ -57,36 +59,51 @@ def _drain_obstacle(state: ClusterState, store_id: int) -> str:
 
 async def retire_store(witness: Witness, store_id: int, *, dry_run: bool = False) -> None:
     """Remove the store permanently; its id is never reused. Raises PreconditionFailed if it runs or has replicas."""
+    state, runs = await _wait_until_empty(witness, store_id)
+    if runs:
+        address = state.store(store_id).store.address
+        raise PreconditionFailed(f"store {store_id} runs at {address}", hint="stop it, then run this again")
+    if not dry_run:
+        await _publish_removal(witness, state, store_id)
+
+
+async def retire_unless_back(witness: Witness, store_id: int) -> bool:
+    """Remove a store whose replicas were rebuilt. Return False if it has come back meanwhile, and so stays."""
+    state, runs = await _wait_until_empty(witness, store_id)
+    if not runs:
+        await _publish_removal(witness, state, store_id)
+    return not runs
+
+
+async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterState, bool]:
+    """Return a state in which the store has no replica, and whether the store runs. Raises PreconditionFailed."""
     deadline = witness.monotonic() + PUBLISHED_WITHIN_S
-    runs = await witness.runs(await witness.state(), store_id)
+    first = await witness.state()
+    runs = await witness.runs(first, store_id)
     state = await witness.state()
     while _regions_on(state, store_id) and witness.monotonic() < deadline:
         await witness.pause()
         state = await witness.state()
+    runs = runs or _has_returned(first.store(store_id), state.store(store_id))
     for region in _regions_on(state, store_id):
         peer = next(peer for peer in region.peers if peer.store_id == store_id)
         raise PreconditionFailed(
             f"store {store_id} has peer {peer.peer_id} of region {region.region_id}",
             hint=f"nokv store {'drain' if runs and state.status.replicas else 'replace'} {store_id}",
         )
-    if runs:
-        address = state.store(store_id).store.address
-        raise PreconditionFailed(f"store {store_id} runs at {address}", hint="stop it, then run this again")
-    if not dry_run:
-        with witness.connections.coordinator(state.holder) as coordinator:
-            await coordinator.publish(StoreLeft(store_id))
+    return state, runs
 
 
-async def retire_unless_back(witness: Witness, store_id: int) -> bool:
-    """Remove a store whose replicas were rebuilt. Return False if it has come back meanwhile, and so stays."""
-    try:
-        await retire_store(witness, store_id)
-    except PreconditionFailed:
-        state = await witness.state()
-        if _regions_on(state, store_id) or not await witness.runs(state, store_id):
-            raise
-        return False
-    return True
+def _has_returned(then: StoreView, now: StoreView) -> bool:
+    """Return True if the store has started between the two views, or sends heartbeats again."""
+    has_started = now.incarnation > then.incarnation
+    has_new_heartbeat = now.last_heartbeat_ms > then.last_heartbeat_ms
+    return has_started or (has_new_heartbeat and now.silent_ms < STORE_SILENT_MS)
+
+
+async def _publish_removal(witness: Witness, state: ClusterState, store_id: int) -> None:
+    with witness.connections.coordinator(state.holder) as coordinator:
+        await coordinator.publish(StoreLeft(store_id))
 
 
 def _regions_on(state: ClusterState, store_id: int) -> list[Region]:

@@ -7,8 +7,11 @@ from functools import partial
 
 import pytest
 
-from nokv.operator.retire import drain_store
+from nokv.errors import PreconditionFailed
+from nokv.operator.retire import drain_store, retire_store, retire_unless_back
+from nokv.operator.witness import Witness
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
+from tests.sim.cluster.world import OPERATOR
 from tests.sim.seeds import first_found
 from tests.sim.test_outages import restart
 from tests.sim.values import Violation
@@ -68,6 +71,48 @@ def test_a_drain_outlives_its_store_and_its_coordinator() -> None:
 
     with sim.founded():
         sim.finish("the drain", script(), 120)
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("absence", ["stopped", "cut_off"])
+@pytest.mark.parametrize("command", ["remove", "replace"])
+def test_a_store_that_returns_during_its_removal_stays(command: str, absence: str) -> None:
+    sim = RepairSim(0)
+    spare = sim.stores[4]
+
+    class Overtaken(Witness):
+        """Lets the store return as soon as the command has found it silent."""
+
+        async def runs(self, state, store_id):
+            assert not await super().runs(state, store_id)
+            sim.links.blocked.clear()
+            spare.start()
+            while (await self.state()).store(store_id).silent_ms > 1000:
+                await self.pause()
+            return False
+
+    async def script() -> None:
+        await asyncio.sleep(2)
+        if absence == "stopped":
+            spare.kill()
+        else:
+            sim.links.blocked.update((spare.node_id, other) for other in [OPERATOR, *sim.processes])
+        await asyncio.sleep(1)
+        witness = Overtaken(sim._witness().connections, sim.coordinator_addresses, asyncio.sleep, sim.loop.time)
+        if command == "remove":
+            with pytest.raises(PreconditionFailed, match=f"store {spare.node_id} runs"):
+                await retire_store(witness, spare.node_id)
+        else:
+            assert not await retire_unless_back(witness, spare.node_id)
+        await asyncio.sleep(2)
+        assert spare.serves
+
+        spare.kill()
+        await retire_store(sim._witness(), spare.node_id)
+        assert (await witness.state()).store(spare.node_id).liveness == "tombstone"
+
+    with sim.founded():
+        sim.finish("the removal", script(), 60)
 
 
 @pytest.mark.long(ci=True)

@@ -185,7 +185,7 @@ class RepairSim(ClusterSim):
             "replicate": self._replicate,
             "drain": partial(drain_store, self._witness(), draw.choice(self.leaving).node_id),
             "undo": partial(drain_store, self._witness(), draw.choice(self.leaving).node_id, undo=True),
-            "remove": partial(retire_store, self._witness(), draw.choice(self.stores).node_id),
+            "remove": partial(self._remove, draw.choice(self.stores)),
         }
         name = draw.choice([*commands, "recover", "replace"])
         hidden = [store.node_id for store in draw.sample(self._survivors(), draw.choice((0, 1, 3)))]
@@ -238,6 +238,12 @@ class RepairSim(ClusterSim):
             await retire_unless_back(witness, store.node_id)
         self._note("replaced", store.name)
         self.emptied.append(store)
+
+    async def _remove(self, store: StoreProcess) -> None:
+        # No command can tell a stopped store from one that is starting and has not reached a coordinator yet.
+        while store.up and store.starting:
+            await asyncio.sleep(0.001)
+        await retire_store(self._witness(), store.node_id)
 
     async def _replicate(self) -> None:
         await Repair(self._witness(), Goal(), WAIT_S, self.history.append).run()
