@@ -15,7 +15,7 @@ from nokv._ext.cluster.sweep import sweep
 from nokv.keyspace import AREA_END, PLAIN, RESERVED, Keyspace, disjoint, in_area, own_ranges
 from nokv.mvcc import MVCC_FAMILIES, MvccReader
 from nokv.mvcc.counting import present_version
-from nokv.mvcc.ranges import RangeKind, RangeRecord, encode_range
+from nokv.mvcc.ranges import RangeDeletes, RangeKind, RangeRecord, encode_range
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.kv import scans
 from tests.support.knobs import drawn_from
@@ -122,3 +122,18 @@ def in_steps(view: RegionView, low: bytes, high: bytes, limit: int, flags: int, 
                 low, high = (low, pairs[-1][0]) if flags & scans.REVERSE else (pairs[-1][0] + b"\0", high)
                 more = bool(high) or not flags & scans.REVERSE
     return found
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_tombstones_may_arrive_in_any_order_between_reads(seed: int) -> None:
+    rng, keys = random.Random(seed), [b"%d" % digit for digit in range(10)]
+    deletes, tombstones = RangeDeletes(), []
+    for commit_ts in rng.sample(range(2, 26, 2), 12):
+        low, high = sorted(rng.sample(keys, 2))
+        tombstone = RangeRecord(RangeKind.TOMBSTONE, low, high, commit_ts - 1, commit_ts)
+        tombstones.append(tombstone)
+        deletes.apply(tombstone.key, encode_range(tombstone))
+        for ts in (commit_ts - 1, commit_ts, 100):
+            for key in keys:
+                covering = [one.commit_ts for one in tombstones if one.low <= key < one.high and one.commit_ts <= ts]
+                assert deletes.floor(key, ts) == max(covering, default=0)
