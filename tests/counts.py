@@ -29,6 +29,11 @@ def sampled(cases: Iterable[object], every: int, *, ci: bool = True) -> list[obj
     return [case if number % every == 0 else pytest.param(case, marks=long) for number, case in enumerate(cases)]
 
 
+def rest_at_night(cases: Iterable[object], in_gate: int) -> list[object]:
+    """Return parameters of a long test, of which the gate runs the first `in_gate`. The others run at night."""
+    return [pytest.param(case, marks=pytest.mark.long(ci=number < in_gate)) for number, case in enumerate(cases)]
+
+
 def leave_unsampled_cases_to_the_gate(items: list[pytest.Item]) -> None:
     """Apply `@pytest.mark.sample(count)`, which is like `sampled` for all parameters of a test and of its fixtures.
 

@@ -10,6 +10,7 @@ import pytest
 
 from nokv.client.cluster import ClusterBackend
 from nokv.mvcc import steps
+from tests.counts import rest_at_night
 from tests.sim.__main__ import main
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.world import ClusterSim
@@ -41,8 +42,7 @@ def test_seeds(seed: int) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.long(ci=True)
-@pytest.mark.parametrize("first", range(0, CI_SEEDS, 10))
+@pytest.mark.parametrize("first", rest_at_night(range(0, CI_SEEDS, 10), in_gate=5))
 def test_more_seeds(first: int) -> None:
     for seed in range(first, first + 10):
         if seed not in SHORT_SEEDS:

@@ -16,6 +16,7 @@ from nokv.raft import Message, MessageType
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.faults import FaultFiles
 from nokv.testing.network import SimNetwork
+from tests.counts import rest_at_night
 from tests.sim import etcd_liveness
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
@@ -690,9 +691,8 @@ def test_distant_members_form_a_cluster(tick_s: float, one_way_s: float) -> None
 
 
 # -- the liveness modes -----------------------------------------------------------------------------------------------
-@pytest.mark.long(ci=True)
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("first", range(0, 40, 10))
+@pytest.mark.parametrize("first", rest_at_night(range(0, 40, 10), in_gate=2))
 def test_the_core_of_a_cluster_serves(first: int) -> None:
     for seed in range(first, first + 10):
         print(f"replay: python -m tests.sim liveness --seeds {seed}")
