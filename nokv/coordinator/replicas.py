@@ -333,8 +333,6 @@ class ReplicaPlanner:
         plan = truth.pending.get(region.region_id) or truth.pending_ranges.get(region.region_id)
         if plan is None:
             return store_id
-        if getattr(plan, "merge", False):
-            return 0
         # The leader that made the plan may have died. The current leader cancels the plan when it is asked for another
         # change.
         since = self._since(-region.region_id, plan.transition_id, now_ns)

@@ -10,6 +10,7 @@ import pytest
 from nokv.errors import PreconditionFailed
 from nokv.operator.retire import drain_store, retire_store, retire_unless_back
 from nokv.operator.witness import Witness
+from nokv.raftstore.merge.plan import MergePlan
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.world import OPERATOR
 from tests.sim.seeds import first_found
@@ -22,6 +23,7 @@ FOUND_BY = {
     581: "a learner of a split that the recovery had undone kept the recovered region off its store",
     777: "the same for a voter",
     865: "a removed replica asked only its former fellow members, and none of them had the region any more",
+    798840139: "the plan of a merge outlived its leader, and kept both regions from being repaired",
 }
 FOUND_AS = {
     "unreachable_means_lost": "which has a majority",
@@ -113,6 +115,32 @@ def test_a_store_that_returns_during_its_removal_stays(command: str, absence: st
 
     with sim.founded():
         sim.finish("the removal", script(), 60)
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("command", ["replace", "drain"])
+def test_the_abandoned_plan_of_a_merge_does_not_keep_replicas_on_a_store(command: str) -> None:
+    sim = RepairSim(0)
+    leaving = sim.stores[1]
+
+    async def script() -> None:
+        await sim._client().put_many(dict.fromkeys(sorted(sim.everywhere), b"paid"))
+        plan = MergePlan(*sim._regions()[:2])
+        with sim._witness().connections.coordinator(sim.coordinator_addresses[0]) as coordinator:
+            await coordinator.publish(plan.planned(plan.target))
+        if command == "replace":
+            leaving.kill()
+            await sim._replace(leaving)
+        else:
+            await drain_store(sim._witness(), leaving.node_id)
+        while any(region.peer_on(leaving.node_id) for region in sim._regions()):
+            await asyncio.sleep(1)
+        assert not sim.checker.state.pending_ranges
+        assert all(len(region.voter_stores()) == 3 for region in sim._regions())
+        await sim._check_writes()
+
+    with sim.founded():
+        sim.finish("the repair", script(), 60)
 
 
 @pytest.mark.long(ci=True)
