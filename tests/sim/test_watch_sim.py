@@ -21,6 +21,11 @@ def test_the_first_seeds(seed):
     play(seed)
 
 
+@pytest.mark.long(ci=True)
+def test_a_seed_in_which_a_clock_jumps_ahead_of_a_slow_watcher():
+    play(798840197)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", WATCH_MUTANTS)
 def test_planted_bugs_are_found(mutant):

@@ -4,7 +4,8 @@
 - The replay of the changes up to the timestamp of any snapshot equals that snapshot.
 - Watchers that are closed and resumed, at once or after long pauses, get the same changes as one that stays open.
   Regions split, merge and move meanwhile, and old versions are swept as soon as the safe point allows.
-- A watcher gets FellBehind only if its position was not renewed for the time of the retention.
+- A watcher gets FellBehind only if its position was not renewed for the time of the retention, or if it lags by more
+  than three retentions. Lag is measured in timestamps, so a clock that jumps forward adds to it.
 - A cluster that is restored from a snapshot refuses every position of the first one.
 """
 
@@ -42,6 +43,8 @@ __all__ = ["WATCH_MUTANTS", "WatchSim", "replayed", "run_watch"]
 RETENTION_S = 9
 PROMISED_S = RETENTION_S * (1 - 2 * DRIFT) - RENEW_S
 """Clocks drift, and a new coordinator may only know of the renewal before the last."""
+LAG_S_MAX = 3 * RETENTION_S
+"""The renewal of a position that lags by more than this promises nothing."""
 READ_HOLD_MS = 2_000
 """Other holds end after this time, so that the watchers decide the safe point."""
 LONG_AFTER_S = RETENTION_S + 5
@@ -155,9 +158,12 @@ class Follower:
         self._db = connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())
         renew = self._db.backend.renew_watch
 
-        async def noted_renewal(*arguments):
+        async def noted_renewal(position, *arguments):
             asked_ns = sim.loop.now_ns
-            await renew(*arguments)
+            await renew(position, *arguments)
+            newest_ts = max((one.node._tso.last for one in sim.coordinators if one.node is not None), default=0)
+            if physical_ms(newest_ts) - physical_ms(position) > LAG_S_MAX * 1000:
+                return
             if sim.loop.now_ns < self._kept_until_ns:  # what was lost before does not come back
                 self._kept_until_ns = asked_ns + PROMISED_S * NS
 
