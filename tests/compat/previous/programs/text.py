@@ -23,7 +23,8 @@ SOURCES = [
 def passages(source, count, lines_max):
     """Return passages from one of the files of a source."""
     folder, pattern = source
-    lines = rng.choice(sorted(folder.glob(pattern))).read_text("utf-8", "replace").splitlines()
+    files = [file for file in sorted(folder.glob(pattern)) if file.stat().st_size]
+    lines = rng.choice(files).read_text("utf-8", "replace").splitlines()
     starts = rng.choices(range(len(lines)), k=count)
     return ["\n".join(lines[start : start + rng.randint(1, lines_max)]) for start in starts]
 
