@@ -91,6 +91,7 @@ class GroupLog(LiveLog):
         "_newest_mark",
         "_whole",
         "group_id",
+        "is_partly_rewritten",
         "snapshot_source",
     )
 
@@ -102,6 +103,8 @@ class GroupLog(LiveLog):
 
         If it is None, the snapshot is the position at which the log starts, without data.
         """
+        self.is_partly_rewritten = False
+        """True if recovery has found a checkpoint that only some of the live entries follow."""
         self._hard_state = HardState()
         self._conf_state = ConfState()
         # These are False only during recovery. If a group's oldest records were in freed segments, the remaining ones
@@ -223,6 +226,10 @@ class GroupLog(LiveLog):
             self._replay_partial_mark(metadata)
         elif metadata is not None:
             self.set_mark(op, metadata)
+        if op == OP_CHECKPOINT:
+            self.is_partly_rewritten = bool(self._entries)
+        elif entries and entries[-1].index == self.last_index():
+            self.is_partly_rewritten = False
         if state is not None:
             if state.term < self._hard_state.term:
                 self.damage(f"the term goes back from {self._hard_state.term} to {state.term}")
@@ -424,6 +431,9 @@ class RaftLog:
             log._replay(position.segment, record_type, payload)
         for group in log._groups.values():
             group.check_recovered()
+            if group.is_partly_rewritten and group.damaged is None:
+                # Once older segments are freed, recovery takes a checkpoint and its entries for the whole log.
+                log._rewrite(group)
         log.maintain()
         return log
 
@@ -579,6 +589,7 @@ class RaftLog:
         positions = self._wal.append_many(records)
         self.records += len(records)
         self.rewrites += 1
+        group.is_partly_rewritten = False
         self.rewritten_bytes += sum(len(payload) for _, payload in records)
         group.mark_at(positions[0].segment)
         group.state_at(positions[0].segment)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 
 import pytest
@@ -10,10 +11,11 @@ from nokv._ext.cluster.raftcodec import OP_COMPACTED, OP_RESET
 from nokv.engine.wal.log import Wal
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
-from nokv.errors import Corruption, InvariantError, UsageError
+from nokv.errors import Corruption, InvariantError, ReadOnly, UsageError
 from nokv.multiraft.raftlog import GroupLog, RaftLog
 from nokv.multiraft.wire import CODEC
 from nokv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMetadata
+from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles
 
 BIG = 1 << 30
@@ -312,3 +314,20 @@ def test_no_save_rewrites_more_than_a_step_if_the_owner_truncates_stale_logs(dis
     assert [log.group(group_id).first_index() for group_id in (3, 4, 5)] == [1, 1, 1]
     expected = [(group_id, image(log.group(group_id))) for group_id in log.group_ids()]
     check(disk.reopen(), *expected)
+
+
+@pytest.mark.parametrize("commit", [0, 20])
+@pytest.mark.parametrize("failing_segment", range(1, 9))
+def test_a_full_disk_during_a_rewrite_loses_nothing_at_later_starts(failing_segment: int, commit: int) -> None:
+    """The idle group's entries need a segment of their own, so its checkpoint fits on the disk and they do not."""
+    files = FaultFiles(CrashFiles())
+    disk = Disk(files, "wal", 4096)
+    disk.log.save([(2, HardState(1, 1, commit), entries(1, 20, 1, 300), None)], sync=True)
+    expected = image(disk.log.group(2))
+    files.fail("open_log", at=failing_segment, error=errno.ENOSPC)
+    with pytest.raises((OSError, ReadOnly)):
+        for index in range(1, 100):
+            disk.log.save([(1, HardState(1, 1, index), entries(index, index, 1, 1000), None)], sync=True)
+            disk.log.group(1).compact(index)
+    for _ in range(3):
+        assert image(disk.reopen().group(2)) == expected

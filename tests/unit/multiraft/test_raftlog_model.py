@@ -8,10 +8,12 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
+from nokv._ext.cluster.raftcodec import OP_CHECKPOINT
 from nokv.engine.wal.log import Wal
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
 from nokv.multiraft.raftlog import RaftLog
+from nokv.multiraft.wire import CODEC
 from nokv.raft.types import ConfState, Entry, HardState, SnapshotMetadata
 from nokv.testing.files import CrashFiles
 from tests.counts import count, sampled
@@ -135,6 +137,17 @@ class Driver:
         self.open()
         self.done(True)
 
+    def die_in_a_rewrite(self) -> None:
+        """Stop after some of the records that copy a group to the end of the log, as on a full disk."""
+        if not self.now:
+            return
+        group_id = self.rng.choice(sorted(self.now))
+        metadata, state, entries = self.log.group(group_id).live()
+        self.wal.append(*CODEC.encode_mark(OP_CHECKPOINT, group_id, metadata, state))
+        for record in CODEC.encode_entries(group_id, None, entries[: self.rng.randint(0, len(entries))]):
+            self.wal.append(*record)
+        self.reopen()
+
     def lose_power(self) -> None:
         self.files = self.files.crash_clone(self.rng.choice(("drop", "keep", "random", "torn")))
         self.open()
@@ -152,6 +165,7 @@ class Driver:
 
     def run(self, steps: int) -> None:
         verbs = [self.save] * 20 + [self.compact] * 4 + [self.snapshot, self.remove, self.reopen, self.lose_power]
+        verbs += [self.die_in_a_rewrite] * 2
         for _ in range(steps):
             self.rng.choice(verbs)()
 
