@@ -94,19 +94,19 @@ def test_a_store_that_returns_during_its_removal_stays(command: str, absence: st
             return False
 
     async def script() -> None:
-        await asyncio.sleep(2)
+        await asyncio.sleep(2)  # In this virtual time, the store sends its first heartbeats.
         if absence == "stopped":
             spare.kill()
         else:
             sim.links.blocked.update((spare.node_id, other) for other in [OPERATOR, *sim.processes])
-        await asyncio.sleep(1)
+        await asyncio.sleep(1)  # The messages that were under way arrive.
         witness = Overtaken(sim._witness().connections, sim.coordinator_addresses, asyncio.sleep, sim.loop.time)
         if command == "remove":
             with pytest.raises(PreconditionFailed, match=f"store {spare.node_id} runs"):
                 await retire_store(witness, spare.node_id)
         else:
             assert not await retire_unless_back(witness, spare.node_id)
-        await asyncio.sleep(2)
+        await asyncio.sleep(2)  # A removed store would stop at its next heartbeat.
         assert spare.serves
 
         spare.kill()
@@ -134,7 +134,7 @@ def test_the_abandoned_plan_of_a_merge_does_not_keep_replicas_on_a_store(command
         else:
             await drain_store(sim._witness(), leaving.node_id)
         while any(region.peer_on(leaving.node_id) for region in sim._regions()):
-            await asyncio.sleep(1)
+            await asyncio.sleep(1)  # This polls in virtual time, up to the limit of `finish`.
         assert not sim.checker.state.pending_ranges
         assert all(len(region.voter_stores()) == 3 for region in sim._regions())
         await sim._check_writes()

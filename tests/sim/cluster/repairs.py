@@ -242,7 +242,7 @@ class RepairSim(ClusterSim):
     async def _remove(self, store: StoreProcess) -> None:
         # No command can tell a stopped store from one that is starting and has not reached a coordinator yet.
         while store.up and store.starting:
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(0.001)  # This polls in virtual time, up to the command's timeout.
         await retire_store(self._witness(), store.node_id)
 
     async def _replicate(self) -> None:
