@@ -128,7 +128,7 @@ def _parts(value: Any, family: str, use: Use) -> Parts:
 
 def _record_parts(value: Any, use: Use) -> Parts:
     """Return the JSON of a struct or a model, and the state beyond it that matters for `use`."""
-    from nokv.cache.beyond_json import argument_parts, supplement
+    from nokv.cache.record_state import argument_parts, supplement
 
     kind = type(value)
     try:
@@ -191,7 +191,7 @@ def _instance(family: str, kind: Any, parts: Parts) -> Any:
         if parts[0] == list(kind._fields) and len(parts[0]) == len(parts[1]):
             return tuple.__new__(kind, parts[1])
     elif family in _RECORDS:
-        from nokv.cache.beyond_json import with_supplement
+        from nokv.cache.record_state import with_supplement
 
         with contextlib.suppress(ValueError):
             record = _record_codec(kind)[1](parts[0].encode())

@@ -186,7 +186,7 @@ def test_a_longer_record_takes_no_more_python_calls():
             codec.stable_repr(order, use=codec.Use.ARGUMENT)
         finally:
             sys.setprofile(None)
-        return sum(file.endswith("beyond_json.py") for file in files)
+        return sum(file.endswith("record_state.py") for file in files)
 
     assert calls(10) >= calls(100) > 0
 
