@@ -70,7 +70,7 @@ def test_opening_loads_no_costly_module_that_it_can_do_without(tmp_path: Path, c
     )
     unneeded = {"copy", "dataclasses", "datetime", "hashlib", "inspect", "logging", "pickle", "random", "tempfile"}
     unneeded |= {"nokv.engine.tools", "nokv.engine.watch", "nokv.aio", "nokv.api.typed"}
-    unneeded |= {"json", "nokv.engine.shared"} if call == "open" else {"nokv.engine.background.parts"}
+    unneeded |= {"json", "nokv.engine.shared"} if call == "open" else {"nokv.engine.parts"}
     assert not set(loaded.split()) & (HEAVY | unneeded)
 
 

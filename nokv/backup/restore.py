@@ -21,6 +21,7 @@ from nokv.backup.listing import Backup, BackupFile
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, read_checked, write_new
 from nokv.backup.upload import Progress, Say
+from nokv.engine.compaction.values import value_name
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
@@ -30,7 +31,6 @@ from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_manifest
 from nokv.engine.sst.table import open_table, table_name
 from nokv.engine.sst.writing import WrittenTable
-from nokv.engine.tree.values import value_name
 from nokv.engine.tree.verify import verify as verify_tables
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles

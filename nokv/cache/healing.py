@@ -26,6 +26,7 @@ from nokv.api.arguments import successor
 from nokv.cache.keyspace import MARK
 from nokv.cache.layout import Label, generation_path, generations, is_entry, survey
 from nokv.cache.settings import limit_of
+from nokv.engine.compaction.values import value_number
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
@@ -35,7 +36,6 @@ from nokv.engine.shared.log import check_end
 from nokv.engine.sst.table import table_number
 from nokv.engine.tools.destroy import remove_database
 from nokv.engine.tools.repair import LostRange, RepairReport
-from nokv.engine.tree.values import value_number
 from nokv.engine.wal.recovery import segment_number
 from nokv.env.files import OsFiles
 from nokv.env.whole import write_synced

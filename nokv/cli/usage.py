@@ -57,7 +57,7 @@ def estimate(
     start, end = keys or (prefix, successor(prefix))
     found = {name: FamilyUsage(name) for name in families}
     if target.workdir is not None:
-        from nokv.engine.tree.live_sample import sample_live
+        from nokv.engine.live_sample import sample_live
 
         ranges = [(name, start, end) for name in families]
         for name, key, value_bytes, copies in sample_live(store, ranges, lambda _, key: next_prefix(key, len(prefix))):

@@ -2,7 +2,7 @@
 
 - `put`, `get` and `scan` are compiled (_ext/db/db.pyx), and take one call into C. A write that the compiled code cannot
   finish goes to `Writer` (write/writer.py).
-- All other methods are here, and use the parts of `Background` (background/parts.py).
+- All other methods are here, and use the parts of `Background` (parts.py).
 - A read-only database has the same methods, with a `Reader` (reader.py) instead of the `Background`.
 
 An open database becomes read-only if a sync fails, or if memory runs out in the middle of a write. Reads then continue,
@@ -52,8 +52,8 @@ from nokv.errors import NoKVError, NotFound, NotSupported, UsageError
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
     from nokv.engine.background.compactor import Merge
-    from nokv.engine.background.parts import Background
     from nokv.engine.copies import Ticket
+    from nokv.engine.parts import Background
     from nokv.engine.sst.external import CheckedTable, ExportedFile
     from nokv.engine.transaction import Transaction
     from nokv.engine.tree.size_estimates import Piece
@@ -171,7 +171,7 @@ class DB(Core, DirectoryMapping):
                 self._parts = Borrower(self, self._access, lender, cast(Reader, lender._parts))
             self._port = Refusal(self._access)
         else:
-            from nokv.engine.background.parts import Background
+            from nokv.engine.parts import Background
 
             background = self._background = Background(
                 self,

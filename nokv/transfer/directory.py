@@ -122,7 +122,7 @@ class DirectoryRows(BulkRows):
     def estimate_bytes(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> int:
-        from nokv.engine.tree.live_sample import sample_live
+        from nokv.engine.live_sample import sample_live
 
         bounds = "plain" if self._family is None else self._family.name, *scan_range(start, end, prefix)
         samples = sample_live(self._db, [bounds], lambda _family, _key: None)

@@ -13,7 +13,7 @@ import pytest
 import nokv
 from nokv._ext.redis.dispatch import find_command
 from nokv._ext.redis.step import Step
-from nokv.engine.compaction.live_size import LiveSize
+from nokv.engine.tree.live_size import LiveSize
 from nokv.redis.core.relay import Relay
 from nokv.redis.core.settings import Settings
 from nokv.redis.server.cluster import ClusterDatabase

@@ -1,4 +1,4 @@
 """The work that runs beside the writers: flushes, compactions and the reclaiming of space.
 
-Read `parts.py` first, which assembles the parts of a writable database.
+Read `flusher.py` and `compactor.py` first. `nokv/engine/parts.py` assembles them.
 """

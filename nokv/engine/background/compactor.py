@@ -14,6 +14,7 @@ from functools import partial
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access, lacks_space, without_tracebacks
+from nokv.engine.background.bulk_load import Load
 from nokv.engine.background.cleaner import Cleaner, unflushed
 from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.compaction.cleanup import FLUSH
@@ -21,7 +22,6 @@ from nokv.engine.compaction.picker import Compaction, merge_into
 from nokv.engine.compaction.purge import covered_tables, hidden_ranges, step_bytes
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
-from nokv.engine.write.bulk_load import Load
 from nokv.env.ports import Clock, Executor
 from nokv.errors import Corruption, NoKVError
 

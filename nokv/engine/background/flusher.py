@@ -14,10 +14,10 @@ from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.signal import Signal
 from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.compaction.purge import frees_space
-from nokv.engine.directory.recovery import ENGINE
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
 from nokv.engine.sst.encoding import Encoding
+from nokv.engine.tree.recovery import ENGINE
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.ports import Clock, Executor

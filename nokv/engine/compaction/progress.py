@@ -13,10 +13,10 @@ from typing import NamedTuple
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.fields import FieldReader
 from nokv.engine.compaction.picker import Compaction, Levels
+from nokv.engine.compaction.values import value_name
 from nokv.engine.manifest.edit import ValueFileMeta, VersionEdit, counted, decode_edit, encode_edit
 from nokv.engine.manifest.leftovers import PROGRESS_FILES, PROGRESS_MAGIC
 from nokv.engine.sst.table import join, table_name
-from nokv.engine.tree.values import value_name
 from nokv.env.files import file_mode
 from nokv.env.ownership import begins_with
 from nokv.env.ports import Files

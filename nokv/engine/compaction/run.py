@@ -19,6 +19,7 @@ from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.engine.compaction.picker import Compaction, Levels
 from nokv.engine.compaction.progress import Progress, ProgressFile
+from nokv.engine.compaction.values import ValueFiles
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.manifest.leftovers import PROGRESS
@@ -26,7 +27,6 @@ from nokv.engine.sst.encoding import Encoding, FlushEncodings, merge_encoding
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import join
 from nokv.engine.sst.writing import EVERYTHING, WrittenTable, write_tables
-from nokv.engine.tree.values import ValueFiles
 from nokv.env.ports import Files
 
 __all__ = ["CompactionRunner"]

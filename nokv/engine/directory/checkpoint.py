@@ -13,12 +13,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
+from nokv.engine.compaction.values import value_name
 from nokv.engine.directory.contents import WAL_DIRECTORY, is_own
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta, VersionEdit
 from nokv.engine.manifest.log import CURRENT, ManifestWriter, manifest_name, write_current
 from nokv.engine.sst.external import place
 from nokv.engine.sst.table import table_name
-from nokv.engine.tree.values import value_name
 from nokv.engine.wal import Wal
 from nokv.env.files import absolute
 from nokv.env.ports import Files

@@ -10,12 +10,12 @@ import stat
 import struct
 from typing import NamedTuple
 
+from nokv.engine.compaction.values import value_number
 from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.manifest.leftovers import PROGRESS, PROGRESS_MAGIC
 from nokv.engine.manifest.log import CURRENT, manifest_number
 from nokv.engine.manifest.log import MAGIC as MANIFEST_MAGIC
 from nokv.engine.sst.table import table_number
-from nokv.engine.tree.values import value_number
 from nokv.engine.wal.recovery import MAGIC as SEGMENT_MAGIC
 from nokv.engine.wal.recovery import segment_number
 from nokv.env.files import file_mode

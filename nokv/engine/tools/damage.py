@@ -11,11 +11,11 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile, check_references
 from nokv._ext.wal.segment import DATA_START, TYPE_BATCH, SegmentReader
+from nokv.engine.compaction.values import value_name, value_number
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
 from nokv.engine.sst.table import open_table, table_name, table_number
-from nokv.engine.tree.values import value_name, value_number
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.recovery import (
     RecoveredLog,

@@ -8,6 +8,7 @@ import os
 import stat
 from collections.abc import Iterator
 
+from nokv.engine.compaction.values import value_name, value_number
 from nokv.engine.directory.checks import LOCK_FILE, directory_name, typed_os_errors
 from nokv.engine.directory.contents import (
     SHARED_DIRECTORY,
@@ -22,7 +23,6 @@ from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.keyversions import origin_number
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
 from nokv.engine.sst.table import table_name, table_number
-from nokv.engine.tree.values import value_name, value_number
 from nokv.engine.wal.recovery import is_log_file
 from nokv.env.files import OsFiles, file_mode, hold
 from nokv.env.ownership import read_part

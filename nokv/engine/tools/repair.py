@@ -38,6 +38,7 @@ from nokv._ext.sst.valuefile import (
     resolve_reference,
 )
 from nokv._ext.sst.versionfilter import VersionFilter
+from nokv.engine.compaction.values import value_name, value_number
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.checks import directory_name, typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY, resembles_own
@@ -53,7 +54,6 @@ from nokv.engine.sst.writing import write_table, write_tables
 from nokv.engine.tools.damage import Findings, find_damage, read_batches, readable_segments
 from nokv.engine.tools.destroy import destroy, is_ours, locked
 from nokv.engine.tools.salvage import Entry, Gap, Salvage
-from nokv.engine.tree.values import value_name, value_number
 from nokv.engine.tree.versions import RESERVED_FAMILIES
 from nokv.engine.wal.recovery import recover
 from nokv.env.files import OsFiles, file_mode

@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from nokv._ext.base.batch import KEY_BYTES_LIMIT
 from nokv._ext.base.ranges import Ranges
 from nokv._ext.read.version import Version
+from nokv.engine.compaction.values import value_name
 from nokv.engine.manifest.edit import FileMeta, VersionEdit
 from nokv.engine.sst import external
 from nokv.engine.sst.external import CheckedTable, ExportedFile
 from nokv.engine.sst.table import join, table_name
 from nokv.engine.sst.writing import write_table
-from nokv.engine.tree.values import value_name
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import may_link
 from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError

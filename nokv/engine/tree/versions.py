@@ -34,6 +34,7 @@ from nokv.engine.compaction.picker import (
     pick_range,
     pick_sinking,
 )
+from nokv.engine.compaction.values import ValueFiles
 from nokv.engine.directory.contents import is_own, refuse_other_store
 from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.events import ERROR, report
@@ -53,7 +54,6 @@ from nokv.engine.manifest.log import (
 )
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import join, open_table, table_name, table_number
-from nokv.engine.tree.values import ValueFiles
 from nokv.engine.wal.found import NO_SPACE, store_again
 from nokv.env.locks import interrupt_safe
 from nokv.env.ports import Clock, Files

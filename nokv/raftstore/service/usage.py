@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import TS_MAX, decode_write, encode_key, split_versioned_key, write_extras
-from nokv.engine.tree.live_sample import Sample, sample_live
+from nokv.engine.live_sample import Sample, sample_live
 from nokv.errors import UsageError
 from nokv.keyspace import FAMILIES_MAX, PLAIN, PREFIX_BYTES, disjoint, in_area, intersection
 from nokv.keytext import next_prefix

@@ -28,7 +28,7 @@ from typing import IO
 from nokv._ext.base.disk import allocate
 from nokv._ext.redis.keyspace import SPACES
 from nokv._ext.redis.step import PART_OWNERS, PARTS
-from nokv.engine.compaction.live_size import LiveSize, merge_level_0
+from nokv.engine.tree.live_size import LiveSize, merge_level_0
 from nokv.redis.core.call import Call
 from nokv.redis.core.settings import Settings
 from nokv.redis.server.database import DirectoryDatabase, SnapshotReader

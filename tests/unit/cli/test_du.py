@@ -10,7 +10,7 @@ import nokv
 from tests.e2e.commands import ok
 from tests.support.knobs import knobs
 
-SAMPLED = {"cli.usage.SCANNED_KEYS_MAX": 0, "engine.tree.live_sample.BLOCKS": 200}
+SAMPLED = {"cli.usage.SCANNED_KEYS_MAX": 0, "engine.live_sample.BLOCKS": 200}
 
 
 def sizes(*words):
@@ -63,7 +63,7 @@ def test_a_few_large_values_stand_for_many(tmp_path):
 
 
 def test_a_table_within_one_prefix_is_read_only_in_part(tmp_path):
-    with nokv.open(tmp_path) as db, knobs({**SAMPLED, "engine.tree.live_sample.SEARCHED_ENTRIES_MAX": 0}):
+    with nokv.open(tmp_path) as db, knobs({**SAMPLED, "engine.live_sample.SEARCHED_ENTRIES_MAX": 0}):
         db.put_many((b"photo:%d" % n, Random(n).randbytes(70_000)) for n in range(40))
         db.flush()
         assert sizes("--db", tmp_path) == pytest.approx({"photo:": 2_800_000}, rel=0.05)

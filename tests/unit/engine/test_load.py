@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 import nokv
+from nokv.engine.background.bulk_load import FLUSH_GAP_NS
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.options import make_options
-from nokv.engine.write.bulk_load import FLUSH_GAP_NS
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from tests.support.waiting import until

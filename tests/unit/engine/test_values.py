@@ -20,8 +20,8 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv._ext.sst.valuefile import ValueFile, ValueSink
 from nokv.engine.compaction.picker import pick_everything
+from nokv.engine.compaction.values import value_name
 from nokv.engine.sst.external import check_group
-from nokv.engine.tree.values import value_name
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles

@@ -1,6 +1,6 @@
 """Draws a sample of the live entries of key ranges, from which `nokv du` estimates their keys and bytes.
 
-The indexes alone (`size_estimates.py`) would count compressed bytes, old versions and deleted keys, and would miss the
+The indexes alone (`tree/size_estimates.py`) would count compressed bytes, old versions and deleted keys, and miss the
 memtables. So a fixed number of blocks is read, spread evenly over the tables, and entries are drawn from them, from the
 memtables and from the references to value files, in proportion to their sizes. Entries that no reader sees are dropped.
 """

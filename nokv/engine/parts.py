@@ -2,7 +2,7 @@
 and threads.
 
 Each part receives the parts that it calls in its constructor. None of them refers to the database, which is passed as
-an argument (`tasks.py` explains why).
+an argument (`background/tasks.py` explains why).
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access
+from nokv.engine.background.bulk_load import Load
 from nokv.engine.background.cleaner import MEASURE_S, Cleaner
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
 from nokv.engine.background.reclaim import Reclaimer
 from nokv.engine.background.timers import Timers
 from nokv.engine.directory.contents import WAL_DIRECTORY
-from nokv.engine.directory.recovery import ENGINE, recover
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import EngineOptions
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.stats import Work, engine_stats
+from nokv.engine.tree.recovery import ENGINE, recover
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
-from nokv.engine.write.bulk_load import Load
 from nokv.engine.write.syncer import sync_action
 from nokv.engine.write.throttle import Pacer
 from nokv.engine.write.writer import Writer
