@@ -8,18 +8,12 @@ from collections.abc import Callable, Iterable
 from typing import Unpack
 
 from nokv.engine.db import DB
-from nokv.engine.directory.checks import (
-    LOCK_FILE,
-    check_new,
-    check_writable,
-    directory_name,
-    held_files,
-    typed_os_errors,
-)
+from nokv.engine.directory.checks import LOCK_FILE, check_writable, directory_name, held_files, typed_os_errors
 from nokv.engine.directory.holder import DYING_S, refusal, wait_for_helper
 from nokv.engine.directory.mode import MODES, STANDALONE, check_open, read_mode
 from nokv.engine.options import DURABILITIES, Durability, EngineOptions, Options, make_options
 from nokv.engine.sst.options import LsmOptions
+from nokv.engine.tree.recovery import check_new
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles, let_go
 from nokv.env.ports import Clock, DirectoryLock, Executor, Files

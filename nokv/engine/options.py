@@ -30,7 +30,7 @@ class EngineOptions(NamedTuple):
     sync_interval_ms: int = 100  # with durability="interval", a power loss takes at most this much
     immutables_max: int = 1  # writers wait when this many memtables wait for their flush
     l0_files_slow: int = 32  # writers are paced so that level 0 stays below this; if it does not, they wait
-    l0_load_factor: int = 8  # during a bulk load, level 0 may hold this many times more tables (write/bulk_load.py)
+    l0_load_factor: int = 8  # a bulk load lets level 0 hold this many times more tables (background/bulk_load.py)
 
 
 class Options(TypedDict, total=False):

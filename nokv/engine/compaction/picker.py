@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
-from nokv.engine.manifest.edit import FileMeta
+from nokv.engine.manifest.edit import FileMeta, touching
 from nokv.engine.sst.options import LsmOptions
 
 __all__ = [
@@ -33,7 +33,6 @@ __all__ = [
     "pick_oversized",
     "pick_range",
     "pick_sinking",
-    "touching",
 ]
 
 Levels = Sequence[Sequence[FileMeta]]
@@ -211,11 +210,6 @@ def pick_everything(levels: Levels) -> Compaction | None:
         return None
     deepest = max(1, *(f.level for f in inputs))
     return Compaction(inputs, deepest, True, False, True, "asked for")
-
-
-def touching(files: Sequence[FileMeta], lower: bytes, upper: bytes | None) -> list[FileMeta]:
-    """Return the tables with keys in lower <= key < upper. `upper` may be None."""
-    return [f for f in files if f.largest >= lower and (upper is None or f.smallest < upper)]
 
 
 def pick_range(

@@ -7,19 +7,18 @@ import errno
 import os
 from collections.abc import Iterator
 
-from nokv.engine.directory.contents import WAL_DIRECTORY, refuse_foreign_files, refuse_other_store
-from nokv.engine.tree.versions import VersionSet
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.env.files import OsFiles, hold
 from nokv.env.ownership import PARTIAL
 from nokv.env.paths import local_path
 from nokv.env.ports import Files
-from nokv.errors import NotFound, PreconditionFailed, ReadOnly, Unavailable, UsageError
+from nokv.errors import NotFound, ReadOnly, Unavailable, UsageError
 
 __all__ = [
     "LOCK_FILE",
     "STAGE",
     "STAGE_MARK",
-    "check_new",
+    "absent_hint",
     "check_writable",
     "directory_name",
     "held_files",
@@ -37,7 +36,7 @@ def held_files(path: str, create: bool, read_only: bool, files: Files) -> Files:
         with contextlib.suppress(FileNotFoundError):
             return _hold(files, path)
         if not create:
-            raise NotFound(f"{path} does not exist", hint=_absent_hint(read_only))
+            raise NotFound(f"{path} does not exist", hint=absent_hint(read_only))
         files.makedirs(path)
         return _hold(files, path)
     except NotADirectoryError:
@@ -53,7 +52,8 @@ def _hold(files: Files, path: str) -> Files:
     return held
 
 
-def _absent_hint(read_only: bool) -> str:
+def absent_hint(read_only: bool) -> str:
+    """Return the hint for an open that finds no database and may not create one."""
     return (
         "check the path: read_only=True makes no database" if read_only else "check the path, or create=True makes one"
     )
@@ -108,20 +108,3 @@ def check_writable(files: Files, path: str) -> None:
         except OSError as error:
             if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):  # a full disk must still open
                 raise OSError(error.errno, error.strerror, folder) from None
-
-
-def check_new(files: Files, path: str, create: bool, read_only: bool) -> None:
-    """Check a directory without CURRENT. Raise if it has files of a database or another store, or `create` is false.
-
-    `read_only` only selects the hint of the error.
-    """
-    refuse_other_store(files, path)  # before a lock file or a log is created among its files
-    if files.exists(f"{path}/{STAGE}/{STAGE_MARK}"):
-        hint = "wait for that command, or run it again if it was interrupted"
-        raise PreconditionFailed(f"{path} holds an unfinished restore or collapse", hint=hint)
-    try:
-        VersionSet(path, files, read_only=True).recover(create=False)  # Corruption if only CURRENT is gone
-    except NotFound:
-        if not create:
-            raise NotFound(f"{path} holds no database", hint=_absent_hint(read_only)) from None
-        refuse_foreign_files(files, path)

@@ -5,14 +5,14 @@ payload = version (1) | field ... | 0xA5
 field   = varint tag | varint length | that many bytes
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from nokv._ext.base.fields import FieldReader
 from nokv.errors import Corruption, NotSupported
 from nokv.varint import varint
 
-__all__ = ["FileMeta", "ValueFileMeta", "VersionEdit", "decode_edit", "encode_edit"]
+__all__ = ["FileMeta", "ValueFileMeta", "VersionEdit", "decode_edit", "encode_edit", "touching"]
 
 EDIT_VERSION = 1  # every release reads this version
 DROPS_VERSION = 2  # the version of an edit that drops a family
@@ -37,6 +37,11 @@ class FileMeta(NamedTuple):
     min_sequence: int
     max_sequence: int
     global_sequence: int | None = None
+
+
+def touching(files: Sequence[FileMeta], lower: bytes, upper: bytes | None) -> list[FileMeta]:
+    """Return the tables with keys in lower <= key < upper. `upper` may be None."""
+    return [f for f in files if f.largest >= lower and (upper is None or f.smallest < upper)]
 
 
 class ValueFileMeta(NamedTuple):

@@ -20,7 +20,7 @@ from nokv._ext.shared.controlpage import ControlPage
 from nokv.engine.access import lacks_space
 from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.db import DB, _open_databases
-from nokv.engine.directory.checks import check_new, typed_os_errors
+from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import SHARED_DIRECTORY, WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.shared.arguments import HolderKind, Setup
@@ -29,6 +29,7 @@ from nokv.engine.shared.garbage import remove_garbage
 from nokv.engine.shared.log import LentWal, check_end
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.shared.requests import Server
+from nokv.engine.tree.recovery import check_new
 from nokv.engine.wal.reserve import Reserve
 from nokv.env.executor import ThreadExecutor
 from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly

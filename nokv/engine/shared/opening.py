@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import cast
 
-from nokv.engine.directory.checks import check_new, held_files, typed_os_errors
+from nokv.engine.directory.checks import held_files, typed_os_errors
 from nokv.engine.directory.contents import refuse_other_store
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.options import EngineOptions
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.db import SharedDB
 from nokv.engine.sst.options import LsmOptions
+from nokv.engine.tree.recovery import check_new
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.env.ports import Clock

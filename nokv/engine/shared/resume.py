@@ -14,12 +14,11 @@ from typing import cast
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.shared.controlpage import ControlPage
-from nokv.engine.directory.checks import check_new
 from nokv.engine.options import DURABILITY_SYNC
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import Word
 from nokv.engine.shared.log import LentWal, check_end
-from nokv.engine.tree.recovery import recover
+from nokv.engine.tree.recovery import check_new, recover
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.locks import interrupt_safe
 from nokv.errors import ReadOnly

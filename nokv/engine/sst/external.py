@@ -25,8 +25,7 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
-from nokv.engine.compaction.picker import touching
-from nokv.engine.manifest.edit import FileMeta
+from nokv.engine.manifest.edit import FileMeta, touching
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import join, table_name, table_number
 from nokv.engine.sst.writing import WrittenTable, write_table

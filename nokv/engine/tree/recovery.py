@@ -8,14 +8,16 @@ from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import View
 from nokv._ext.wal.segment import SegmentReader
-from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.directory.checks import STAGE, STAGE_MARK, absent_hint
+from nokv.engine.directory.contents import WAL_DIRECTORY, refuse_foreign_files, refuse_other_store
 from nokv.engine.events import INFO, report
 from nokv.engine.options import DURABILITY_SYNC, EngineOptions
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.ports import Files
+from nokv.errors import NotFound, PreconditionFailed
 
-__all__ = ["ENGINE", "recover"]
+__all__ = ["ENGINE", "check_new", "recover"]
 
 ENGINE = "engine"  # the engine's name among the log's retainers
 
@@ -92,3 +94,20 @@ def _first_segment(segments: list[int], log_number: int) -> int:
         return first
     # A power loss removed this segment. The log ended before it, and continued in a later one.
     return max(number for number in segments if number < log_number)
+
+
+def check_new(files: Files, path: str, create: bool, read_only: bool) -> None:
+    """Check a directory without CURRENT. Raise if it has files of a database or another store, or `create` is false.
+
+    `read_only` only selects the hint of the error.
+    """
+    refuse_other_store(files, path)  # before a lock file or a log is created among its files
+    if files.exists(f"{path}/{STAGE}/{STAGE_MARK}"):
+        hint = "wait for that command, or run it again if it was interrupted"
+        raise PreconditionFailed(f"{path} holds an unfinished restore or collapse", hint=hint)
+    try:
+        VersionSet(path, files, read_only=True).recover(create=False)  # Corruption if only CURRENT is gone
+    except NotFound:
+        if not create:
+            raise NotFound(f"{path} holds no database", hint=absent_hint(read_only)) from None
+        refuse_foreign_files(files, path)
