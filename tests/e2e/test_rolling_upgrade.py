@@ -112,6 +112,7 @@ def rooted_kinds() -> set[str]:
 class Machines:
     def __init__(self, top: Path, old: Path, patch: pytest.MonkeyPatch) -> None:
         self._top, self._old, self._patch = top, old, patch
+        self.lacks_v4 = any(old.glob("lib/*/site-packages/nokv-0.[1-6].*"))  # It is True for releases up to 0.6.0.
         self._free = free_ports(22)
         self._ports: dict[tuple[int, str], int] = {}
         self._running: dict[tuple[int, str], subprocess.Popen[bytes]] = {}
@@ -165,7 +166,8 @@ class Machines:
             self.run(commands, node)
         upgrade.wait_healthy(Waiter(120))
         status = until(partial(complete_status, upgrade), "every process answers")
-        assert [one["format"] for one in status["formats"] if not one["enabled"]] == ["cluster-v4"]
+        off = [one["format"] for one in status["formats"] if not one["enabled"]]
+        assert off == (["cluster-v4"] if self.lacks_v4 else [])
         return {one["release"] for one in status["processes"]}
 
     def add_store(self, node: int) -> None:
@@ -376,8 +378,11 @@ def test_a_cluster_of_0_3_needs_a_stop_although_it_has_every_format(machines: Ma
     check_replicas(coordinators)
 
 
-@pytest.mark.parametrize("old", [pytest.param(PREVIOUS, marks=pytest.mark.long(ci=True)), "0.4.0"], indirect=True)
+@pytest.mark.parametrize(
+    "old", [pytest.param(PREVIOUS, marks=pytest.mark.long(ci=True)), "0.6.0", "0.4.0"], indirect=True
+)
 def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:
+    """A cluster of 0.7.0 has `cluster-v4` from the start, so its stores swap voters with those of this release."""
     before, forward = blocks("A rolling upgrade")
     (back,) = blocks("Back to the release before")
     ((enable,),) = blocks("Switching the new format on")
@@ -397,7 +402,8 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     ):
         assert roll(forward, 1, 2) == {previous, nokv.__version__}
         db.family("users", create=True).put(b"b", b"Ada")
-        assert f"runs release {previous}" in refusal(enable)
+        if machines.lacks_v4:
+            assert f"runs release {previous}" in refusal(enable)
         machines.add_store(4)
         drain(3)
         assert roll(forward, 3) == {nokv.__version__}
@@ -410,15 +416,17 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
         assert (db.get(b"large"), db.family("users").get(b"b")) == (LARGE, b"Ada")
         machines.run(["ln -sfn /opt/nokv/new /opt/nokv/current", "systemctl restart nokv-store"], 4)
         assert roll(forward, *NODES) == {nokv.__version__}
-        assert "swap-begun" not in rooted_kinds()
-        machines.run([enable])
-        ok("store", "drain", 4, "--undo")
-        drain(3)
+        if machines.lacks_v4:
+            assert "swap-begun" not in rooted_kinds()
+            machines.run([enable])
+            ok("store", "drain", 4, "--undo")
+            drain(3)
         assert {"swap-begun", "store-drain-set", "replicas-wanted", "holds-announced"} <= rooted_kinds()
     check_replicas(coordinators)
     run_as_the_container_would(machines, upgrade)
-    machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
-    assert "cluster-v4 is on" in machines.last_words(3, "nokv-store")
+    if machines.lacks_v4:
+        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
+        assert "cluster-v4 is on" in machines.last_words(3, "nokv-store")
 
 
 def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:
@@ -436,7 +444,7 @@ def test_a_local_cluster(old: Path) -> None:
     subprocess.run([old / "bin/nokv", "cluster", "up", "--dir", "c", "--coordinators", "2", "--detach"], check=True)
     try:
         with load(old, LocalCluster.load("c").coordinator_addresses):
-            assert "format cluster-v3 is on" in ok("upgrade", "restart", "--dir", "c")
+            assert "format cluster-v4 is on" in ok("upgrade", "restart", "--dir", "c")
         ok("cluster", "kill", "store-3", "--dir", "c")
         assert call("upgrade", "prepare", "store-1", "--dir", "c", "--wait", 1).returncode == 5
     finally:

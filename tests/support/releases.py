@@ -24,6 +24,7 @@ RELEASES = {
     "0.4.0": "df4a954",
     "0.5.0": "f9b6f63a",
     "0.6.0": "d869539e",
+    "0.7.0": "8039cb04",
 }
 PREVIOUS = list(RELEASES)[-1]
 

@@ -28,13 +28,14 @@ PUBLIC = {
         unit/engine/test_mapping.py unit/engine/test_scan.py unit/engine/test_transaction.py unit/engine/test_ttl.py
         unit/engine/test_typed.py shared/test_methods.py shared/test_watch.py
         cache/test_cache.py cache/test_diskcache.py cache/test_types.py e2e/test_readme.py
-        cache/test_arguments.py unit/api/test_declared_data.py
+        cache/test_arguments.py unit/api/test_declared_data.py unit/aio/test_iterator.py unit/aio/test_watch.py
     """,
     "commands": """
         unit/cli/test_files.py unit/cli/test_foreign.py unit/cli/test_keys.py unit/cli/test_main.py
         unit/cli/test_transfer.py unit/transfer/test_parquet_types.py unit/transfer/test_tables.py
         unit/shell/test_script.py unit/shell/test_scripts.py unit/backup/test_backup.py shared/test_commands.py
         unit/cli/test_du.py unit/shell/test_families.py unit/transfer/test_ordinary_tables.py
+        unit/shell/test_corrections.py unit/shell/test_one_meaning.py
     """,
     "servers": """
         e2e/test_same_programs.py unit/etcd/test_differential.py
@@ -46,8 +47,6 @@ PUBLIC = {
 # Tests in those files whose subject is not a public interface, and what they depend on instead.
 NOT_PUBLIC: dict[str, str] = {
     "redis_gateway/test_server.py::test_the_manual_and_the_printed_list_name_every_command": "the text of the manual",
-    "grpc_api/test_data_service.py::test_the_position_of_a_quiet_watch_advances": "the constant aio.watch.QUIET_S",
-    "grpc_api/test_data_service.py::test_streams_are_limited_and_released": "a constant that also refused scans",
 }
 
 # The option --deselect would also drop each test whose name merely begins with a listed one.
