@@ -50,7 +50,7 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"transfer", "migrate", "testing", "compat"}),
     frozenset({"dataservice", "redis", "etcd"}),
     frozenset({"backup", "local"}),  # copies of data; a cluster of processes on this machine
-    frozenset({"dashboard"}),  # runs the drills of `local`
+    frozenset({"dashboard", "promotion"}),  # both start and stop the processes of `local`
     frozenset({"cli"}),  # the leaf that wires everything together
     frozenset({"nokv_shell"}),  # runs the commands of `cli`, so that both give one answer
 )
@@ -140,7 +140,7 @@ NETWORK_FILES = frozenset(
         "nokv/etcd/services/watch.py",
         "nokv/local/etcd.py",
         "nokv/local/etcd_status.py",
-        "nokv/migrate/destination.py",
+        "nokv/promotion/destination.py",
         "nokv/metaroot/client.py",
         "nokv/metaroot/membership/node.py",
         "nokv/metaroot/node.py",

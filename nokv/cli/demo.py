@@ -1,4 +1,4 @@
-"""The command behind `make demo` and `python -m nokv.cli.demo`. `nokv/local/demo.py` describes its stages.
+"""The command behind `make demo` and `python -m nokv.cli.demo`. `nokv/promotion/demo.py` describes its stages.
 
 It reads three environment variables: DEMO_DATA (a directory, a .jsonl or a .csv file; by default Python's standard
 library), DEMO_DIR (by default artifacts/demo) and KEEP=1 (leave the cluster running). It writes summary.json and
@@ -17,11 +17,11 @@ import click
 from nokv.cli.main import run_command
 from nokv.cli.output import note, quoted
 from nokv.cli.summary import check_artifacts, summary_text, write_summary
-from nokv.local.demo import clear, demo
-from nokv.local.demo_data import default_source
-from nokv.local.migration import MigrationGoal, MigrationRun
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
-from nokv.local.summary import Summary
+from nokv.promotion.demo import clear, demo
+from nokv.promotion.demo_data import default_source
+from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.summary import Summary
 
 __all__ = ["main"]
 

@@ -2,5 +2,5 @@
 
 This package owns the order of the steps and the checkpoint file (docs/internals/formats/migration_checkpoint.md). The
 mode file belongs to the engine, regions to raftstore, and processes to `nokv.local`. Read `plan.py`, then `init.py`,
-then `expand.py`. `nokv/local/migration.py` joins them and `verify.py` into one procedure.
+then `expand.py`. `nokv.promotion` joins the steps into one procedure.
 """

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.local.migration import MigrationGoal, MigrationRun
-from nokv.local.summary import Summary
+from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.summary import Summary
 from tests.e2e.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]

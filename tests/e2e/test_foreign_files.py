@@ -23,8 +23,8 @@ import nokv
 from nokv.env.files import OsFiles
 from nokv.env.ownership import PARTIAL
 from nokv.local.cluster import LocalCluster
-from nokv.local.demo import clear
 from nokv.local.etcd import EtcdThread
+from nokv.promotion.demo import clear
 from nokv.redis.core.relay import Relay
 from nokv.redis.core.settings import Settings
 from nokv.redis.server.database import DirectoryDatabase

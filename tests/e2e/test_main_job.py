@@ -14,10 +14,10 @@ import pytest
 import nokv
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
-from nokv.local.demo import Ledger, Writer, verify_entries
-from nokv.local.migration import MigrationGoal, MigrationRun
-from nokv.local.summary import Summary
 from nokv.operator.leader import leader_soon
+from nokv.promotion.demo import Ledger, Writer, verify_entries
+from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.summary import Summary
 from tests.e2e.commands import ok
 from tests.support.waiting import until
 
@@ -37,7 +37,7 @@ def source(tmp_path: Path) -> Path:
 @pytest.fixture
 def job(tmp_path: Path, source: Path) -> Iterator[tuple[MigrationRun, Ledger]]:
     """A promoted directory, served, with two more empty stores running."""
-    from nokv.local.demo import load
+    from nokv.promotion.demo import load
 
     ledger = Ledger()
     summary = Summary("test")

@@ -17,7 +17,6 @@ from nokv._ext.base.batch import WriteBatch
 from nokv.client import AsyncClusterClient
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
-from nokv.local.demo import Ledger, Writer, verify_entries
 from nokv.local.first_start import first_start
 from nokv.metaroot.events import TransitionPhase
 from nokv.mvcc import FAMILY_WRITE
@@ -28,6 +27,7 @@ from nokv.operator import views
 from nokv.operator.leader import Waiter
 from nokv.operator.merge import merge_regions, regions_at
 from nokv.operator.truth import read_truth
+from nokv.promotion.demo import Ledger, Writer, verify_entries
 from tests.e2e.commands import call, ok
 from tests.e2e.test_splits import KEYS, leader_of, split
 from tests.support.waiting import async_until, until

@@ -19,7 +19,7 @@ import pytest
 
 import nokv
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.local.demo import Ledger, Writer, verify_entries
+from nokv.promotion.demo import Ledger, Writer, verify_entries
 from tests.e2e.commands import ROOT, call, ok
 from tests.support.waiting import until
 

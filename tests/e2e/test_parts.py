@@ -10,8 +10,8 @@ import pytest
 
 import nokv
 from nokv.admin.blocking import AdminClient
-from nokv.local.migration import MigrationGoal, MigrationRun
-from nokv.local.summary import Summary
+from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.summary import Summary
 from nokv.region import PeerRole
 from tests.e2e.commands import ok
 

@@ -10,14 +10,15 @@ import pytest
 
 import nokv
 from nokv.errors import Busy, DeadlineExceeded
-from nokv.migrate import oversize, verify
+from nokv.migrate import oversize
 from nokv.migrate.init import init
 from nokv.migrate.original import keep_original, open_original
 from nokv.migrate.plan import plan
 from nokv.migrate.rollback import rollback
-from nokv.migrate.verify import Reading, difference
 from nokv.mvcc import walks
 from nokv.operator.leader import Waiter
+from nokv.promotion import verify
+from nokv.promotion.verify import Reading, difference
 from nokv.raftstore.kv.checksum import Checksum
 from nokv.transfer.digest import ContentDigest
 

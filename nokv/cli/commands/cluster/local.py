@@ -174,8 +174,8 @@ def up(
 def _promote(found: LocalCluster, seed: str, *, detach: bool) -> None:
     """Replicate and verify the seed, or finish that."""
     from nokv.cli.progress import ProgressLine
-    from nokv.local.migration import MigrationGoal, MigrationRun
-    from nokv.local.summary import Summary
+    from nokv.promotion.run import MigrationGoal, MigrationRun
+    from nokv.promotion.summary import Summary
 
     command = f"nokv cluster up --db {quoted(found.directory)}" + " --detach" * detach
     with ProgressLine() as line:

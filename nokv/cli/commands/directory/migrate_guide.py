@@ -19,7 +19,7 @@ from nokv.cli.summary import artifacts_option, check_artifacts, write_summary
 from nokv.cli.target import workdir_option
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.local.summary import Summary
+from nokv.promotion.summary import Summary
 
 if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
@@ -72,7 +72,7 @@ def guide(
 
     The cluster keeps running afterwards. If the command is interrupted, run it again to resume.
     """
-    from nokv.local.migration import MigrationGoal, MigrationRun, begun_cluster, replicas_of
+    from nokv.promotion.run import MigrationGoal, MigrationRun, begun_cluster, replicas_of
 
     directory = directory or cluster_beside(workdir)
     begun = begun_cluster(workdir, directory)
@@ -116,7 +116,7 @@ def guide(
 
 def grow(workdir: str, directory: str, *, stores: int, meta_roots: int) -> LocalCluster:
     """Promote a restored directory without questions or a summary, and return its running cluster."""
-    from nokv.local.migration import MigrationGoal, MigrationRun
+    from nokv.promotion.run import MigrationGoal, MigrationRun
 
     goal = MigrationGoal(replicas=min(stores, 3), stores=stores, meta_roots=meta_roots, automatic_placement=True)
     command = shlex.join(["nokv", "migrate", "guide", "--db", workdir, "--dir", directory])

@@ -19,12 +19,12 @@ from nokv.cli.target import current_tls_dir, load_cluster, tls_option, workdir_o
 from nokv.client.description import is_local_cluster
 from nokv.errors import UsageError
 from nokv.literal import printable
-from nokv.local.joining import check_destination
-from nokv.local.migration import MigrationGoal, MigrationRun
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
-from nokv.local.summary import Summary
-from nokv.migrate.destination import Destination
 from nokv.migrate.plan import plan
+from nokv.promotion.destination import Destination
+from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.source import check_destination
+from nokv.promotion.summary import Summary
 
 __all__ = ["run"]
 

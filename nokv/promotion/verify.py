@@ -22,9 +22,9 @@ from nokv._ext.cluster.walk import unmap_pages
 from nokv.admin.blocking import AdminClient
 from nokv.coordinator.placement import voters_of
 from nokv.errors import Busy, Closed, EpochNotMatch, PreconditionFailed
-from nokv.migrate.cluster import HOLD_MS, ControlPlane
 from nokv.operator.meter import ShowProgress
 from nokv.pb.admin_pb2 import RangeChecksumRequest
+from nokv.promotion.control_plane import HOLD_MS, ControlPlane
 from nokv.raftstore.kv.checksum import Checksum, ChecksumReader
 from nokv.raftstore.kv.views import region_view
 from nokv.region import Region

@@ -30,14 +30,10 @@ from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
 from nokv.local.cluster import LocalCluster, ProcessRecord, Promotion
-from nokv.local.joining import Source, check_destination
 from nokv.local.processes import uninterrupted
 from nokv.local.readiness import awaited_format
-from nokv.local.summary import Summary
 from nokv.local.supervisor import Supervisor
 from nokv.metaroot.events import StoreLeft
-from nokv.migrate.cluster import ControlPlane
-from nokv.migrate.destination import Destination, choose_stores
 from nokv.migrate.expand import expand
 from nokv.migrate.failpoints import NO_FAILPOINTS
 from nokv.migrate.init import DEFAULT_IDS, init
@@ -48,10 +44,14 @@ from nokv.migrate.reports import membership
 from nokv.migrate.rollout import RolloutLog, Target
 from nokv.migrate.status import status
 from nokv.migrate.transfer_leader import transfer_leader
-from nokv.migrate.verify import Verification
 from nokv.operator.leader import Waiter
 from nokv.operator.repair import Goal, Repair
 from nokv.operator.witness import ClusterState, with_witness
+from nokv.promotion.control_plane import ControlPlane
+from nokv.promotion.destination import Destination, choose_stores
+from nokv.promotion.source import Source, check_destination
+from nokv.promotion.summary import Summary
+from nokv.promotion.verify import Verification
 from nokv.raftstore.kv.views import promoted_families
 from nokv.region import Region
 from nokv.rpc.tls import load_tls

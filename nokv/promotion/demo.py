@@ -23,12 +23,12 @@ from nokv.env.files import OsFiles
 from nokv.env.ownership import read_part
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster
-from nokv.local.demo_data import Counts, read_entries
-from nokv.local.migration import MigrationRun
 from nokv.local.processes import uninterrupted
 from nokv.local.supervisor import Supervisor
 from nokv.operator.leader import leader_soon
 from nokv.operator.split import split_region
+from nokv.promotion.demo_data import Counts, read_entries
+from nokv.promotion.run import MigrationRun
 from nokv.transfer.digest import ContentDigest
 
 __all__ = ["Ledger", "Writer", "clear", "demo", "load", "swap_across", "verify_entries"]

@@ -12,9 +12,9 @@ from nokv.coordinator.repairs import USUAL_REPLICAS
 from nokv.errors import PreconditionFailed
 from nokv.local import checkup
 from nokv.local.cluster import LocalCluster, Outside, ProcessSpec, Promotion, free_ports
-from nokv.migrate.cluster import ControlPlane
-from nokv.migrate.destination import Destination, check_stores, check_unused, choose_stores, own_host
 from nokv.migrate.status import status
+from nokv.promotion.control_plane import ControlPlane
+from nokv.promotion.destination import Destination, check_stores, check_unused, choose_stores, own_host
 from nokv.rpc.tls import load_tls
 from nokv.server.addresses import advertised_address, check_listen, is_loopback
 
