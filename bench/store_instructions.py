@@ -52,9 +52,9 @@ def packed_requests(workload: str, keys: list[bytes], start_ts: int) -> list[byt
 def serve(scratch: Path) -> None:
     """Run all cases on the checkout in the current directory. Each call of `getppid` makes callgrind write a count."""
     sys.path.insert(0, os.getcwd())
-    from nokv.raftstore.kv.calls import commands_for
-    from nokv.raftstore.service.handlers import KvService
-    from nokv.raftstore.service.replies import Outbox
+    from nokv.raftstore.request import commands_for
+    from nokv.raftstore.service.admin import KvService
+    from nokv.raftstore.service.reply_buffer import Outbox
     from tests.unit.raftstore.sim import Sim
 
     with contextlib.closing(Sim(scratch)) as sim:

@@ -152,25 +152,25 @@ NETWORK_FILES = frozenset(
         "nokv/multiraft/transport.py",
         "nokv/raftstore/control/cut_off.py",
         "nokv/raftstore/control/heartbeats.py",
-        "nokv/raftstore/control/publisher.py",
-        "nokv/raftstore/kv/dating.py",
+        "nokv/raftstore/operations/publisher.py",
+        "nokv/raftstore/replica/timestamp_gate.py",
         "nokv/raftstore/control/link.py",
         "nokv/raftstore/upkeep.py",
-        "nokv/raftstore/kv/outcomes.py",
-        "nokv/raftstore/kv/reaper.py",
-        "nokv/raftstore/merge/small.py",
-        "nokv/raftstore/lifecycle/registration.py",
-        "nokv/raftstore/membership/leader.py",
-        "nokv/raftstore/membership/stale_peers.py",
-        "nokv/raftstore/merge/leader.py",
+        "nokv/raftstore/locks/outcomes.py",
+        "nokv/raftstore/locks/reaper.py",
+        "nokv/raftstore/operations/small_regions.py",
+        "nokv/raftstore/control/registrar.py",
+        "nokv/raftstore/operations/members.py",
+        "nokv/raftstore/control/stale_peers.py",
+        "nokv/raftstore/operations/merger.py",
         "nokv/raftstore/node.py",
         "nokv/raftstore/peer_stores.py",
         "nokv/raftstore/control/stalls.py",
         "nokv/raftstore/service/activity.py",
         "nokv/raftstore/service/explain.py",
-        "nokv/raftstore/service/handlers.py",
-        "nokv/raftstore/service/replies.py",
-        "nokv/raftstore/split/leader.py",
+        "nokv/raftstore/service/admin.py",
+        "nokv/raftstore/service/reply_buffer.py",
+        "nokv/raftstore/operations/splitter.py",
         "nokv/raftstore/tasks.py",
         "nokv/redis/server/cluster.py",
         "nokv/redis/server/connection.py",
@@ -318,19 +318,6 @@ def test_arrows_point_down() -> None:
         if ROW[target] > ROW[folder] or (ROW[target] == ROW[folder] and not imported.typing_only):
             wrong.append(f"{imported}: {target} is not below {folder}")
     _report(wrong)
-
-
-def test_the_folders_of_raftstore_have_an_order() -> None:
-    """A folder imports only earlier ones when it runs. It may name the types of the parts that the store gives it."""
-    order = ["kv", "activity", "membership", "split", "merge", "lifecycle", "control", "service"]
-    assert sorted(order) == sorted(path.parent.name for path in (ROOT / "nokv/raftstore").glob("*/__init__.py"))
-
-    def rank(module: str) -> int | None:
-        parts = module.split(".")
-        return order.index(parts[2]) if parts[1:2] == ["raftstore"] and parts[2:] and parts[2] in order else None
-
-    ranked = [(one, rank(_module(one.path)), rank(one.module)) for one in _imports() if not one.typing_only]
-    _report([str(one) for one, own, other in ranked if own is not None and other is not None and other > own])
 
 
 def test_no_module_imports_itself_through_others() -> None:

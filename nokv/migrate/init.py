@@ -38,7 +38,7 @@ from nokv.migrate.checkpoint import (
 from nokv.migrate.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.migrate.plan import Plan, families_to_promote, plan
 from nokv.migrate.seed import SEED_DIRECTORY, export_seed, load_seed, open_seed, verify_seed
-from nokv.raftstore.lifecycle import bootstrap
+from nokv.raftstore.offline import bootstrap
 from nokv.region import Peer, Region
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from nokv.migrate.remaining import StoreRegions
 from nokv.migrate.reports import PeerChange, membership
 from nokv.migrate.rollout import RolloutLog, checked_status, members_of, with_address
 from nokv.operator.leader import Waiter, leader_status, with_leader
-from nokv.raftstore.membership.plan import check_majority, plan_removal, successor
+from nokv.raftstore.plans.membership import check_majority, plan_removal, successor
 from nokv.region import PeerRole
 from nokv.rpc.tls import Tls
 

@@ -24,7 +24,7 @@ from nokv.migrate.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.migrate.inspect import open_for_reading
 from nokv.migrate.original import remove_original
 from nokv.migrate.seed import remove_seed
-from nokv.raftstore.lifecycle.rollback import changed_since_seed, forget_store
+from nokv.raftstore.offline.rollback import changed_since_seed, forget_store
 from nokv.region import Peer
 
 if TYPE_CHECKING:

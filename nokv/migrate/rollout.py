@@ -20,7 +20,7 @@ from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.migrate.checkpoint import Checkpoint, Rollout, load_checkpoint, save_checkpoint
 from nokv.migrate.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.operator.leader import NoLeader, Waiter, leader_status
-from nokv.raftstore.membership.plan import HEARD_WITHIN_S, MemberProgress, MembersMissing
+from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MemberProgress, MembersMissing
 from nokv.rpc.tls import Tls, split_address
 
 __all__ = [

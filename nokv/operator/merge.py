@@ -12,7 +12,7 @@ from nokv.operator.health import region_json
 from nokv.operator.leader import Waiter, leader_status, with_leader
 from nokv.operator.move import gather_led, led_region, move_region
 from nokv.operator.reports import Merge
-from nokv.raftstore.merge.plan import MergePlan
+from nokv.raftstore.plans.merge import MergePlan
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 

@@ -15,8 +15,8 @@ from nokv.coordinator.wire import PROBLEMS_MAX
 from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.events import RegionPublished
 from nokv.operator.witness import ClusterState, Witness
-from nokv.raftstore.lifecycle.recover import RegionLeft, adopt_regions, regions_left
-from nokv.raftstore.localmeta import LocalMeta
+from nokv.raftstore.meta.localmeta import LocalMeta
+from nokv.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
 from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
 from nokv.rpc.regions import region_from_pb
 

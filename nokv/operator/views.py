@@ -95,7 +95,7 @@ def regions(coordinators: list[str], tls: Tls | None, known_stores: dict[int, st
 
 def hosted_regions(db: DB) -> list[RegionRow]:
     """Return the regions that are recorded in an open store directory, without contacting a server."""
-    from nokv.raftstore.localmeta import LocalMeta
+    from nokv.raftstore.meta.localmeta import LocalMeta
 
     try:
         db.family("local")

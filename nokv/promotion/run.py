@@ -52,7 +52,7 @@ from nokv.promotion.destination import Destination, choose_stores
 from nokv.promotion.source import Source, check_destination
 from nokv.promotion.summary import Summary
 from nokv.promotion.verify import Verification
-from nokv.raftstore.kv.views import promoted_families
+from nokv.raftstore.data.views import promoted_families
 from nokv.region import Region
 from nokv.rpc.tls import load_tls
 from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest

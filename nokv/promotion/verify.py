@@ -25,8 +25,8 @@ from nokv.errors import Busy, Closed, EpochNotMatch, PreconditionFailed
 from nokv.operator.meter import ShowProgress
 from nokv.pb.admin_pb2 import RangeChecksumRequest
 from nokv.promotion.control_plane import HOLD_MS, ControlPlane
-from nokv.raftstore.kv.checksum import Checksum, ChecksumReader
-from nokv.raftstore.kv.views import region_view
+from nokv.raftstore.data.checksum import Checksum, ChecksumReader
+from nokv.raftstore.data.views import region_view
 from nokv.region import Region
 from nokv.timestamps import physical_ms
 

@@ -34,22 +34,22 @@ from nokv.multiraft.host import MultiRaftHost, exit_process, exit_with_message
 from nokv.multiraft.raftlog import RaftLog
 from nokv.multiraft.transport import RaftTransport
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2
-from nokv.raftstore.context import Lane
 from nokv.raftstore.control.link import ControlLink
-from nokv.raftstore.control.operations import OperationRunner
-from nokv.raftstore.kv.cleanup import Rider, SendStep
-from nokv.raftstore.kv.outcomes import OutcomeCollector
-from nokv.raftstore.kv.reaper import FinishLock, LockReaper
-from nokv.raftstore.membership.leader import MemberChanges
-from nokv.raftstore.membership.stale_peers import StalePeerChecker
-from nokv.raftstore.merge.leader import Merger
-from nokv.raftstore.merge.small import Replica, SmallRegions
+from nokv.raftstore.control.stale_peers import StalePeerChecker
+from nokv.raftstore.control_port import ControlPort
+from nokv.raftstore.data.sizes import region_size
+from nokv.raftstore.locks.cleanup import Rider, SendStep
+from nokv.raftstore.locks.outcomes import OutcomeCollector
+from nokv.raftstore.locks.reaper import FinishLock, LockReaper
+from nokv.raftstore.operations.members import MemberChanges
+from nokv.raftstore.operations.merger import Merger
+from nokv.raftstore.operations.runner import OperationRunner
+from nokv.raftstore.operations.small_regions import Replica, SmallRegions
+from nokv.raftstore.operations.splitter import Splitter
 from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.ports import ControlPort
-from nokv.raftstore.service.handlers import AdminService, KvService
-from nokv.raftstore.service.txn_calls import ClusterPort, TxnKvService
-from nokv.raftstore.split.leader import Splitter
-from nokv.raftstore.split.sizes import region_size
+from nokv.raftstore.runtime import Lane
+from nokv.raftstore.service.admin import AdminService, KvService
+from nokv.raftstore.service.txn import ClusterPort, TxnKvService
 from nokv.raftstore.store import RegionStore, StoreOptions
 from nokv.raftstore.tasks import StoreTasks, wait_until
 from nokv.raftstore.upkeep import Upkeep

@@ -19,32 +19,32 @@ from nokv._ext.rpc.metering import Meter
 from nokv.env import Files
 from nokv.errors import PreconditionFailed, ReadOnly
 from nokv.raftstore.activity.requests import RequestActivity
-from nokv.raftstore.admission import Admission
-from nokv.raftstore.checked_reads import CheckedReads
-from nokv.raftstore.context import StoreContext
-from nokv.raftstore.control.loads import RegionLoads
-from nokv.raftstore.control.topology import RegionTopology
-from nokv.raftstore.kv.cleanup import CommitCleanup
-from nokv.raftstore.kv.garbage import GarbageCollector
-from nokv.raftstore.lifecycle.catching_up import CatchingUp
-from nokv.raftstore.localmeta import StoreIdent
-from nokv.raftstore.logs import cut_logs, logs_need_flush
-from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica
-from nokv.raftstore.membership.uninitialized import UninitializedPeers
-from nokv.raftstore.merge.apply import Merges
+from nokv.raftstore.data.sizes import RegionSizes
+from nokv.raftstore.garbage import GarbageCollector
+from nokv.raftstore.hosting.catching_up import CatchingUp
+from nokv.raftstore.hosting.loads import RegionLoads
+from nokv.raftstore.hosting.logs import cut_logs, logs_need_flush
+from nokv.raftstore.hosting.promises import VotePromises
+from nokv.raftstore.hosting.replicas import Replicas
+from nokv.raftstore.kv.admission import Admission
+from nokv.raftstore.kv.checked_reads import CheckedReads
+from nokv.raftstore.locks.cleanup import CommitCleanup
+from nokv.raftstore.meta.localmeta import StoreIdent
 from nokv.raftstore.options import StoreOptions
-from nokv.raftstore.peer import StorePeer
-from nokv.raftstore.promises import VotePromises
-from nokv.raftstore.replicas import Replicas
-from nokv.raftstore.snapshot import RegionSnapshots
-from nokv.raftstore.split.apply import Children
-from nokv.raftstore.split.sizes import RegionSizes
-from nokv.raftstore.watchers import Watchers
+from nokv.raftstore.plans.rebuild import LossReason, LostReplica
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.runtime import StoreContext
+from nokv.raftstore.topology.changes import RegionTopology
+from nokv.raftstore.topology.children import Children
+from nokv.raftstore.topology.merges import Merges
+from nokv.raftstore.topology.snapshots import RegionSnapshots
+from nokv.raftstore.topology.uninitialized import UninitializedPeers
+from nokv.raftstore.watch.watchers import Watchers
 from nokv.region import Region, RegionState
 
 if TYPE_CHECKING:
     from nokv.raft import RaftSnapshot
-    from nokv.raftstore.localmeta import ApplyState
+    from nokv.raftstore.meta.localmeta import ApplyState
 
 __all__ = ["RegionStore", "StoreOptions"]
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 
 from nokv.env import Clock
 from nokv.errors import DeadlineExceeded, InvariantError
-from nokv.raftstore.context import Lane
+from nokv.raftstore.runtime import Lane
 from nokv.server.cold_reads import ColdReads
 
 __all__ = ["StoreTasks", "outcome_of", "wait_until"]

@@ -7,7 +7,7 @@ import contextlib
 import logging
 
 from nokv.errors import Busy, ReadOnly
-from nokv.raftstore.membership.stale_peers import StalePeerChecker
+from nokv.raftstore.control.stale_peers import StalePeerChecker
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
 

@@ -40,7 +40,11 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("nokv/client/txn", "nokv/mvcc", "nokv/raftstore/kv")
+SOURCES = (
+    "nokv/client/txn/*.py",
+    "nokv/mvcc/*.py",
+    *(f"nokv/raftstore/{part}.py" for part in ("data/*", "garbage", "locks/*", "meta/*", "replica/*", "watch/*")),
+)
 TESTS = ("tests/unit/client", "tests/unit/mvcc", "tests/unit/raftstore", "tests/sim", "tests/fuzz")
 MARKS = "(not long or (sample and long(ci=True))) and not e2e"
 OTHER_SIMULATORS = ("raft_sim", "control_sim", "etcd_sim", "lease_exploration")
@@ -206,7 +210,7 @@ class Run:
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
         self.caught = self.tried = 0
-        paths = sorted(str(path.relative_to(ROOT)) for one in PACKAGES for path in (ROOT / one).glob("*.py"))
+        paths = sorted(str(path.relative_to(ROOT)) for pattern in SOURCES for path in ROOT.glob(pattern))
         self._trees = {path: ast.parse((ROOT / path).read_text()) for path in paths}
         self._items: dict[str, pytest.Item] = {}
         self._functions: list[FunctionType] = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from nokv.errors import Corruption
 from nokv.keyspace import Catalog, decode_catalog, encode_catalog
 from nokv.mvcc.ranges import RangeKind, RangeRecord, decode_range, encode_range
-from nokv.raftstore.kv.views import decode_promoted, promoted_record
+from nokv.raftstore.data.views import decode_promoted, promoted_record
 from tests.fuzz.target import Target, seal_tail
 
 RECORDS = [

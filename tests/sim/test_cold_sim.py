@@ -6,8 +6,9 @@ from collections import Counter
 import pytest
 
 from nokv._ext.sst.residency import NotInMemory
-from nokv.raftstore import applier, checked_reads, watchers
-from nokv.raftstore.kv import reads, transactions
+from nokv.raftstore.kv import checked_reads
+from nokv.raftstore.replica import applier, reads, step_queue
+from nokv.raftstore.watch import watchers
 from tests.sim.cluster.watching import WatchSim
 from tests.sim.cluster.world import ClusterSim
 
@@ -15,7 +16,7 @@ from tests.sim.cluster.world import ClusterSim
 def play(system, seeds, monkeypatch):
     """Return the number of misses in each module."""
     misses, rng = Counter(), random.Random()
-    for module in (applier, checked_reads, reads, transactions, watchers):
+    for module in (applier, checked_reads, reads, step_queue, watchers):
 
         def without_waiting(function, *arguments, module=module):
             if rng.random() < 0.2:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nokv.errors import Indeterminate, Overloaded
-from nokv.raftstore import backlog
+from nokv.raftstore.kv import backlog
 from tests.sim.cluster.stage import A, Z, play
 
 WRITE_S = 0.1

@@ -11,7 +11,7 @@ import pytest
 from nokv.engine.db import DB
 from nokv.engine.handles import Family, Snapshot, SnapshotFamily
 from nokv.mvcc import ranges
-from nokv.raftstore.kv import scans
+from nokv.raftstore.data import scans
 from tests.sim.cluster.node import SimTasks
 from tests.sim.cluster.stage import Stage, play
 from tests.sim.control.host import VirtualLoop

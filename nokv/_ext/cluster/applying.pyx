@@ -1,6 +1,6 @@
 """The part of applying a region's log that every write pays for: its entries, and the record of the apply state.
 
-nokv/raftstore/applier.py handles all other entries. docs/internals/formats/localmeta.md has the layout of the record.
+nokv/raftstore/replica/applier.py handles all other entries. docs/internals/formats/localmeta.md has the layout of the record.
 """
 
 cimport cython

@@ -2,7 +2,7 @@
 
 Even receiving and refusing a request takes a store's time, so the excess has to wait in the client. The client limits
 the bytes that it has under way, and adapts that window to keep their wait at the store near a target, as LEDBAT does
-(RFC 6817). It measures the wait of reads itself. That of writes comes from the store (raftstore/backlog.py), because
+(RFC 6817). It measures the wait of reads itself. That of writes comes from the store (raftstore/kv/backlog.py), because
 their time includes locks and disks. A store that keeps up has no throttle.
 """
 

@@ -72,7 +72,7 @@ class _SharedRequest:
 
 
 class ChangeLister:
-    """Sends the requests of a client's watchers (nokv/raftstore/watchers.py). Equal ones share a request."""
+    """Sends the requests of a client's watchers (nokv/raftstore/watch/watchers.py). Equal ones share a request."""
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender

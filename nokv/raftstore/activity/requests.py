@@ -18,7 +18,7 @@ from nokv.env import Clock
 from nokv.errors import Busy, NoKVError
 from nokv.mvcc.requests import CommitAtOnce
 from nokv.raftstore.activity.sample import KEY_BYTES_MAX, KeySample, step_of
-from nokv.raftstore.kv.calls import KvRequest
+from nokv.raftstore.request import KvRequest
 
 __all__ = ["RequestActivity", "SlowRequest"]
 

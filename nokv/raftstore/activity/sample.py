@@ -13,7 +13,7 @@ from nokv._ext.cluster.transaction import is_step, written_keys
 from nokv.errors import KeyLocked
 from nokv.mvcc.requests import PutIfVersion, Step, StepGroup, WriteStep, decode_answer, decode_step
 from nokv.mvcc.steps import Outcome
-from nokv.raftstore.kv.calls import KvRequest
+from nokv.raftstore.request import KvRequest
 
 __all__ = ["KEY_BYTES_MAX", "BusyKey", "ClientWork", "KeyCounts", "KeySample", "step_of"]
 

@@ -1,4 +1,4 @@
-"""A store's reports to the coordinator and the meta-root, and the operations that it receives from them.
+"""A store's link to the control plane: its claim to its id, its heartbeats, and the repair of its replicas.
 
-Read `heartbeats.py` first.
+Read `link.py` first.
 """

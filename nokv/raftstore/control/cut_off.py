@@ -15,8 +15,8 @@ from nokv.errors import NoKVError
 from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
-    from nokv.raftstore.kv.dating import TimestampGate
     from nokv.raftstore.peer_stores import PeerStores
+    from nokv.raftstore.replica.timestamp_gate import TimestampGate
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["CutOffLeaders", "hand_over_all"]

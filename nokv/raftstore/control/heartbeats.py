@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING
 from nokv.control import StoreReport
 from nokv.errors import MemberRefused, NoKVError
 from nokv.raftstore.control.reporting import LeaderReports
-from nokv.raftstore.ports import CONTROL_TIMEOUT_S, ControlPort
+from nokv.raftstore.control_port import CONTROL_TIMEOUT_S, ControlPort
 from nokv.region import Store
 from nokv.timestamps import compose
 
 if TYPE_CHECKING:
-    from nokv.raftstore.control.operations import OperationRunner
+    from nokv.raftstore.operations.runner import OperationRunner
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["Heartbeats"]

@@ -13,17 +13,17 @@ from nokv.control import ReplicaProblem, StoreReport
 from nokv.env.files import disk_space
 from nokv.errors import NoKVError, PreconditionFailed, WrongCluster
 from nokv.multiraft.transport import RaftTransport
+from nokv.raftstore.control.claim import StoreIdClaim
 from nokv.raftstore.control.cut_off import CutOffLeaders
 from nokv.raftstore.control.heartbeats import Heartbeats
-from nokv.raftstore.control.loads import ProcessorUse
-from nokv.raftstore.control.operations import OperationRunner
-from nokv.raftstore.control.publisher import EventPublishing
-from nokv.raftstore.kv.dating import TimestampGate
-from nokv.raftstore.lifecycle.ownership import StoreIdClaim
-from nokv.raftstore.lifecycle.registration import Registrar
-from nokv.raftstore.membership.rebuild import ReplicaRebuilder
+from nokv.raftstore.control.rebuilder import ReplicaRebuilder
+from nokv.raftstore.control.registrar import Registrar
+from nokv.raftstore.control_port import ControlPort
+from nokv.raftstore.hosting.loads import ProcessorUse
+from nokv.raftstore.operations.publisher import EventPublishing
+from nokv.raftstore.operations.runner import OperationRunner
 from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.ports import ControlPort
+from nokv.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
 from nokv.region import Store

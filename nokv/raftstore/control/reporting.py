@@ -12,12 +12,12 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from nokv.control import LeaderReport
-from nokv.raftstore.control.loads import IDLE, RegionLoad
+from nokv.raftstore.hosting.loads import IDLE, RegionLoad
 from nokv.region import Region
 
 if TYPE_CHECKING:
-    from nokv.raftstore.peer import StorePeer
-    from nokv.raftstore.split.sizes import RegionSize
+    from nokv.raftstore.data.sizes import RegionSize
+    from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["PER_HEARTBEAT", "LeaderReports"]
 

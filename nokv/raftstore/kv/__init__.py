@@ -1,1 +1,1 @@
-"""Reads, writes and transactions of one region, and the removal of old versions. Read `requests.py` first."""
+"""The path of a client's request from the service to the queue of its replica. Read `admission.py` first."""

@@ -20,7 +20,7 @@ from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
-    from nokv.raftstore.peer import StorePeer
+    from nokv.raftstore.replica.peer import StorePeer
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["blockers", "hot_keys", "slow_requests"]

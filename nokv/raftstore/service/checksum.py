@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from nokv.errors import Busy, EpochNotMatch
 from nokv.keyspace import intersection
 from nokv.pb import admin_pb2
-from nokv.raftstore.kv.checksum import ChecksumPage, ChecksumReader
-from nokv.raftstore.kv.views import region_view
+from nokv.raftstore.data.checksum import ChecksumPage, ChecksumReader
+from nokv.raftstore.data.views import region_view
 
 if TYPE_CHECKING:
     from nokv.raftstore.store import RegionStore

@@ -21,12 +21,12 @@ from nokv.errors import NoKVError
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_PLAIN, FAMILY_WRITE, TS_MAX
 from nokv.pb import admin_pb2
 from nokv.raft import ReadState
-from nokv.raftstore.kv.calls import commands_for
-from nokv.raftstore.kv.tracer import Tracer
+from nokv.raftstore.request import commands_for
+from nokv.raftstore.tracer import Tracer
 
 if TYPE_CHECKING:
-    from nokv.raftstore.kv.requests import KvRequest
-    from nokv.raftstore.peer import StorePeer
+    from nokv.raftstore.replica.peer import StorePeer
+    from nokv.raftstore.replica.request_queue import KvRequest
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["explain_get"]

@@ -19,13 +19,13 @@ from nokv._ext.cluster.transaction import holds_records
 from nokv.env.stopwatch import Instant, Passed, now
 from nokv.errors import Busy
 from nokv.raft import Entry, EntryKind, ReadState
-from nokv.raftstore.kv.tracer import Tracer
-from nokv.raftstore.split.plan import is_admin
+from nokv.raftstore.plans.split import is_admin
+from nokv.raftstore.tracer import Tracer
 
 if TYPE_CHECKING:
     from nokv.errors import NoKVError
     from nokv.multiraft.raftlog import SaveItem
-    from nokv.raftstore.kv.requests import KvRequest, Reply
+    from nokv.raftstore.replica.request_queue import KvRequest, Reply
     from nokv.raftstore.store import RegionStore
 
 __all__ = ["STAGES", "StageClock"]

@@ -15,8 +15,8 @@ from nokv.keytext import next_prefix
 from nokv.mvcc.locks import KIND_DELETE, KIND_PUT
 from nokv.mvcc.view import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, RegionView
 from nokv.pb import admin_pb2
-from nokv.raftstore.kv.views import region_ranges, region_view
-from nokv.raftstore.split.sizes import user_key
+from nokv.raftstore.data.sizes import user_key
+from nokv.raftstore.data.views import region_ranges, region_view
 from nokv.region import Region
 
 if TYPE_CHECKING:

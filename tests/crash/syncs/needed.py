@@ -107,7 +107,9 @@ BY_TEST = {
         f"{RARE}::test_the_checkpoints_of_a_discarded_log_stay_aside"
     ),
     "migrate/seed.py:export_seed:2": f"{RARE}::test_a_step_is_durable_before_the_next",
-    "raftstore/snapshot.py:Staging._open_tables:1": f"{RARE}::test_a_received_table_is_synced_before_its_ingest",
+    "raftstore/topology/snapshots.py:Staging._open_tables:1": (
+        f"{RARE}::test_a_received_table_is_synced_before_its_ingest"
+    ),
 }
 
 MOVED = "The target of the move has been synced, and a rename is atomic on journaling file systems."
@@ -125,8 +127,8 @@ NOT_NEEDED = {
     "etcd/member/snapshots.py:_Staging._sync:1": EARLY,
     "local/checkup.py:_sync_times_ms:1": PROBE,
     "local/checkup.py:_sync_times_ms:2": PROBE,
-    "raftstore/snapshot.py:Staging._open_tables:2": TEMPORARY,
-    "raftstore/snapshot.py:export_region:1": TEMPORARY,
-    "raftstore/snapshot.py:write_file:1": TEMPORARY,
+    "raftstore/topology/snapshots.py:Staging._open_tables:2": TEMPORARY,
+    "raftstore/topology/snapshots.py:export_region:1": TEMPORARY,
+    "raftstore/topology/snapshots.py:write_file:1": TEMPORARY,
     "server/stalls.py:_write_to_disk:1": PROBE,
 }

@@ -30,12 +30,12 @@ from nokv.metaroot.events import (
 )
 from nokv.mvcc import FAMILY_WRITE
 from nokv.mvcc.steps import scan_locks
-from nokv.raftstore.kv.digest import region_digest
+from nokv.raftstore.data.digest import region_digest
 from nokv.region import Region, RegionState
 from tests.sim.values import Violation
 
 if TYPE_CHECKING:
-    from nokv.raftstore.peer import StorePeer
+    from nokv.raftstore.replica.peer import StorePeer
     from tests.sim.cluster.node import StoreProcess
 
 __all__ = ["ClusterChecks", "checked_commits", "confirmed_leaders", "covers_all"]

@@ -32,7 +32,7 @@ from nokv.client.txn import commit
 from nokv.client.txn.readset import RangeRead
 from nokv.errors import Conflict, Indeterminate, NoKVError, PreconditionFailed
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, steps
-from nokv.raftstore.kv.garbage import GarbageCollector
+from nokv.raftstore.garbage import GarbageCollector
 from tests.sim.cluster.clients import PADDING, connect
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.ordered import LONG_TTL_MS, NOT_NOW

@@ -21,8 +21,8 @@ from typing import Any
 from nokv.coordinator import replicas
 from nokv.errors import NoKVError
 from nokv.operator.retire import drain_store
-from nokv.raftstore.membership.swaps import Swaps
-from nokv.raftstore.peer import StorePeer
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.topology.swaps import Swaps
 from nokv.region import Region
 from tests.sim.cluster.faults import POWER
 from tests.sim.cluster.node import StoreProcess

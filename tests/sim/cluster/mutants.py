@@ -29,20 +29,20 @@ from nokv.mvcc.requests import (
     StepKind,
 )
 from nokv.mvcc.steps import Answer, Outcome
-from nokv.raftstore import snapshot as snapshot_module
-from nokv.raftstore.applier import Applied, Applier
-from nokv.raftstore.checked_reads import RegionRead
-from nokv.raftstore.control.publisher import EventPublishing
-from nokv.raftstore.kv import transactions as transactions_module
-from nokv.raftstore.kv import undated
-from nokv.raftstore.kv.cleanup import CommitCleanup
-from nokv.raftstore.kv.dating import TimestampGate
-from nokv.raftstore.kv.reads import ReadQueue
-from nokv.raftstore.kv.requests import KvRequest, RequestQueue
-from nokv.raftstore.kv.writes import WriteQueue
-from nokv.raftstore.peer import StorePeer
-from nokv.raftstore.service import spanning_steps
-from nokv.raftstore.service.spanning import SpanningRead
+from nokv.raftstore.kv import spanning_steps
+from nokv.raftstore.kv.checked_reads import RegionRead
+from nokv.raftstore.kv.spanning_read import SpanningRead
+from nokv.raftstore.locks.cleanup import CommitCleanup
+from nokv.raftstore.meta import undated
+from nokv.raftstore.operations.publisher import EventPublishing
+from nokv.raftstore.replica import step_queue as transactions_module
+from nokv.raftstore.replica.applier import Applied, Applier
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.reads import ReadQueue
+from nokv.raftstore.replica.request_queue import KvRequest, RequestQueue
+from nokv.raftstore.replica.timestamp_gate import TimestampGate
+from nokv.raftstore.replica.writes import WriteQueue
+from nokv.raftstore.topology import snapshots as snapshot_module
 from nokv.timestamps import physical_ms
 from tests.sim.control.mutants import CONTROL_MUTANTS, Patch
 

@@ -29,7 +29,7 @@ from tests.sim.control.node import Process, abandon
 from tests.sim.control.transport import RaftPort, RpcNetwork
 
 if TYPE_CHECKING:
-    from nokv.raftstore.peer import StorePeer
+    from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["StorePeers", "StoreProcess"]
 

@@ -23,7 +23,7 @@ from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.streams import StoreChannel
 
 if TYPE_CHECKING:
-    from nokv.raftstore.peer import StorePeer
+    from nokv.raftstore.replica.peer import StorePeer
     from tests.sim.cluster.world import ClusterSim
 
 __all__ = ["Operator"]

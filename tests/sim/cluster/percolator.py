@@ -24,8 +24,8 @@ from nokv.mvcc.ranges import is_range_record
 from nokv.mvcc.requests import Forget
 from nokv.pb import admin_pb2, coordinator_pb2, coordinator_pb2_grpc, txn_pb2_grpc
 from nokv.pb import txn_pb2 as pb
-from nokv.raftstore.kv.outcomes import OutcomeCollector
-from nokv.raftstore.service import txn_calls
+from nokv.raftstore.locks.outcomes import OutcomeCollector
+from nokv.raftstore.service import txn
 from nokv.rpc.http2.status import RpcError, StatusCode
 from tests.sim.cluster.clients import PADDING
 from tests.sim.cluster.ledger import CELLS, Entry, LedgerSim
@@ -303,8 +303,8 @@ def _trusting_silence(original: Any) -> Any:
 
 
 PERCOLATOR_MUTANTS = {
-    "outcome_needs_other_keys": ((txn_calls._TxnCall, "_step", _only_with_other_keys),),
-    "other_keys_are_all_keys": ((txn_calls._TxnCall, "KvCommit", _forgetting),),
+    "outcome_needs_other_keys": ((txn._TxnCall, "_step", _only_with_other_keys),),
+    "other_keys_are_all_keys": ((txn._TxnCall, "KvCommit", _forgetting),),
     "first_key_is_the_primary": ((guards, "guard_commit", lambda _: guards.guard_finish),),
     "silent_region_has_no_locks": ((Unlocker, "lock_owners", _trusting_silence),),
     "outcomes_stay": ((OutcomeCollector, "_collect", lambda _: lambda _collector: asyncio.sleep(0)),),

@@ -18,7 +18,7 @@ from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import Indeterminate, NotFound
 from nokv.keyspace import PLAIN, Keyspace, family_prefix
 from nokv.mvcc.ranges import RangeDeletes
-from nokv.raftstore.lifecycle import bootstrap
+from nokv.raftstore.offline import bootstrap
 from nokv.region import Peer, Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import NOT_NOW, PADDING, SimClient

@@ -27,10 +27,10 @@ from nokv.coordinator import safepoint
 from nokv.coordinator.write_leases import WriteLeases
 from nokv.errors import DeadlineExceeded, FellBehind, Unavailable
 from nokv.keyspace import disjoint
-from nokv.raftstore import watchers
-from nokv.raftstore.kv import undated
-from nokv.raftstore.kv.commit_index import CommitIndex
-from nokv.raftstore.kv.indexing import CommitIndexes
+from nokv.raftstore.data.commit_index import CommitIndex
+from nokv.raftstore.meta import undated
+from nokv.raftstore.watch import watchers
+from nokv.raftstore.watch.indexes import CommitIndexes
 from nokv.testing.executor import StepExecutor
 from nokv.timestamps import physical_ms
 from tests.sim.cluster.clients import ACCOUNTS, OPENING, PADDING, SimClient, connect
@@ -53,12 +53,12 @@ SWEEP_S = 2.0
 SMALL = {
     "client.txn.feed.READY_BYTES_MAX": 2000,
     "client.txn.ordering.COMMIT_BYTES_MAX": 1,
-    "raftstore.kv.commit_index.FILL_ENTRIES": 20,
-    "raftstore.kv.indexing.FORGET_NS": NS,
-    "raftstore.watchers.AT_ONCE_ROWS_MAX": 2,
-    "raftstore.watchers.PAGE_BYTES_MAX": 150,
-    "raftstore.watchers.PAGE_ROWS_MAX": 4,
-    "raftstore.watchers.RANGE_LOCKS_MAX": 1,
+    "raftstore.data.commit_index.FILL_ENTRIES": 20,
+    "raftstore.watch.indexes.FORGET_NS": NS,
+    "raftstore.watch.watchers.AT_ONCE_ROWS_MAX": 2,
+    "raftstore.watch.watchers.PAGE_BYTES_MAX": 150,
+    "raftstore.watch.watchers.PAGE_ROWS_MAX": 4,
+    "raftstore.watch.watchers.RANGE_LOCKS_MAX": 1,
 }
 """Each seed takes about a third of these limits."""
 KEYS = [b"%d-watched-%d" % (number, copy) for number in (0, 3, 6, 9) for copy in range(2)]

@@ -31,8 +31,8 @@ from nokv.coordinator.server import CoordinatorConfig
 from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import NoKVError
 from nokv.metaroot.server import RootConfig
-from nokv.raftstore.lifecycle import bootstrap
 from nokv.raftstore.node import StoreConfig
+from nokv.raftstore.offline import bootstrap
 from nokv.raftstore.store import StoreOptions
 from nokv.region import Peer, Region
 from nokv.rpc.http2.status import RpcError

@@ -48,7 +48,7 @@ from nokv.pb import (
     kv_pb2_grpc,
     meta_pb2,
 )
-from nokv.raftstore.kv.scans import wants_versions
+from nokv.raftstore.data.scans import wants_versions
 from nokv.region import Peer, Region, RegionEpoch
 from nokv.rpc.regions import peer_to_pb, region_to_pb
 from tests.unit.mvcc.test_mvcc import DictView

@@ -136,7 +136,7 @@ async def records_beyond_an_entry(stage, db):
         )
     now = await db.timestamp()
     with pytest.MonkeyPatch.context() as patch, pytest.raises(UsageError, match="writes at most"):
-        patch.setattr("nokv.raftstore.kv.transactions.STEP_RECORDS_BYTES_MAX", 2 * len(value))
+        patch.setattr("nokv.raftstore.replica.step_queue.STEP_RECORDS_BYTES_MAX", 2 * len(value))
         await send(db, encode_step(CommitLocks(began, [(key, None) for key in keys], commit_ts=now)))
     for left in (2, 1, 0):
         await send(db, encode_step(Resolve(began, [], commit_ts=0)))

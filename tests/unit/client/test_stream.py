@@ -14,8 +14,8 @@ from nokv._ext.rpc.metering import Meter
 from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.errors import Busy
-from nokv.raftstore.kv.requests import KvRequest
-from nokv.raftstore.service.handlers import KvService
+from nokv.raftstore.replica.request_queue import KvRequest
+from nokv.raftstore.service.admin import KvService
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
 from nokv.rpc.transport import open_channel

@@ -517,7 +517,7 @@ async def test_a_client_has_seen_the_timestamp_of_a_repeated_conditional_write(t
 async def test_locks_are_listed_over_several_answers(t):
     await t.lock(b"a", b"b", b"z")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("nokv.raftstore.kv.scans.ANSWER_BYTES_MAX", 1)
+        patch.setattr("nokv.raftstore.data.scans.ANSWER_BYTES_MAX", 1)
         assert [key for key, _ in await scan_locks(t.db.backend.sender, 9)] == [b"a", b"b", b"z"]
 
 

@@ -14,9 +14,10 @@ from nokv.mvcc.changes import ChangePage, RawChange, decode_page, encode_page
 from nokv.mvcc.requests import (
     StepKind,
 )
-from nokv.raftstore import admission, watchers
-from nokv.raftstore.kv import commit_index, indexing
-from nokv.raftstore.service import handlers, replies
+from nokv.raftstore.data import commit_index
+from nokv.raftstore.kv import admission
+from nokv.raftstore.service import admin, reply_buffer
+from nokv.raftstore.watch import indexes, watchers
 from nokv.transfer import cluster as transfer
 from tests.sim.cluster.stage import A, B, Z, play
 from tests.support.steps import decoded_step
@@ -99,7 +100,7 @@ async def equal_watchers_share_a_request(stage, patch):
 
 async def waiting_watchers_leave_room_for_other_requests(stage, patch):
     db, loop = await stage.client(), asyncio.get_running_loop()
-    patch(replies, "UNANSWERED_MAX", 2)
+    patch(reply_buffer, "UNANSWERED_MAX", 2)
     group = [await db.watch(prefix=A[:size]).__aenter__() for size in range(2, 7)]
     began_s = loop.time()
     await db.put(A, b"")
@@ -124,7 +125,7 @@ async def a_long_fill_is_no_timeout(stage, patch):
 
 async def the_index_ends_when_the_changes_are_no_longer_kept(stage, patch):
     db, store = await stage.client(), stage.leader().node.store
-    patch(indexing, "FORGET_NS", 200_000_000)
+    patch(indexes, "FORGET_NS", 200_000_000)
     store.watchers.indexes._forget_due_ns = 0
     await position_of(db, prefix=A)
     await db.put(B, b"not watched")
@@ -261,7 +262,7 @@ async def a_split_during_the_listing_does_not_fail_an_export(stage, patch):
     db = await stage.client()
     await db.put(B, b"", ttl=60_000)
     patch(transfer, "connect_async", lambda *args, **options: db)
-    outcome_of, calls = handlers.outcome_of, itertools.count()
+    outcome_of, calls = admin.outcome_of, itertools.count()
 
     async def after_a_split(submit):
         call = next(calls)  # The store has already chosen the range that it will read.
@@ -271,7 +272,7 @@ async def a_split_during_the_listing_does_not_fail_an_export(stage, patch):
             raise EpochNotMatch("a new leader applies the split after the client has heard of it")
         return await outcome_of(submit)
 
-    patch(handlers, "outcome_of", after_a_split)
+    patch(admin, "outcome_of", after_a_split)
     (row,) = [row async for page in transfer.AsyncClusterRows([]).rows(prefix=B) for row in page]
     assert row[0] == B and row[2] is not None and next(calls) == 3
 

@@ -10,7 +10,7 @@ import pytest
 from nokv.coordinator import moves
 from nokv.coordinator.placement import Candidate
 from nokv.coordinator.repairs import RepairRequest, ReplicaCount, wanted_replicas
-from nokv.raftstore.membership import plan
+from nokv.raftstore.plans import membership
 from nokv.region import Peer, Region
 from tests.unit.coordinator.test_replicas import region_of
 
@@ -30,22 +30,22 @@ def walk(region: Region, stores: frozenset[int], *, can_swap: bool) -> Iterator[
         match step.kind:
             case moves.ADD_LEARNER:
                 learner = Peer(100 + step.store_id, step.store_id)
-                change = plan.plan_addition(region, learner, "", step.destination if can_swap else ())
+                change = membership.plan_addition(region, learner, "", step.destination if can_swap else ())
             case moves.PROMOTE:
-                change = plan.plan_promotion(region, step.peer_id)
+                change = membership.plan_promotion(region, step.peer_id)
             case moves.REMOVE_PEER:
-                change = plan.plan_removal(region, step.peer_id, leader_peer_id=leader)
+                change = membership.plan_removal(region, step.peer_id, leader_peer_id=leader)
             case moves.SWAP_VOTERS:
-                change = plan.plan_swap(region, step.destination, leader)
+                change = membership.plan_swap(region, step.destination, leader)
             case moves.WAIT:
-                change = plan.plan_swap_end(region, leader)
+                change = membership.plan_swap_end(region, leader)
             case _:
                 assert step.store_id in region.voter_stores()
                 leader_store = step.store_id
                 continue
-        encoded = plan.encode_change(change)
+        encoded = membership.encode_change(change)
         assert can_swap or encoded[0] == 1  # Release 0.6.0 reads no other version.
-        region = plan.decode_change(encoded).apply_to(region)
+        region = membership.decode_change(encoded).apply_to(region)
         yield region
     raise AssertionError(f"the steps of {region} do not end")
 
@@ -76,9 +76,9 @@ def test_without_swaps_a_silent_voter_leaves_first_and_does_not_get_the_leadersh
 def test_a_change_that_leads_elsewhere_takes_the_move_back() -> None:
     _, moving, *_ = walk(region_of("1 2 3"), frozenset({1, 4, 5}), can_swap=True)
     assert moving.destination == (1, 4, 5)
-    assert plan.plan_removal(moving, 104, leader_peer_id=11).apply_to(moving).destination == (1, 2, 3)
-    expanded = plan.plan_addition(moving, Peer(106, 6)).apply_to(moving)
-    assert plan.plan_removal(expanded, 104, leader_peer_id=11).apply_to(expanded).destination == (1, 2, 3, 6)
+    assert membership.plan_removal(moving, 104, leader_peer_id=11).apply_to(moving).destination == (1, 2, 3)
+    expanded = membership.plan_addition(moving, Peer(106, 6)).apply_to(moving)
+    assert membership.plan_removal(expanded, 104, leader_peer_id=11).apply_to(expanded).destination == (1, 2, 3, 6)
 
 
 @pytest.mark.parametrize(

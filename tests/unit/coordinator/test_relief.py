@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from nokv.control import LeaderReport, StoreReport
-from nokv.raftstore.control.loads import told_rate
+from nokv.raftstore.hosting.loads import told_rate
 from nokv.region import Region
 from tests import counts
 from tests.counts import sampled

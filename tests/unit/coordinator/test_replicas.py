@@ -22,7 +22,7 @@ from nokv.metaroot.events import (
     StoreLost,
     StoreStarted,
 )
-from nokv.raftstore.membership import plan
+from nokv.raftstore.plans import membership
 from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
 from tests import counts
 from tests.counts import sampled
@@ -267,7 +267,7 @@ class World:
                 self.leaders[region.region_id] = self.rng.choice(voters)
                 self.terms[region.region_id] += 1
             if region.former_voters:
-                self.change(region, plan.plan_swap_end(region, region.peers[0].peer_id))
+                self.change(region, membership.plan_swap_end(region, region.peers[0].peer_id))
         for store_id in self.stores:
             if store_id in self.dead:
                 continue
@@ -325,20 +325,22 @@ class World:
                 self.add_learner(region, target, operation.step.destination if self.format_v4 else ())
         elif operation.kind == "remove-peer":
             leader = region.peer_on(store_id)
-            self.change(region, plan.plan_removal(region, operation.target_peer_id, leader_peer_id=leader.peer_id))
+            self.change(
+                region, membership.plan_removal(region, operation.target_peer_id, leader_peer_id=leader.peer_id)
+            )
         elif operation.kind == "promote":
             if there.peer_id not in self.behind:
-                self.change(region, plan.plan_promotion(region, there.peer_id))
+                self.change(region, membership.plan_promotion(region, there.peer_id))
         elif not any(peer.peer_id in self.behind for peer in region.peers):
-            self.change(region, plan.plan_swap(region, operation.step.destination, region.peers[0].peer_id))
+            self.change(region, membership.plan_swap(region, operation.step.destination, region.peers[0].peer_id))
 
     def add_learner(self, region: Region, store_id: int, destination: tuple[int, ...] = ()) -> None:
         self.peer_ids += 1
         self.moves += 1
         self.behind[self.peer_ids] = self.rng.randint(*self.copy_s)
-        self.change(region, plan.plan_addition(region, Peer(self.peer_ids, store_id), "", destination))
+        self.change(region, membership.plan_addition(region, Peer(self.peer_ids, store_id), "", destination))
 
-    def change(self, region: Region, change: plan.MembershipChange) -> None:
+    def change(self, region: Region, change: membership.MembershipChange) -> None:
         if self.has_majority(changed := change.apply_to(region), self.dead):
             self.truth(change.event(changed))
 

@@ -7,7 +7,7 @@ from nokv.coordinator.positions import BOUND_BYTES_MAX, RANGES_MAX
 from nokv.coordinator.safepoint import HOLD_MS_MAX, LAG_RETENTIONS_MAX, SafePoint
 from nokv.metaroot.events import HoldTimes
 from nokv.metaroot.legacy import decode_holds, encode_holds
-from nokv.raftstore.kv.horizons import highest_in, lowest_in
+from nokv.raftstore.meta.horizons import highest_in, lowest_in
 
 ALL_KEYS = [(b"", b"")]
 MS = 1_000_000

@@ -18,7 +18,7 @@ from nokv.env.files import OsFiles
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 from nokv.migrate.families import rename_family
 from nokv.migrate.plan import plan
-from nokv.raftstore.kv.views import promoted_families
+from nokv.raftstore.data.views import promoted_families
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from nokv.mvcc import walks
 from nokv.operator.leader import Waiter
 from nokv.promotion import verify
 from nokv.promotion.verify import Reading, difference
-from nokv.raftstore.kv.checksum import Checksum
+from nokv.raftstore.data.checksum import Checksum
 from nokv.transfer.digest import ContentDigest
 
 ALL, FEWER, CHANGED = Checksum(1, 10, 100), Checksum(2, 9, 90), Checksum(3, 10, 100)

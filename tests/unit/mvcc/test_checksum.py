@@ -13,8 +13,8 @@ from nokv._ext.cluster.mvcc import encode_write, versioned_key
 from nokv.keyspace import AREA_END, RESERVED
 from nokv.mvcc import MVCC_FAMILIES, MvccReader
 from nokv.mvcc.view import RegionView
-from nokv.raftstore.kv import checksum
-from nokv.raftstore.kv.checksum import Checksum, ChecksumReader
+from nokv.raftstore.data import checksum
+from nokv.raftstore.data.checksum import Checksum, ChecksumReader
 
 LATE_MS = 1 << 45
 PUT, DELETE, ROLLBACK = 1, 2, 3

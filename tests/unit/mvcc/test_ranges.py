@@ -17,7 +17,7 @@ from nokv.mvcc import MVCC_FAMILIES, MvccReader
 from nokv.mvcc.counting import present_version
 from nokv.mvcc.ranges import RangeDeletes, RangeKind, RangeRecord, encode_range
 from nokv.mvcc.view import RegionView
-from nokv.raftstore.kv import scans
+from nokv.raftstore.data import scans
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, STORE
 

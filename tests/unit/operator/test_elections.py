@@ -12,7 +12,7 @@ from nokv.errors import Indeterminate, PreconditionFailed, Unavailable
 from nokv.operator import leader, merge, move, split
 from nokv.operator.facts import Facts, StoreFacts
 from nokv.operator.leader import NoLeader, Waiter
-from nokv.raftstore.split.plan import RegionSplit
+from nokv.raftstore.plans.split import RegionSplit
 from nokv.region import Peer, Region
 
 COORDINATORS = ["coordinator"]

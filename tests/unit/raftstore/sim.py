@@ -15,14 +15,14 @@ from nokv.env.files import OsFiles
 from nokv.errors import NoKVError
 from nokv.multiraft.host import MultiRaftHost
 from nokv.multiraft.raftlog import RaftLog
-from nokv.raftstore.control.topology import RegionTopology
-from nokv.raftstore.kv.digest import region_digest
-from nokv.raftstore.lifecycle import bootstrap
-from nokv.raftstore.membership.plan import MembershipChange, MembersMissing
-from nokv.raftstore.merge.plan import MergePlan
-from nokv.raftstore.peer import StorePeer
-from nokv.raftstore.split.plan import RegionSplit
+from nokv.raftstore.data.digest import region_digest
+from nokv.raftstore.offline import bootstrap
+from nokv.raftstore.plans.membership import MembershipChange, MembersMissing
+from nokv.raftstore.plans.merge import MergePlan
+from nokv.raftstore.plans.split import RegionSplit
+from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.store import RegionStore, StoreOptions
+from nokv.raftstore.topology.changes import RegionTopology
 from nokv.region import Peer, PeerRole, Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.network import SimLoop, SimNetwork

@@ -16,8 +16,8 @@ from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore.activity import clients
 from nokv.raftstore.activity.requests import SAMPLES_MAX, RequestActivity
 from nokv.raftstore.activity.sample import COUNTED_MAX, KEY_BYTES_MAX, KeyCounts, KeySample
-from nokv.raftstore.kv.calls import KvRequest
-from nokv.raftstore.service.replies import Outbox
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.service.reply_buffer import Outbox
 from nokv.testing.clock import FakeClock
 from tests.unit.raftstore.sim import Sim
 

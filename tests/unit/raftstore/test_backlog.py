@@ -4,9 +4,9 @@ import pytest
 
 from nokv.errors import Busy
 from nokv.mvcc.requests import CommitAtOnce, CommitLocks, RollBack, StepGroup
-from nokv.raftstore import backlog
-from nokv.raftstore.kv.calls import KvRequest
-from nokv.raftstore.service.replies import Outbox
+from nokv.raftstore.kv import backlog
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.service.reply_buffer import Outbox
 
 TICK_NS = 100_000_000
 SIZE = 64 << 10

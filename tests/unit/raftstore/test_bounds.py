@@ -7,9 +7,10 @@ import pytest
 from nokv._ext.cluster.command import pack_parts, pack_writes
 from nokv.errors import Busy, Unavailable, UsageError
 from nokv.mvcc import TS_MAX
-from nokv.raftstore.kv import dating, parts, undated
-from nokv.raftstore.kv.parts import NO_BATCH, PartJoiner
-from nokv.raftstore.kv.timestamps import AHEAD_MAX, READ_AHEAD_TS, HeardTimestamps
+from nokv.raftstore.meta import undated
+from nokv.raftstore.replica import parts, timestamp_gate
+from nokv.raftstore.replica.parts import NO_BATCH, PartJoiner
+from nokv.raftstore.replica.timestamps import AHEAD_MAX, READ_AHEAD_TS, HeardTimestamps
 from nokv.testing.clock import FakeClock
 from tests.sim.control.host import SimClock, VirtualLoop
 
@@ -92,7 +93,7 @@ def test_reads_wait_for_a_later_call_until_the_coordinator_is_unreachable(monkey
             gate.wait(lambda: resumed.append(round(loop.time() - 1, 2)))
 
         clock, resumed = SimClock(loop), []
-        gate = dating.TimestampGate(oracle, HeardTimestamps(clock), clock.monotonic_ns, clock.monotonic_ns)
+        gate = timestamp_gate.TimestampGate(oracle, HeardTimestamps(clock), clock.monotonic_ns, clock.monotonic_ns)
         running = asyncio.create_task(gate.run())
         for _ in range(2):
             wait()
@@ -112,6 +113,6 @@ def test_reads_wait_for_a_later_call_until_the_coordinator_is_unreachable(monkey
         await asyncio.sleep(1)
         assert not gate.unreachable and gate.answered == gate.calls == calls + 1 and not running.done()
 
-    monkeypatch.setattr(dating, "WAITING_MAX", 2)
+    monkeypatch.setattr(timestamp_gate, "WAITING_MAX", 2)
     loop, oracle = VirtualLoop(), Oracle()
     loop.run(main(), 9)

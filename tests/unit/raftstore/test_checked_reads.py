@@ -76,5 +76,5 @@ def test_a_read_over_several_regions_is_whole_if_the_first_region_fills_the_answ
         for _ in range(3):
             assert await asyncio.gather(db.get(A), db.get(Z)) == [b"the first", b"the second"]
 
-    with knobs({"raftstore.kv.scans.ANSWER_BYTES_MAX": 4}):
+    with knobs({"raftstore.data.scans.ANSWER_BYTES_MAX": 4}):
         play(script)

@@ -18,9 +18,9 @@ from nokv.mvcc.requests import (
 )
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.mvcc.view import RegionView
-from nokv.raftstore.kv import reaper
-from nokv.raftstore.kv.calls import KvRequest
-from nokv.raftstore.kv.cleanup import RIDE_TICKS, CommitCleanup, LocalCommit
+from nokv.raftstore.locks import reaper
+from nokv.raftstore.locks.cleanup import RIDE_TICKS, CommitCleanup, LocalCommit
+from nokv.raftstore.request import KvRequest
 from nokv.region import Region
 from tests.sim.control.host import VirtualLoop
 from tests.support.steps import decoded_step

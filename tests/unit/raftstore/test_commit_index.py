@@ -15,10 +15,11 @@ from nokv.errors import Busy, Corruption, ReadOnly
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.mvcc.locks import KIND_PUT
 from nokv.mvcc.view import RegionView
-from nokv.raftstore.kv import commit_index, indexing
-from nokv.raftstore.kv.commit_index import delete_index, stored_indexes
-from nokv.raftstore.kv.indexing import FORGET_NS, MARK_NS, CommitIndexes
-from nokv.raftstore.localmeta import FAMILY_LOCAL
+from nokv.raftstore.data import commit_index
+from nokv.raftstore.data.commit_index import delete_index, stored_indexes
+from nokv.raftstore.meta.localmeta import FAMILY_LOCAL
+from nokv.raftstore.watch import indexes
+from nokv.raftstore.watch.indexes import FORGET_NS, MARK_NS, CommitIndexes
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 
@@ -234,7 +235,7 @@ def test_a_fill_skips_only_what_was_written_before_its_first_commit(store):
 
 
 def test_the_engines_sequence_is_sampled_at_intervals_and_old_samples_are_thinned_out(store, replica, monkeypatch):
-    monkeypatch.setattr(indexing, "MARKS_MAX", 8)
+    monkeypatch.setattr(indexes, "MARKS_MAX", 8)
     sequences = {}
     for ts in range(1, 9):
         replica.commit(ts, b"a")
@@ -335,7 +336,7 @@ def test_the_rows_of_an_index_that_has_ended_are_deleted_when_the_engine_has_roo
     successor.watch(b"", b"", 1)
     successor.commit(2, b"b")
     with monkeypatch.context() as patch:
-        patch.setattr(indexing, "delete_index", raising(Busy("full")))
+        patch.setattr(indexes, "delete_index", raising(Busy("full")))
         store.tick(FORGET_NS)
     assert len(stored_indexes(store.db)) == 2
     store.tick()

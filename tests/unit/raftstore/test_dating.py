@@ -11,10 +11,10 @@ import pytest
 from nokv.coordinator.write_leases import Lessee, WriteLeases
 from nokv.errors import AmbiguousTimestamp, Busy, DeadlineExceeded, UsageError
 from nokv.mvcc import TS_MAX
-from nokv.raftstore.kv import undated
-from nokv.raftstore.kv.dating import TimestampGate
-from nokv.raftstore.kv.timestamps import HeardTimestamps
-from nokv.raftstore.localmeta import ApplyState, decode_applied, encode_applied
+from nokv.raftstore.meta import undated
+from nokv.raftstore.meta.localmeta import ApplyState, decode_applied, encode_applied
+from nokv.raftstore.replica.timestamp_gate import TimestampGate
+from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.testing.clock import FakeClock
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim

@@ -11,7 +11,7 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, NotLeader
-from nokv.raftstore.kv import reads, requests
+from nokv.raftstore.replica import reads, request_queue
 from nokv.region import Peer, PeerRole, RegionEpoch
 from tests.unit.raftstore.sim import Sim, SimStore
 
@@ -97,7 +97,7 @@ def test_a_follower_that_is_cut_off_refuses_in_time(sim: Sim) -> None:
     began = sim.loop.clock.monotonic_ns()
     with pytest.raises(DeadlineExceeded):
         read(sim, sim.stores[3])
-    assert sim.loop.clock.monotonic_ns() - began < 2 * requests.FOLLOWER_WAIT_NS
+    assert sim.loop.clock.monotonic_ns() - began < 2 * request_queue.FOLLOWER_WAIT_NS
     sim.loop.run_until(lambda: sim.stores[3].peer().leader is None)
     with pytest.raises(NotLeader):
         read(sim, sim.stores[3])

@@ -9,8 +9,8 @@ import pytest
 
 from nokv.errors import Corruption, PreconditionFailed
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE
-from nokv.raftstore.kv.collected import decode_collected, encode_collected
-from nokv.raftstore.snapshot import decode_manifest, encode_manifest
+from nokv.raftstore.meta.collected import decode_collected, encode_collected
+from nokv.raftstore.topology.snapshots import decode_manifest, encode_manifest
 
 from .sim import Sim, SimStore
 

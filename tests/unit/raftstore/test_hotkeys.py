@@ -11,9 +11,9 @@ from nokv._ext.cluster.command import pack_writes
 from nokv.mvcc.requests import (
     RollBack,
 )
-from nokv.raftstore.kv.requests import KvRequest
-from nokv.raftstore.split import hotkeys
-from nokv.raftstore.split.hotkeys import KeyNotes, load_middle
+from nokv.raftstore.operations import hotkeys
+from nokv.raftstore.operations.hotkeys import KeyNotes, load_middle
+from nokv.raftstore.replica.request_queue import KvRequest
 
 ONE_KEY, MOVES_ON = "most of its load goes to one key", "its load moves on from key to key"
 

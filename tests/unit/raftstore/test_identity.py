@@ -8,10 +8,10 @@ import pytest
 
 from nokv.control import StoreRecord
 from nokv.errors import Corruption, PreconditionFailed
-from nokv.raftstore.lifecycle.identity import StartVerdict, StoreIdentity, judge, owner_may_live
-from nokv.raftstore.localmeta import decode_identity, decode_lost, encode_identity, encode_lost
-from nokv.raftstore.membership.lost_replicas import LossReason, LostReplica, RebuildStep, next_step
-from nokv.raftstore.membership.plan import MemberProgress, check_majority, plan_removal, successor
+from nokv.raftstore.meta.localmeta import decode_identity, decode_lost, encode_identity, encode_lost
+from nokv.raftstore.plans.identity import StartVerdict, StoreIdentity, judge, owner_may_live
+from nokv.raftstore.plans.membership import MemberProgress, check_majority, plan_removal, successor
+from nokv.raftstore.plans.rebuild import LossReason, LostReplica, RebuildStep, next_step
 from nokv.region import Peer, PeerRole, Region
 
 GO, FORGOT, WRONG = StartVerdict.GO, StartVerdict.FORGOT, StartVerdict.WRONG_CLUSTER

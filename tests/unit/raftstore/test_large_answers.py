@@ -19,7 +19,7 @@ from nokv.mvcc.requests import (
     StepGroup,
     encode_step,
 )
-from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX
+from nokv.raftstore.data.scans import ANSWER_BYTES_MAX
 from tests.sim.cluster.stage import A, B, play
 from tests.unit.client.test_extreme_values import send
 
@@ -85,6 +85,6 @@ def test_a_request_is_refused_or_answered_in_parts(requests, monkeypatch) -> Non
     async def script(stage):
         await requests(await stage.client())
 
-    monkeypatch.setattr("nokv.raftstore.kv.reads.UNDIVIDED_BYTES_MAX", LIMIT)
-    monkeypatch.setattr("nokv.raftstore.kv.transactions.ANSWERS_BYTES_MAX", LIMIT)
+    monkeypatch.setattr("nokv.raftstore.replica.reads.UNDIVIDED_BYTES_MAX", LIMIT)
+    monkeypatch.setattr("nokv.raftstore.replica.step_queue.ANSWERS_BYTES_MAX", LIMIT)
     play(script)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from nokv.raftstore.control.leaders import Leaders
+from nokv.raftstore.hosting.leaders import Leaders
 from nokv.region import Peer
 from nokv.testing.clock import FakeClock
 

@@ -11,8 +11,9 @@ from nokv.keyspace import Keyspace
 from nokv.mvcc import MVCC_FAMILIES, TS_MAX, MvccReader
 from nokv.mvcc.locks import KIND_PUT, Lock, encode_lock, lock_key
 from nokv.mvcc.ranges import RangeKind, RangeRecord, encode_range
-from nokv.raftstore.kv import changes, collected, digest, expiries, scans, views
-from nokv.raftstore.localmeta import FAMILY_LOCAL, encode_record
+from nokv.raftstore.data import changes, digest, expiries, scans, views
+from nokv.raftstore.meta import collected
+from nokv.raftstore.meta.localmeta import FAMILY_LOCAL, encode_record
 from nokv.region import Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from nokv.raftstore.control.loads import CHECK_TICKS, IDLE, RegionLoad, RegionLoads, told_rate
+from nokv.raftstore.hosting.loads import CHECK_TICKS, IDLE, RegionLoad, RegionLoads, told_rate
 
 
 @pytest.mark.parametrize(

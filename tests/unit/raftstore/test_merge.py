@@ -9,8 +9,8 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv.errors import Busy, EpochNotMatch, PreconditionFailed, UsageError
-from nokv.raftstore.membership.plan import MembersMissing
-from nokv.raftstore.merge.plan import MergeStep, decode_merge_entry
+from nokv.raftstore.plans.membership import MembersMissing
+from nokv.raftstore.plans.merge import MergeStep, decode_merge_entry
 from nokv.region import RegionEpoch
 from tests.counts import sampled
 
@@ -170,7 +170,7 @@ def test_a_store_dies_after_each_step(sim: Sim, step: str, who: str, flushed: st
     sim.start_merge(1, source)
     with pytest.MonkeyPatch.context() as held:
         if step == "frozen everywhere":  # otherwise followers see the merge before they apply the freeze
-            held.setattr("nokv.raftstore.merge.apply.Merges._go_on", lambda *_: None)
+            held.setattr("nokv.raftstore.topology.merges.Merges._go_on", lambda *_: None)
         sim.loop.run_until(lambda: STEPS[step](sim, at, source))
     if step == "merged everywhere":
         values[b"key-0160"] = b"after"
@@ -210,7 +210,7 @@ def test_a_replica_that_is_behind_gets_a_snapshot_of_both_parts(sim: Sim, left: 
     plan, ended = sim.plan_merge(at, target, source), []
     at.store.topology.propose(plan, plan.target.region_id, 10_000, lambda error, region: ended.append(error))
     with pytest.MonkeyPatch.context() as held:  # or followers see the merge before they apply the freeze
-        held.setattr("nokv.raftstore.merge.apply.Merges._go_on", lambda *_: None)
+        held.setattr("nokv.raftstore.topology.merges.Merges._go_on", lambda *_: None)
         sim.loop.run_until(lambda: all(frozen_at(store, source) for store in sim.stores.values()))
     assert away.hosts(source)
     away.crash()
@@ -333,7 +333,7 @@ def test_a_busy_region_does_not_stay_frozen_until_a_tick(sim: Sim, monkeypatch: 
     _, child = sim.split(MIDDLE)
     at = sim.lead_both(1, child.region_id)
     plan, ended = sim.plan_merge(at, 1, child.region_id), []
-    monkeypatch.setattr("nokv.raftstore.merge.apply.Merges.tick", lambda _: None)  # no tick may help
+    monkeypatch.setattr("nokv.raftstore.topology.merges.Merges.tick", lambda _: None)  # no tick may help
     sim.put({b"key-0150": b"new"}, region_id=child.region_id)
     at.store.topology.propose(plan, plan.target.region_id, 10_000, lambda error, region: ended.append(error))
     sim.loop.run_for(0.05)

@@ -8,7 +8,7 @@ import pytest
 
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.operator.check import diverging_stores
-from nokv.raftstore.merge.plan import (
+from nokv.raftstore.plans.merge import (
     Frozen,
     LeftBehind,
     MergeEntry,

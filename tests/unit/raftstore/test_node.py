@@ -38,11 +38,11 @@ from nokv.metaroot.events import (
 )
 from nokv.metaroot.state import RootState
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, meta_pb2, raft_pb2, raft_pb2_grpc
-from nokv.raftstore.lifecycle import bootstrap
-from nokv.raftstore.membership.plan import plan_addition
+from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.node import StoreConfig, StoreNode
-from nokv.raftstore.ports import ControlPort
-from nokv.raftstore.snapshot import RegionSnapshots, decode_manifest
+from nokv.raftstore.offline import bootstrap
+from nokv.raftstore.plans.membership import plan_addition
+from nokv.raftstore.topology.snapshots import RegionSnapshots, decode_manifest
 from nokv.region import Peer, Region, Store
 from tests.support.addresses import free_address
 from tests.support.knobs import knobs
@@ -394,7 +394,7 @@ async def test_a_store_tells_when_promoted_values_expire(cluster: Cluster, monke
 
     assert await expiries(b"", b"") == ([0, 3, 4], b"")
     assert await expiries(b"otp-1", b"otp-4", before) == ([1, 2, 3], b"otp-4")
-    monkeypatch.setattr("nokv.raftstore.kv.expiries.FOUND_MAX", 1)
+    monkeypatch.setattr("nokv.raftstore.data.expiries.FOUND_MAX", 1)
     assert await expiries(b"", b"") == ([0], b"otp-1")
 
 
@@ -482,7 +482,7 @@ async def test_a_leader_without_a_successor_finishes_its_writes_before_it_stops(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nokv.raftstore.node.FINISH_WRITES_S", 60.0)
-    monkeypatch.setattr("nokv.raftstore.control.topology.successor", lambda *_: 0)
+    monkeypatch.setattr("nokv.raftstore.topology.changes.successor", lambda *_: 0)
     seed(cluster.directory / "store-1", {b"k": b"old"})
     leader = await cluster.start(1)
     await cluster.start(2)
@@ -530,7 +530,7 @@ async def test_a_snapshot_is_sent_again_after_too_many_were_waiting(
     def busy_at_first(self: Any, offer: Any) -> Any:
         if refusals:
             return begin(self, offer)
-        with knobs({"raftstore.snapshot.STAGED_MAX": 0}), pytest.raises(Busy) as refusal:
+        with knobs({"raftstore.topology.snapshots.STAGED_MAX": 0}), pytest.raises(Busy) as refusal:
             begin(self, offer)
         refusals.append(refusal.value)
         raise refusal.value

@@ -6,8 +6,8 @@ import pytest
 
 from nokv.control import StoreOperation
 from nokv.errors import NotLeader, Unavailable
-from nokv.raftstore.control.operations import OUTCOMES_MAX, OperationRunner
-from nokv.raftstore.membership.plan import MembersMissing
+from nokv.raftstore.operations.runner import OUTCOMES_MAX, OperationRunner
+from nokv.raftstore.plans.membership import MembersMissing
 from nokv.testing.clock import FakeClock
 
 

@@ -13,7 +13,7 @@ from nokv import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv.errors import Corruption
 from nokv.metaroot.events import PeerAdded, RegionSplitCommitted, RootEvent
-from nokv.raftstore.localmeta import decode_event
+from nokv.raftstore.meta.localmeta import decode_event
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 from tests.unit.raftstore.sim import Sim, SimStore
 

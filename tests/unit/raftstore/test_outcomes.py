@@ -5,7 +5,7 @@ import pytest
 from nokv.client.txn.locks import lock_owners
 from nokv.errors import NotSupported
 from nokv.mvcc.requests import LockRanges, Prewrite
-from nokv.raftstore.kv import scans
+from nokv.raftstore.data import scans
 from tests.sim.cluster.stage import A, Z, play
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv.errors import Indeterminate
-from nokv.raftstore.kv.parts import PART_BYTES, PartJoiner, cut
+from nokv.raftstore.replica.parts import PART_BYTES, PartJoiner, cut
 
 from .sim import Sim
 

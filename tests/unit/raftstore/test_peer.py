@@ -29,12 +29,12 @@ from nokv.raft import (
     SoftState,
     encode_conf_change,
 )
-from nokv.raftstore.applier import AppliedChange
-from nokv.raftstore.kv.requests import KvRequest
-from nokv.raftstore.kv.writes import SUCCESSOR_NS
-from nokv.raftstore.localmeta import ApplyState, LocalMeta
-from nokv.raftstore.membership.plan import plan_addition, plan_removal
-from nokv.raftstore.peer import StorePeer
+from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta
+from nokv.raftstore.plans.membership import plan_addition, plan_removal
+from nokv.raftstore.replica.applier import AppliedChange
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.request_queue import KvRequest
+from nokv.raftstore.replica.writes import SUCCESSOR_NS
 from nokv.region import Peer, PeerRole, Region, RegionState
 
 FIRST, TERM = 10, 5

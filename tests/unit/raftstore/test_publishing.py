@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 from nokv.errors import EpochNotMatch
 from nokv.metaroot.events import RegionPublished
-from nokv.raftstore.control.outbox import PendingEvent, Publisher
-from nokv.raftstore.control.publisher import EventPublishing
 from nokv.raftstore.diagnostics import Diagnostics
+from nokv.raftstore.operations.publisher import EventPublishing
+from nokv.raftstore.topology.outbox import PendingEvent, Publisher
 from nokv.region import Region
 from nokv.testing.clock import FakeClock
 

@@ -30,11 +30,11 @@ from nokv.mvcc.requests import (
 from nokv.mvcc.steps import Outcome
 from nokv.raft import ReadState
 from nokv.raft.types import Entry
-from nokv.raftstore.applier import Applier
-from nokv.raftstore.kv import parts, reads, requests, transactions, writes
-from nokv.raftstore.kv.calls import KvRequest
-from nokv.raftstore.kv.requests import RequestQueue
-from nokv.raftstore.localmeta import ApplyState, LocalMeta
+from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta
+from nokv.raftstore.replica import parts, reads, request_queue, step_queue, writes
+from nokv.raftstore.replica.applier import Applier
+from nokv.raftstore.replica.request_queue import RequestQueue
+from nokv.raftstore.request import KvRequest
 from nokv.region import Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
@@ -429,7 +429,7 @@ def test_a_read_waits_only_for_the_writes_that_may_precede_it(leader):
 
 
 def test_a_follower_request_waits_for_all_writes_in_flight(leader, monkeypatch):
-    monkeypatch.setattr(requests, "DEFERRED_MAX", 2)
+    monkeypatch.setattr(request_queue, "DEFERRED_MAX", 2)
     resumed = []
     assert not leader.queue.defer(pytest.fail)
     for key in (b"a", b"b", b"c"):
@@ -456,9 +456,9 @@ def test_a_follower_answers_reads_when_it_has_caught_up_in_time(leader):
     put, soon, in_order, far = leader.put(b"b"), ask(1), ask(0), ask(reads.FOLLOWER_LAG_MAX)
     assert outcomes(put, soon, in_order, far, ask(reads.FOLLOWER_LAG_MAX + 1)) == [NotLeader, None, [None], None, Busy]
     leader.commit()
-    leader.expire(requests.FOLLOWER_WAIT_NS - 1)
+    leader.expire(request_queue.FOLLOWER_WAIT_NS - 1)
     assert outcomes(soon, far) == [[b"v"], None]
-    leader.expire(requests.FOLLOWER_WAIT_NS)
+    leader.expire(request_queue.FOLLOWER_WAIT_NS)
     confirmed, unasked = ask(1), leader.get(b"a")
     leader.queue.flush_follower(asks=False)
     unconfirmed = leader.get(b"a")
@@ -557,7 +557,7 @@ def test_a_value_that_one_reader_has_seen_expired_is_expired_for_the_next(leader
 
 @pytest.mark.parametrize("then", ["ends", "late", "gone"])
 def test_a_scan_over_deleted_keys_goes_on_in_steps(leader, then, monkeypatch):
-    monkeypatch.setattr("nokv.raftstore.kv.scans.ROWS_PER_STEP", 2)
+    monkeypatch.setattr("nokv.raftstore.data.scans.ROWS_PER_STEP", 2)
     leader.put(*(b"%d" % number for number in range(9)), value=None)
     leader.put(b"a")
     leader.settle()
@@ -637,7 +637,7 @@ def test_writes_that_have_read_nothing_queue_behind_a_lock(leader):
     assert outcomes(*queued) == [DONE, Outcome.DONE, Outcome.CONFLICT]
 
 
-@pytest.mark.parametrize(("deadline_ns", "until_ns"), [(SECOND_NS, transactions.LOCK_WAIT_NS), (1000, 500)])
+@pytest.mark.parametrize(("deadline_ns", "until_ns"), [(SECOND_NS, step_queue.LOCK_WAIT_NS), (1000, 500)])
 def test_a_write_is_told_of_a_lock_that_stays(leader, deadline_ns, until_ns):
     queued = blocked_writes(leader, deadline_ns=deadline_ns)
     wakes = leader.wakes
@@ -703,8 +703,8 @@ def test_members_of_a_group_that_share_a_key(leader, counts):
 
 
 def test_the_records_of_steps_are_bounded(leader, monkeypatch):
-    monkeypatch.setattr(transactions, "RECORDS_BYTES_MAX", 300)
-    monkeypatch.setattr(transactions, "STEP_RECORDS_BYTES_MAX", 500)
+    monkeypatch.setattr(step_queue, "RECORDS_BYTES_MAX", 300)
+    monkeypatch.setattr(step_queue, "STEP_RECORDS_BYTES_MAX", 500)
     fits = [leader.step(AT_ONCE, NOW, b"%d" % number, value=bytes(150)) for number in range(3)]
     too_large = leader.step(AT_ONCE, NOW, b"x", b"y", value=bytes(220))
     leader.queue.flush()
@@ -713,7 +713,7 @@ def test_the_records_of_steps_are_bounded(leader, monkeypatch):
     assert outcomes(*fits, too_large) == [Outcome.DONE] * 3 + [UsageError]
     leader.step(PREWRITE, NOW, b"a", value=bytes(200))
     leader.settle()
-    monkeypatch.setattr(transactions, "ANSWERS_BYTES_MAX", 400)
+    monkeypatch.setattr(step_queue, "ANSWERS_BYTES_MAX", 400)
     groups = [leader.group(*(step(AT_ONCE, NOW + at, b"a") for at in range(1, count))) for count in (2, 3)]
     leader.settle()
     assert outcomes(*groups) == [[Outcome.LOCKED], UsageError]
@@ -731,7 +731,7 @@ def test_a_read_at_a_timestamp_waits_for_a_step_that_commits_below_it(leader, co
         leader.scan(b"", b"", 4)
         leader.settle()
     else:
-        monkeypatch.setattr(transactions, "carry_out", pytest.fail)  # usual steps stay in the compiled loop
+        monkeypatch.setattr(step_queue, "carry_out", pytest.fail)  # usual steps stay in the compiled loop
     leader.step(AT_ONCE, NOW, b"a")
     leader.queue.flush()
     get = leader.get(b"a", read_ts=NOW + 5)
@@ -772,7 +772,7 @@ def test_a_read_goes_on_when_the_write_before_it_has_expired(leader):
 
 
 def test_the_pushes_of_old_transactions_are_forgotten(leader, monkeypatch):
-    monkeypatch.setattr(transactions, "PUSHED_MAX", 2)
+    monkeypatch.setattr(step_queue, "PUSHED_MAX", 2)
     for number in range(3):
         leader.step(PREWRITE, NOW - number, b"%d" % number)
         leader.step(COMMIT, NOW - number, b"%d" % number, ts=1)

@@ -10,8 +10,9 @@ from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, Indeterminate, Ke
 from nokv.mvcc import TS_MAX, MvccReader
 from nokv.mvcc.requests import StepKind
 from nokv.mvcc.steps import Outcome
-from nokv.raftstore.kv import parts, reads, scans, transactions, writes
-from nokv.raftstore.kv.transactions import LOCK_WAIT_NS
+from nokv.raftstore.data import scans
+from nokv.raftstore.replica import parts, reads, step_queue, writes
+from nokv.raftstore.replica.step_queue import LOCK_WAIT_NS
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.unit.raftstore.test_queue import AT_ONCE, COMMIT, DONE, MS, NOW, PREWRITE, Leader, outcomes, step
@@ -382,7 +383,7 @@ def miss_once(monkeypatch, module):
 
 
 def test_a_step_that_needs_the_disk_keeps_its_place_and_loads_only_once(leader, monkeypatch):
-    miss_once(monkeypatch, transactions)
+    miss_once(monkeypatch, step_queue)
     cold, behind = leader.step(AT_ONCE, NOW, b"a"), leader.step(AT_ONCE, NOW - 1, b"a")
     assert settled(leader, leader.step(AT_ONCE, NOW - 2, b"b")) == Outcome.DONE and outcomes(cold, behind) == [None] * 2
     ((read, retry),) = leader.loads
@@ -391,7 +392,7 @@ def test_a_step_that_needs_the_disk_keeps_its_place_and_loads_only_once(leader, 
     read()
     retry()
     assert (loaded, leader.wakes) == ([b"a"], 1) and not leader.db.snapshot_sequences()
-    miss_once(monkeypatch, transactions)
+    miss_once(monkeypatch, step_queue)
     leader.queue.flush()
     leader.commit()
     assert outcomes(cold) == [Outcome.DONE] and len(leader.loads) == 1

@@ -21,7 +21,7 @@ from nokv.mvcc.requests import (
     encode_step,
 )
 from nokv.mvcc.steps import Answer, Outcome
-from nokv.raftstore.kv.transactions import StepQueue
+from nokv.raftstore.replica.step_queue import StepQueue
 
 from .sim import Sim
 from .test_garbage import collect, records

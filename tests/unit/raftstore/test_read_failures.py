@@ -72,5 +72,5 @@ def test_a_client_retries_a_get_that_has_failed(monkeypatch) -> None:
         assert not failures
 
     monkeypatch.setattr(MvccReader, "get_many", flaky)
-    monkeypatch.setattr("nokv.raftstore.kv.reads.logger.disabled", True)  # a traceback would fail the simulation
+    monkeypatch.setattr("nokv.raftstore.replica.reads.logger.disabled", True)  # a traceback would fail the simulation
     play(script)

@@ -15,8 +15,8 @@ from nokv.engine.tools.inspect import table_properties
 from nokv.env.files import OsFiles
 from nokv.errors import MemberRefused
 from nokv.pb import admin_pb2
-from nokv.raftstore.lifecycle import registration
-from nokv.raftstore.localmeta import LocalMeta
+from nokv.raftstore.control import registrar
+from nokv.raftstore.meta.localmeta import LocalMeta
 from tests.unit.raftstore.test_node import Cluster, MemoryControl, node, seed
 
 
@@ -165,7 +165,7 @@ async def test_the_earlier_release_can_read_the_tables_until_the_format_is_on(tm
 
     truth.formats = {"switches_formats": not is_refused}
     # A start must wait for its refusal, but need not wait for a format that stays off.
-    monkeypatch.setattr(registration, "FIRST_WAIT_S", 30 if is_refused else 0)
+    monkeypatch.setattr(registrar, "FIRST_WAIT_S", 30 if is_refused else 0)
     early = node(workdir, 1, truth)
     early.config.coordinators = ["127.0.0.1:1"]  # A start records them, so the stop has something to flush.
     with pytest.raises(MemberRefused) if is_refused else nullcontext():

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from nokv.control import LeaderReport
-from nokv.raftstore.control.loads import RegionLoad
 from nokv.raftstore.control.reporting import LeaderReports
-from nokv.raftstore.split.sizes import RegionSize
+from nokv.raftstore.data.sizes import RegionSize
+from nokv.raftstore.hosting.loads import RegionLoad
 from nokv.region import Peer, Region, RegionEpoch
 
 MEMBER = Peer(101, 1)

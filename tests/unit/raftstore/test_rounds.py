@@ -7,7 +7,7 @@ import pytest
 from nokv._ext.cluster.command import pack_puts
 from nokv.errors import Corruption
 from nokv.multiraft import host, renewals
-from nokv.raftstore.rounds import WAIT_TICKS_MAX
+from nokv.raftstore.replica.rounds import WAIT_TICKS_MAX
 from tests.unit.raftstore.sim import TICK_S, Sim
 
 KEYS = [b"a", b"b", b"c", b"d"]

@@ -19,7 +19,7 @@ from nokv.mvcc.requests import (
     Prewrite,
     RollBack,
 )
-from nokv.raftstore.kv import transactions
+from nokv.raftstore.replica import step_queue
 from nokv.timestamps import compose, logical, physical_ms
 from tests.sim.cluster.checks import confirmed_leaders
 from tests.sim.cluster.clients import connect
@@ -52,7 +52,7 @@ def test_writes_that_read_nothing_queue_at_the_store():
 @pytest.mark.long(ci=True)
 def test_stores_finish_the_locks_of_a_dead_client(monkeypatch):
     sim = ClusterSim(1)
-    for module in (mvcc_requests, transactions):
+    for module in (mvcc_requests, step_queue):
         monkeypatch.setattr(module, "LOCKS_AT_ONCE", 8)
 
     async def program(db):

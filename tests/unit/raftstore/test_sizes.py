@@ -10,7 +10,7 @@ import pytest
 
 import nokv
 from nokv.errors import PreconditionFailed
-from nokv.raftstore.split.sizes import middle_key, region_size
+from nokv.raftstore.data.sizes import middle_key, region_size
 from nokv.region import Region
 from tests.unit.raftstore.sim import Sim
 

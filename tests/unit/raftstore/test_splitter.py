@@ -15,9 +15,9 @@ from nokv.control import StoreOperation
 from nokv.errors import Unavailable
 from nokv.metaroot.events import RegionSplitCancelled, RegionSplitCommitted, RegionSplitPlanned, RootEvent
 from nokv.pb import admin_pb2
-from nokv.raftstore.split import leader
-from nokv.raftstore.split.leader import Splitter
-from nokv.raftstore.split.sizes import region_size
+from nokv.raftstore.data.sizes import region_size
+from nokv.raftstore.operations import splitter
+from nokv.raftstore.operations.splitter import Splitter
 from tests.unit.raftstore.test_node import PLAIN, Client, Cluster, MemoryControl, seed
 
 MIDDLE = b"key-01000"
@@ -110,7 +110,7 @@ async def test_a_plan_that_comes_to_nothing_is_taken_back(cluster: Cluster, monk
 
 
 async def test_large_regions_are_halved_by_themselves(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leader, "CHECK_S", 0.01)
+    monkeypatch.setattr(splitter, "CHECK_S", 0.01)
     first = cluster.nodes[1]
     whole = first.store.sizes
     await first.wait_until(lambda: whole.of(1).used_bytes > 0, 10, "the size is not known")
@@ -124,9 +124,9 @@ async def test_large_regions_are_halved_by_themselves(cluster: Cluster, monkeypa
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests write one request at a time, so the thresholds must not depend on the speed of the disk."""
-    monkeypatch.setattr(leader, "CHECK_S", 0.01)
-    monkeypatch.setattr(leader, "NOTE_S", 0.2)
-    monkeypatch.setattr(leader, "NOTED_MIN", 1)
+    monkeypatch.setattr(splitter, "CHECK_S", 0.01)
+    monkeypatch.setattr(splitter, "NOTE_S", 0.2)
+    monkeypatch.setattr(splitter, "NOTED_MIN", 1)
 
 
 async def ask(cluster: Cluster, keys: Callable[[], list[bytes]], until: Callable[[], bool]) -> None:
@@ -144,7 +144,9 @@ async def test_a_busy_region_is_split_in_the_middle_of_its_load(
 ) -> None:
     """Every request has the same keys, so a sample of any two or more requests has the same middle."""
     first, upper = cluster.nodes[1], [b"key-%05d" % number for number in range(1_500, 2_000, 25)]
-    monkeypatch.setattr(leader, "NOTED_MIN", 2 * len(upper))  # The sorted keys of one request look like a moving load.
+    monkeypatch.setattr(
+        splitter, "NOTED_MIN", 2 * len(upper)
+    )  # The sorted keys of one request look like a moving load.
     first._tasks.loop(first.splitter.split_busy(1))
     await ask(cluster, lambda: upper, lambda: len(first.regions()) > 1)
     assert first.regions()[0].end_key == b"key-01750"

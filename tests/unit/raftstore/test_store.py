@@ -20,8 +20,8 @@ from nokv.errors import (
     StoreNotMatch,
     UsageError,
 )
-from nokv.raftstore.peer import StorePeer
-from nokv.raftstore.router import Router
+from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.replica.peer import StorePeer
 from nokv.region import Peer, PeerRole, Region, RegionEpoch, RegionState
 from tests.unit.raftstore.sim import Sim
 
@@ -346,7 +346,7 @@ def test_a_long_log_is_cut_once_the_store_has_logged_much_since(sim: Sim) -> Non
 
 
 def test_a_received_snapshot_that_raft_does_not_take_is_freed_in_the_background(sim: Sim, monkeypatch) -> None:
-    monkeypatch.setattr("nokv.raftstore.snapshot.EXPORT_TICKS_MAX", 1)
+    monkeypatch.setattr("nokv.raftstore.topology.snapshots.EXPORT_TICKS_MAX", 1)
     store = sim.seed({})
     snapshots, tables = store.store.snapshots, [object()]
     directory = Path(snapshots.staging_directory(1))
@@ -373,7 +373,7 @@ def test_a_replica_that_just_came_outlives_a_restart(sim: Sim) -> None:
 
 
 def test_one_export_serves_two_learners_that_are_added_in_turn(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nokv.raftstore.snapshot.SECOND_LEARNER_BYTES", 0)
+    monkeypatch.setattr("nokv.raftstore.topology.snapshots.SECOND_LEARNER_BYTES", 0)
     source, targets = sim.seed(PLAIN), [sim.empty(2), sim.empty(3)]
     for number, target in enumerate(targets, 2):
         peer = Peer(100 * number + 1, number, PeerRole.LEARNER)

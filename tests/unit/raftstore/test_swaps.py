@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nokv.errors import Busy, PreconditionFailed
-from nokv.raftstore.membership.swaps import Swaps
+from nokv.raftstore.topology.swaps import Swaps
 from nokv.region import Peer, PeerRole
 from tests.unit.raftstore.sim import Sim
 

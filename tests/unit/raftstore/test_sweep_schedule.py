@@ -13,11 +13,11 @@ from nokv.errors import Busy
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.mvcc.ranges import RangeKind, RangeRecord, encode_range
 from nokv.mvcc.view import RegionView
-from nokv.raftstore.kv import garbage
-from nokv.raftstore.kv.collected import read_collected
-from nokv.raftstore.kv.compaction import compact
-from nokv.raftstore.kv.garbage import MARK_NS, REST, REST_MAX_NS, REST_MIN_NS, WORTH, GarbageCollector
-from nokv.raftstore.localmeta import LocalMeta
+from nokv.raftstore import garbage
+from nokv.raftstore.garbage import MARK_NS, REST, REST_MAX_NS, REST_MIN_NS, WORTH, GarbageCollector
+from nokv.raftstore.meta.collected import read_collected
+from nokv.raftstore.meta.localmeta import LocalMeta
+from nokv.raftstore.service.compaction import compact
 from nokv.region import Region
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor

@@ -8,9 +8,9 @@ import nokv
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
 from nokv.mvcc.locks import KIND_PUT
-from nokv.raftstore.kv.collected import read_collected
-from nokv.raftstore.kv.compaction import compact
-from nokv.raftstore.kv.garbage import MARK_NS, PROMISE_NS
+from nokv.raftstore.garbage import MARK_NS, PROMISE_NS
+from nokv.raftstore.meta.collected import read_collected
+from nokv.raftstore.service.compaction import compact
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.sim.control.host import VirtualLoop

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from nokv.raftstore.context import Lane
+from nokv.raftstore.runtime import Lane
 from nokv.raftstore.tasks import StoreTasks
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nokv.errors import Busy, UsageError
-from nokv.raftstore.kv.timestamps import READ_AHEAD_TS, HeardTimestamps
+from nokv.raftstore.replica.timestamps import READ_AHEAD_TS, HeardTimestamps
 from nokv.testing.clock import FakeClock
 
 

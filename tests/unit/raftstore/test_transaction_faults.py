@@ -23,7 +23,7 @@ from nokv.mvcc.requests import (
     decode_answer,
 )
 from nokv.mvcc.steps import Answer, Outcome
-from nokv.raftstore.kv.transactions import StepQueue
+from nokv.raftstore.replica.step_queue import StepQueue
 from nokv.raftstore.store import StoreOptions
 from tests.counts import sampled
 from tests.support.steps import packed_step

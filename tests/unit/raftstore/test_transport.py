@@ -12,9 +12,9 @@ import pytest
 from nokv._ext.cluster import command
 from nokv._ext.cluster.protowire import RegionReply
 from nokv.pb import kv_pb2
-from nokv.raftstore.kv.requests import KvRequest
-from nokv.raftstore.kv.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX
-from nokv.raftstore.service.replies import PIECE_BYTES, UNSENT_BYTES_MAX, Outbox
+from nokv.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX
+from nokv.raftstore.replica.request_queue import KvRequest
+from nokv.raftstore.service.reply_buffer import PIECE_BYTES, UNSENT_BYTES_MAX, Outbox
 from tests.unit.raftstore.sim import submit
 
 from .sim import Sim

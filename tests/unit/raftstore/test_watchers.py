@@ -9,8 +9,8 @@ from nokv._ext.sst.residency import NotInMemory
 from nokv.mvcc.changes import SCAN_CHANGES, decode_page
 from nokv.mvcc.locks import KIND_PUT
 from nokv.mvcc.requests import StepKind
-from nokv.raftstore import watchers
-from nokv.raftstore.kv.commit_index import CommitIndex, stored_indexes
+from nokv.raftstore.data.commit_index import CommitIndex, stored_indexes
+from nokv.raftstore.watch import watchers
 
 from .sim import Sim
 from .test_transactions import LONG, do

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from nokv.raftstore.kv.dating import TimestampGate
-from nokv.raftstore.kv.timestamps import HeardTimestamps
+from nokv.raftstore.replica.timestamp_gate import TimestampGate
+from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.testing.clock import FakeClock
 from tests.sim.control.host import VirtualLoop
 

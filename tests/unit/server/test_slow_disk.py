@@ -27,8 +27,8 @@ from nokv.mvcc.counting import present_version
 from nokv.mvcc.requests import StepKind
 from nokv.mvcc.steps import Outcome
 from nokv.pb import etcd_pb2 as pb
-from nokv.raftstore.checked_reads import CheckedReads
-from nokv.raftstore.kv import reads
+from nokv.raftstore.kv.checked_reads import CheckedReads
+from nokv.raftstore.replica import reads
 from nokv.redis.core.settings import Settings
 from nokv.redis.server import database
 from nokv.redis.server.database import DirectoryDatabase

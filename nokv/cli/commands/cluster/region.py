@@ -27,7 +27,7 @@ from nokv.region import Region
 
 if TYPE_CHECKING:
     from nokv.operator.reports import Check, Merge, RegionRow, Split
-    from nokv.raftstore.lifecycle.recover import RegionLeft
+    from nokv.raftstore.offline.recover import RegionLeft
 
 __all__ = ["check", "merge", "move", "recover", "region", "replicate", "show", "split"]
 
@@ -313,7 +313,7 @@ def recover(
     from nokv.env.files import OsFiles
     from nokv.operator.recovery import Recovery
     from nokv.operator.witness import with_witness
-    from nokv.raftstore.localmeta import LocalMeta
+    from nokv.raftstore.meta.localmeta import LocalMeta
 
     if every_region and region_ids:
         raise UsageError("--all and --region cannot be used together")

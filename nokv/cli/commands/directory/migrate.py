@@ -210,7 +210,7 @@ def _view(addr: str | None, region_id: int | None, now: Status) -> ClusterView |
 
 def _cluster_of(workdir: str | None) -> str:
     """Return the coordinators that a store's directory records, or a placeholder, for a command in a hint."""
-    from nokv.raftstore.localmeta import LocalMeta
+    from nokv.raftstore.meta.localmeta import LocalMeta
     from nokv.transfer.directory import open_directory
 
     if workdir is not None:

@@ -1,0 +1,275 @@
+"""Claims a store id in the rooted truth when the store starts, or refuses the start. One thread.
+
+This module has the order of the steps and the messages for the operator. `identity.py` makes the decisions and explains
+why they are safe. The caller repeats `attempt` until it is done.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from nokv.control import FORMAT_V3, StoreRecord, declared_lost, no_rolling_upgrade
+from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
+from nokv.metaroot import legacy
+from nokv.metaroot.events import StoreDrainSet, StoreStarted
+from nokv.raftstore.plans.identity import StartVerdict, in_the_way, judge, owner_may_live
+from nokv.raftstore.plans.rebuild import LossReason, LostReplica
+from nokv.region import Region, StoreState
+
+if TYPE_CHECKING:
+    from nokv.raftstore.control_port import ControlPort
+    from nokv.raftstore.peer_stores import PeerStores
+    from nokv.raftstore.store import RegionStore
+
+__all__ = ["StoreIdClaim"]
+
+logger = logging.getLogger("nokv.raftstore")
+
+
+class StoreIdClaim:
+    """The claim of one process to its store id.
+
+    `done` is True once the truth has recorded this start. `allowed` is True if the store may serve and vote, which it
+    may earlier if the other stores vouch for it. `waits_for` says what is missing.
+    """
+
+    def __init__(
+        self, store: RegionStore, control: ControlPort, peers: PeerStores, make_token: Callable[[], str]
+    ) -> None:
+        self._store = store
+        self._control = control
+        self._peers = peers
+        self._make_token = make_token
+        self.identity = store.meta.identity()
+        self.heartbeat_number = store.meta.heartbeat_number()
+        self.removed: list[Region] = []
+        self._recorded_drains = False
+        self.done = False
+        self.allowed = False
+        self.waits_for = "no coordinator has confirmed that this directory is the store's newest"
+
+    async def attempt(self) -> None:
+        """Try once. WrongCluster and MemberRefused are final; after Unavailable or RetryError, try again."""
+        store = self._store
+        try:
+            record = await self._control.store_identity(store.store_id)
+        except NotSupported:
+            record = StoreRecord("", switches_formats=False)
+        if not record.switches_formats:
+            raise no_rolling_upgrade("a coordinator")
+        if not record.v3 and not (record.cluster_id and self.identity.cluster_id and store.meta.format_v3()):
+            self.waits_for = f"the format {FORMAT_V3} is not on yet; the coordinator's log says why"
+            return
+        verdict = judge(self.identity, record, self.heartbeat_number)
+        if verdict is StartVerdict.WRONG_CLUSTER:
+            raise WrongCluster(
+                f"{store.db.path} belongs to cluster {self.identity.cluster_id}; the coordinators serve cluster "
+                f"{record.cluster_id}",
+                hint="correct --coordinator-addr. If every meta-root was lost: stop these coordinators, start the "
+                "stores, then nokv root recover",
+            )
+        if not self.allowed and not await self._owner_is_gone(record):
+            return
+        if self.allowed and record.lost and store.hosted():
+            raise declared_lost(store.store_id)
+        if self.allowed and verdict is StartVerdict.FORGOT:
+            if judge(self.identity, replace(record, heartbeat_number=0)) is StartVerdict.GO:
+                raise MemberRefused(
+                    f"{store.db.path} is an older copy: store {store.store_id} has run on since it was made",
+                    hint="start it again while a coordinator answers, and its replicas are rebuilt",
+                )
+            raise MemberRefused(
+                f"store {store.store_id} was started at {record.address}: {store.db.path} may not act as it any more",
+                hint="one process serves a store",
+            )
+        registered = await self._control.get_store(store.store_id)
+        if registered is not None and registered.state is StoreState.TOMBSTONE:
+            raise MemberRefused(
+                f"store {store.store_id} has left the cluster for good",
+                hint="start a store with an id of its own, on an empty directory",
+            )
+        known = await self.check_regions()
+        lost: list[LostReplica] = []
+        if not self.allowed:
+            self.removed = self._removed(known)
+            if record.lost:
+                self.removed += self._superseded(known)
+            if verdict is StartVerdict.FORGOT or not store.meta.all_regions():
+                lost = self._forgotten([region for region in known if region.peer_on(store.store_id) is not None])
+                store.children.forget_gaps()
+        token = self._make_token()
+        # Save this before asking the meta-root. Once it has granted the token, nothing else shows that these replicas
+        # are lost.
+        self.identity = self.identity.asking(legacy.draining_token(token) if store.drains and not record.v4 else token)
+        store.lost.add(*lost)
+        store.meta.save_identity(self.identity)
+        number = record.incarnation + (record.lost or record.token != self.identity.next_token)
+        try:
+            await self._publish_start(number, format_v4=record.v4)
+        except MemberRefused as error:
+            raise Unavailable(f"another process starts as store {store.store_id} now: {error}") from None
+        self.identity = self.identity.granted(record.cluster_id, number)
+        store.meta.save_identity(self.identity)
+        if not store.meta.format_v3():
+            store.meta.save_format_v3()
+            store.db._set_table_format(None)
+        if record.v4 and not store.meta.format_v4():
+            store.meta.save_format_v4()
+        self.done = self.allowed = True
+        self.waits_for = ""
+        for replica in lost:
+            logger.warning("%s", replica.text)
+
+    async def _publish_start(self, number: int, *, format_v4: bool) -> None:
+        store, token = self._store, self.identity.next_token
+        started = StoreStarted(store.store_id, number, token, store.address)
+        drains = legacy.says_drains(token) or (format_v4 and store.drains)
+        if format_v4:
+            await self._control.publish_all([started, StoreDrainSet(store.store_id, drains)])
+        else:
+            await self._control.publish(started)
+        self._recorded_drains = drains
+
+    async def check_regions(self) -> list[Region]:
+        """Return the regions that the meta-root knows.
+
+        Raises MemberRefused if this directory was promoted separately and one of its regions conflicts with the
+        cluster's, because clients would then see different data at different times.
+        """
+        store = self._store
+        known = await self._control.all_regions()
+        for mine in store.meta.regions():
+            other = in_the_way(mine, known) if len(mine.peers) == 1 else None
+            if other is not None:
+                raise MemberRefused(
+                    f"{store.db.path} was promoted on its own: the cluster has a region {other.region_id} with other "
+                    f"data in the place of its region {mine.region_id}",
+                    hint="give the store an empty directory; copy what this one holds: nokv export, nokv import",
+                )
+        return known
+
+    async def vouched(self) -> None:
+        """Decide without a coordinator whether this directory may serve.
+
+        One that never had an identity has nothing to compare. Any other may serve if every store that it votes with
+        answers and knows of no later start. A store learns the number of a start before it accepts a vote or an
+        acknowledgement from it.
+        """
+        store = self._store
+        if store.waiting and not store.meta.format_v3():
+            self.waits_for = f"no coordinator has confirmed that the format {FORMAT_V3} is on"
+            return
+        if self.identity.incarnation:
+            others = {peer.store_id for region in store.waiting for peer in region.peers} - {store.store_id}
+            for other in others:
+                if await self._peers.start_known(store.address_of(other), store.store_id) > self.identity.incarnation:
+                    raise MemberRefused(
+                        f"store {store.store_id} was started again since {store.db.path} was its directory",
+                        hint="this is an older copy: start it when a coordinator answers, and it is rebuilt",
+                    )
+        self.allowed = True
+        self.waits_for = ""
+
+    async def check_with(self, other: int) -> None:
+        """Raise MemberRefused if the store `other` knows of a later incarnation of this store."""
+        store = self._store
+        known = await self._peers.start_known(store.address_of(other), store.store_id)
+        if self.allowed and 0 < self.identity.incarnation < known:
+            raise MemberRefused(
+                f"store {other} reports that store {store.store_id} was started again, or was declared lost",
+                hint="unless another process serves this store, start it again while a coordinator answers",
+            )
+
+    def count_heartbeat(self) -> None:
+        """Advance `heartbeat_number` once the directory has recorded the new number.
+
+        The number stands still until the claim is complete, so that an older copy cannot catch up with it.
+        """
+        if not self.done:
+            return
+        try:
+            self._store.meta.save_heartbeat_number(self.heartbeat_number + 1)
+        except (ReadOnly, OSError) as error:  # The heartbeat must go out, because it reports the full disk.
+            logger.debug("the heartbeat keeps the number of the last one: %s", error)
+            return
+        self.heartbeat_number += 1
+
+    @property
+    def is_drain_recorded(self) -> bool:
+        """True if the rooted log says correctly whether the store drains."""
+        return self._recorded_drains == self._store.drains
+
+    def renew(self) -> None:
+        """Request a new incarnation for the running process, so that an earlier copy of its directory counts as old."""
+        self.done = False
+
+    async def _owner_is_gone(self, record: StoreRecord) -> bool:
+        store = self._store
+        answers: bool | None = None
+        if record.address not in ("", store.address):
+            answers = await self._peers.is_store(record.address, store.store_id)
+        if not owner_may_live(record, store.address, answers):
+            return True
+        if answers:
+            raise MemberRefused(
+                f"store {store.store_id} runs at {record.address}: {store.db.path} may not act as it",
+                hint="give a new store an id of its own; to move the store, stop the other process first",
+            )
+        heard_s = (record.heard_ms or 0) // 1000
+        self.waits_for = (
+            f"the machine of store {store.store_id} ({record.address}) does not answer, but the store was heard "
+            f"{heard_s} s ago: it may still run there"
+        )
+        return False
+
+    def _removed(self, known: list[Region]) -> list[Region]:
+        """Return the regions that have removed this directory's peer. It must not vote in them any more."""
+        store = self._store
+        here = {region.region_id: region for region in store.meta.regions()}
+        found = []
+        for region in known:
+            mine = here.get(region.region_id)
+            own = mine.peer_on(store.store_id) if mine is not None else None
+            if mine is None or own is None or region.epoch.conf_version <= mine.epoch.conf_version:
+                continue
+            if region.peer(own.peer_id) is None:
+                found.append(region)
+        return found
+
+    def _superseded(self, known: list[Region]) -> list[Region]:
+        """Return the local regions that the meta-root does not list, and whose keys now belong to other stores."""
+        store = self._store
+        known_ids = {region.region_id for region in known}
+        elsewhere = [region for region in known if region.peer_on(store.store_id) is None]
+        return [
+            mine
+            for mine in store.meta.regions()
+            if mine.region_id not in known_ids
+            and any(one.overlaps(mine) and one.epoch.version > mine.epoch.version for one in elsewhere)
+        ]
+
+    def _forgotten(self, known: list[Region]) -> list[LostReplica]:
+        """Return the replicas that may have lost votes or entries because the directory is not the store's newest."""
+        store = self._store
+        here = {region.region_id: region for region in store.meta.regions()}
+        lost: list[LostReplica] = []
+        newest = dict(here)
+        for region in known:
+            mine = here.get(region.region_id)
+            # After `nokv region recover`, this directory has a membership that the cluster has not heard of yet.
+            if mine is None or mine.epoch.conf_version <= region.epoch.conf_version:
+                newest[region.region_id] = region
+        for region in newest.values():
+            own = region.peer_on(store.store_id)
+            mine = here.get(region.region_id)
+            if own is None or (mine is None and not region.may_have_voted(own)):
+                continue
+            if mine is not None and len(region.peers) == 1:
+                logger.warning("region %d has no other replica: this older copy of it is served", region.region_id)
+                continue
+            reason = LossReason.EMPTY if mine is None else LossReason.OLDER
+            lost.append(LostReplica(region.region_id, own.peer_id, reason))
+        return lost

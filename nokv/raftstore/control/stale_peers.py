@@ -1,0 +1,131 @@
+"""Asks other stores about the membership of a region, in two cases.
+
+- A local replica finds no leader. It may have been removed in the meantime, which it would not be told. If another
+  member knows nothing of the region or was declared lost, the rooted log is asked too. The region may have other
+  members by now, or a recovery may have undone the split that created it.
+- A message arrives for an unknown peer. If that peer is a learner, it is new. If it is a voter, it has voted and
+  acknowledged entries that this directory does not know about, so its state was lost.
+
+This module decides when to ask and acts on the answers. peer_stores.py makes the calls. Everything runs on one event
+loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from typing import TYPE_CHECKING
+
+from nokv.errors import NoKVError
+
+if TYPE_CHECKING:
+    from nokv.raftstore.control_port import ControlPort
+    from nokv.raftstore.peer_stores import PeerStores
+    from nokv.raftstore.replica.peer import StorePeer
+    from nokv.raftstore.store import RegionStore
+    from nokv.raftstore.tasks import StoreTasks
+
+__all__ = ["StalePeerChecker"]
+
+logger = logging.getLogger("nokv.raftstore")
+
+LEADERLESS_TICKS_MAX = 30
+"""After this many ticks without a leader, a peer asks the other stores whether it is still a member."""
+ASK_TIMEOUT_S = 4.0
+"""The time limit for asking the other stores of one region. They are asked concurrently."""
+
+
+class StalePeerChecker:
+    def __init__(self, store: RegionStore, peers: PeerStores, control: ControlPort, tasks: StoreTasks) -> None:
+        self._store = store
+        self._peers = peers
+        self._control = control
+        self._tasks = tasks
+        self._leaderless: dict[int, int] = {}  # region id -> ticks without a leader
+        self._to_ask: dict[int, StorePeer] = {}  # in the order in which they became due
+        self._asking: asyncio.Task[None] | None = None
+        self._unknown_peers: set[tuple[int, int]] = set()
+        self._ticks = 0
+        self._awake = -1  # `group_ticks` when all replicas were last checked
+
+    # -- replicas without a leader ------------------------------------------------------------------------------------
+    def tick(self) -> None:
+        leaderless = self._store.leaders.leaderless()
+        self._leaderless = {peer.region_id: self._leaderless.get(peer.region_id, 0) + 1 for peer in leaderless}
+        for peer in leaderless:
+            if self._leaderless[peer.region_id] % LEADERLESS_TICKS_MAX == 0:
+                self._to_ask[peer.region_id] = peer
+        self._ticks += 1
+        awake = self._store.host.group_ticks  # a hibernated replica hears from its leader by other means
+        if self._ticks % LEADERLESS_TICKS_MAX == 0 and awake != self._awake:
+            self._awake = awake
+            silent = [peer for peer in self._store.hosted() if peer.leader is not None and peer.isolated]
+            self._to_ask.update({peer.region_id: peer for peer in silent})
+        if self._to_ask and (self._asking is None or self._asking.done()):
+            self._asking = self._tasks.spawn(self._ask_memberships())
+
+    async def _ask_memberships(self) -> None:
+        while self._to_ask:
+            peer = self._to_ask.pop(next(iter(self._to_ask)))
+            if not peer.removed and peer.isolated:
+                await self._ask_membership(peer)
+
+    async def _ask_membership(self, peer: StorePeer) -> None:
+        stores = [other.store_id for other in peer.region.peers if other.store_id != self._store.store_id]
+        addresses = [address for address in map(self._store.address_of, stores) if address]
+        unknown_at: list[str] = []
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ASK_TIMEOUT_S), asyncio.TaskGroup() as asking:
+                for address in addresses:
+                    asking.create_task(self._ask_store(address, peer, unknown_at))
+        if not peer.removed and (unknown_at or any(store_id in self._control.lost_starts for store_id in stores)):
+            await self._ask_rooted_log(peer)
+
+    async def _ask_rooted_log(self, peer: StorePeer) -> None:
+        try:
+            async with asyncio.timeout(ASK_TIMEOUT_S):
+                region = await self._control.region_known(peer.region_id)
+                known = await self._control.all_regions() if region is None else []
+        except (NoKVError, TimeoutError) as error:
+            logger.debug("the next round asks again whether region %d exists: %s", peer.region_id, error)
+            return
+        if region is None:
+            self._store.remove_if_recovered_elsewhere(peer, known)
+        else:
+            self._store.peer_was_removed(region)
+
+    async def _ask_store(self, address: str, peer: StorePeer, unknown_at: list[str]) -> None:
+        """Act on what a store knows about the peer's region. If it knows nothing, add it to `unknown_at`."""
+        try:
+            found, _leader = await self._peers.leader_of(address, peer.region_id)
+            end = await self._peers.end_of(address, peer.region_id) if found is None else None
+        except (NoKVError, ValueError):
+            return  # another store may know, and the next round asks again
+        if found is None and end is None:
+            unknown_at.append(address)
+        if found is not None and not peer.removed:
+            self._store.peer_was_removed(found)
+            if peer.removed:
+                logger.info("peer %d of region %d was removed meanwhile", peer.peer_id, peer.region_id)
+        if end is not None and not peer.removed:
+            self._store.peer_was_merged(*end)
+            if peer.removed:
+                logger.info("region %d was merged meanwhile, without its replica here", peer.region_id)
+
+    # -- peers that were not announced --------------------------------------------------------------------------------
+    def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
+        if (region_id, peer_id) not in self._unknown_peers:
+            self._unknown_peers.add((region_id, peer_id))
+            self._tasks.spawn(self._identify_peer(from_store, region_id, peer_id, by_leader))
+
+    async def _identify_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
+        store = self._store
+        try:
+            region, _leader = await self._peers.leader_of(store.address_of(from_store), region_id)
+            if region is not None:
+                store.uninitialized.introduced(region, peer_id, by_leader)
+        except (NoKVError, ValueError) as error:
+            logger.debug("store %d does not say what peer %d is: %s", from_store, peer_id, error)
+        finally:
+            self._unknown_peers.discard((region_id, peer_id))

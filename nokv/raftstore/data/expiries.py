@@ -1,0 +1,76 @@
+"""Lists the times at which values expire, so that a copy of the cluster's data can keep them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from nokv._ext.cluster.mvcc import TS_MAX, encode_key, split_versioned_key, write_extras
+from nokv._ext.cluster.walk import Walk
+from nokv.mvcc import FAMILY_WRITE
+from nokv.raftstore.data.views import promoted_data
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+    from nokv.engine.handles import Snapshot
+    from nokv.mvcc.view import ReadView
+
+__all__ = ["expiries"]
+
+ROWS_MAX = 50_000
+"""Maximum number of records that one call reads of each promoted family, and of the commit records."""
+FOUND_MAX = 5_000
+READ_BYTES_MAX = 32 << 20
+
+Found = list[tuple[bytes, int]]
+
+
+def expiries(db: DB, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
+    """Return (raw key, expires_at_ms) for the values that a reader at `ts` sees in [low, high), and where to continue.
+
+    The second result is `high` when the range is finished. An empty `high` means no bound. The list may also name keys
+    that a range delete has hidden. Any thread may call this.
+    """
+    with db.snapshot() as snapshot:
+        promoted: Found = []
+        if db._expiring:
+            promoted, high = _promoted(db, snapshot, low, high)
+        written, rewritten, high = _written(snapshot, low, high, ts)
+    kept = [one for one in promoted if (not high or one[0] < high) and encode_key(one[0]) not in rewritten]
+    return kept + written, high
+
+
+def _promoted(db: DB, snapshot: Snapshot, low: bytes, high: bytes) -> tuple[Found, bytes]:
+    """Like `expiries`, for the values from before the promotion, even if they have been replaced since."""
+    found: Found = []
+    for segment in promoted_data(snapshot).segments(low, high):
+        if (space := segment.space) is None:
+            continue
+        if len(found) == FOUND_MAX:
+            return found, segment.low
+        start, end = segment.engine_range()
+        walk = Walk(db, snapshot.sequence, space.id, start, end, bytes_max=READ_BYTES_MAX, expired_ms=db._expired_ms())
+        found += [(space.wrap(key), at_ms) for key, at_ms in walk.expiring(ROWS_MAX, FOUND_MAX - len(found))]
+        if walk.next_key is not None:
+            return found, space.wrap(walk.next_key)
+    return found, high
+
+
+def _written(view: ReadView, low: bytes, high: bytes, ts: int) -> tuple[Found, set[bytes], bytes]:
+    """Like `expiries`, for the values that were written after the promotion.
+
+    The second result has the encoded keys for which the reader sees a put or a delete."""
+    found: Found = []
+    decided: set[bytes] = set()
+    place = ~ts & TS_MAX
+    first = encode_key(low)
+    rows = view.family(FAMILY_WRITE).scan(first, encode_key(high) if high else None)
+    for looked_at, (versioned, record) in enumerate(rows):
+        key = versioned[:-8]
+        if key in decided or int.from_bytes(versioned[-8:], "big") < place or record[0] & 15 > 2:
+            continue  # older than the record that decides, newer than the reader, or neither a put nor a delete
+        if key != first and (looked_at >= ROWS_MAX or len(found) >= FOUND_MAX):
+            return found, decided, split_versioned_key(versioned)[0]
+        decided.add(key)
+        if record[1] & 2:
+            found.append((split_versioned_key(versioned)[0], write_extras(record)[0]))
+    return found, decided, high

@@ -1,0 +1,164 @@
+"""Estimates the size and the middle key of a region from the indexes of tables and the places of their large values.
+
+Unflushed data is not counted, while old versions and deletes are. The estimates therefore measure how much work a
+region causes, not how much data a reader sees.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from nokv._ext.cluster.mvcc import split_versioned_key
+from nokv.errors import PreconditionFailed
+from nokv.mvcc import FAMILY_WRITE, MVCC_FAMILIES
+from nokv.mvcc.promoted import PromotedData
+from nokv.raftstore.data.views import promoted_data, region_ranges
+from nokv.raftstore.plans.split import divides
+from nokv.region import Region
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+    from nokv.raftstore.runtime import StoreContext
+
+__all__ = ["RegionSize", "RegionSizes", "middle_key", "region_size", "user_key"]
+
+PIECES = 64
+SMALL_BYTES = 1 << 20
+"""To find the middle of a region that is smaller than this, its keys are read."""
+WHOLE_KEY_BYTES_MAX = 128
+"""A longer key becomes the bound of a region in its shortened form."""
+EDGE_OFFSET_MAX = 0.09
+"""A split moves by up to this share of the region to the edge of a promoted table, which can then be sent as it is."""
+
+
+class RegionSize(NamedTuple):
+    used_bytes: int = 0
+    keys: int = 0
+    """The estimated number of keys. A key with a long value counts twice, because the value is stored separately."""
+
+
+NOTHING = RegionSize()
+CHECK_TICKS = 50
+CHECKED_MAX = 500
+"""Maximum number of regions that one round measures. That takes a few milliseconds."""
+
+
+class RegionSizes:
+    """The last measured sizes of the regions that a store leads. Call `tick` once per Raft tick."""
+
+    def __init__(self, store: StoreContext) -> None:
+        self.changes = 0
+        """A counter that increases whenever sizes may have changed."""
+        self._store = store
+        self._known: dict[int, RegionSize] = {}  # the oldest measurement comes first
+        self._seen: dict[int, tuple[int, int]] = {}  # region -> (bytes in tables, range version) when it was measured
+        self._ticks = 0
+        self._checking = False
+        self._state: tuple[int, int] | None = None  # the store's state for which all sizes are up to date
+
+    def of(self, region_id: int) -> RegionSize:
+        return self._known.get(region_id, NOTHING)
+
+    def is_measured(self, region: Region) -> bool:
+        """Return True if `of` has a size for the region's present range."""
+        seen = self._seen.get(region.region_id)
+        return seen is not None and seen[1] == region.epoch.version
+
+    def tick(self) -> None:
+        self._ticks += 1
+        if self._ticks % CHECK_TICKS == 1 and not self._checking:
+            self._check()
+
+    def _check(self) -> None:
+        """Measure new regions in the background, and some of the others in rotation if the tables have changed."""
+        store = self._store
+        state = (store.leaders.changes, store.db.table_bytes())
+        if state == self._state:
+            return
+        led = {peer.region_id: peer.region for peer in store.leaders.led()}
+        self._known = {region_id: size for region_id, size in self._known.items() if region_id in led}
+        self._seen = {region_id: seen for region_id, seen in self._seen.items() if region_id in led}
+        in_tables = state[1]
+        due = [region for region_id, region in led.items() if region_id not in self._known]
+        due += [
+            led[region_id]
+            for region_id in self._known
+            if self._seen.get(region_id) != (in_tables, led[region_id].epoch.version)
+        ]
+        del due[CHECKED_MAX:]
+        if not due:
+            self._state = state
+            return
+        self._checking = True
+
+        def done(found: list[RegionSize] | None, error: BaseException | None) -> None:
+            self._checking = False
+            self.changes += 1
+            if error is not None:
+                raise error
+            for region, size in zip(due, found or (), strict=True):
+                self._known.pop(region.region_id, None)
+                self._known[region.region_id] = size
+                self._seen[region.region_id] = (in_tables, region.epoch.version)
+
+        store.background(lambda: [region_size(store.db, region) for region in due], done)
+
+
+def region_size(db: DB, region: Region, *, quick: bool = False) -> RegionSize:
+    """Estimate the size of a region. Any thread may call this, but the event loop only with `quick`.
+
+    A quick estimate relies on the other calls, such as those of `RegionSizes`, to have located the large values."""
+    pieces = db._outline(region_ranges(db, region), quick=quick)
+    return RegionSize(sum(piece.size for piece in pieces), round(sum(piece.entries for piece in pieces)))
+
+
+def middle_key(db: DB, region: Region) -> bytes:
+    """Return a key that divides the region's bytes roughly in half.
+
+    It flushes the engine, and may run on any thread.
+    """
+    db.flush()
+    pieces = db._outline(region_ranges(db, region), PIECES)
+    total = sum(piece.size for piece in pieces)
+    if total >= SMALL_BYTES:
+        passed, promoted, choices = 0, promoted_data(db), []
+        for key, piece in sorted((user_key(piece.family, piece.key, promoted), piece) for piece in pieces):
+            passed += piece.size
+            off = abs(passed / total - 0.5)
+            at_edge = piece.edge and piece.family not in MVCC_FAMILIES and off < EDGE_OFFSET_MAX
+            if (at_edge or 2 * passed >= total) and divides(region, key):
+                choices.append((not at_edge, off, key, piece))
+        if choices:
+            _, _, key, piece = min(choices)
+            # An index shortens its keys, and a part of a typed key could not be shown as a value.
+            for stored in db.family(piece.family).scan(prefix=piece.key, limit=1, values=False):
+                whole = user_key(piece.family, stored, promoted)
+                if len(whole) <= WHOLE_KEY_BYTES_MAX and divides(region, whole):
+                    return whole
+            return key
+    return _middle_of_all(db, region)
+
+
+def user_key(family: str, stored: bytes, promoted: PromotedData) -> bytes:
+    """Return the raw key for a key of an engine family. Index keys may be truncated, so it is decoded leniently."""
+    if family not in MVCC_FAMILIES:
+        return promoted.raw_key(family, stored)
+    key = b""
+    for at in range(0, len(stored), 9):
+        group = stored[at : at + 9]
+        used = group[8] - 247 if len(group) == 9 else 8
+        key += group[: max(0, min(8, used))]
+        if used < 8:
+            break
+    return key
+
+
+def _middle_of_all(db: DB, region: Region) -> bytes:
+    name, low, high = next(each for each in region_ranges(db, region) if each[0] == FAMILY_WRITE)
+    with db.snapshot() as view:
+        keys = {key for key, _ in promoted_data(view).scan(region.start_key, region.end_key)}
+        keys.update(split_versioned_key(key)[0] for key in view.family(name).scan(low, high, values=False))
+    middle = sorted(keys)[len(keys) // 2] if keys else b""
+    if not divides(region, middle):
+        raise PreconditionFailed(f"region {region.region_id} has too few keys to have a middle", hint="name a key")
+    return middle

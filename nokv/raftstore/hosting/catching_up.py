@@ -1,0 +1,52 @@
+"""Tracks the replicas that have not caught up since the store started, so that a rolling restart can wait for them.
+
+A follower cannot tell from heartbeats that it is behind, because they carry no more than it has. So it asks its leader
+for the commit index, with a ReadIndex request. One thread.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from nokv.raftstore.replica.peer import StorePeer
+
+__all__ = ["CatchingUp"]
+
+CHECKS_PER_TICK = 64
+ASK_AGAIN_TICKS = 20
+
+
+class CatchingUp:
+    """`ask(peer)` starts a ReadIndex round, whose answer sets `peer.leader_commit`."""
+
+    def __init__(self, ask: Callable[[StorePeer], None]) -> None:
+        self._ask = ask
+        self._ticks = 0
+        self._peers: OrderedDict[StorePeer, int] = OrderedDict()  # each with the tick of its next question
+
+    def add(self, peers: Iterable[StorePeer]) -> None:
+        self._peers.update(dict.fromkeys(peers, 0))
+
+    def regions(self) -> list[int]:
+        return sorted(peer.region_id for peer in self._peers if _is_behind(peer))
+
+    def tick(self) -> None:
+        self._ticks += 1
+        for _ in range(min(len(self._peers), CHECKS_PER_TICK)):
+            peer, due = self._peers.popitem(last=False)
+            if not _is_behind(peer):
+                continue
+            if due <= self._ticks and not peer.leader_commit and peer.can_ask_leader and not peer.is_leader:
+                self._ask(peer)
+                due = self._ticks + ASK_AGAIN_TICKS
+            self._peers[peer] = due
+
+
+def _is_behind(peer: StorePeer) -> bool:
+    """Return True if the peer is a voter that may lack committed entries. A learner does not count for a quorum."""
+    if not peer.hosted or peer.serves_own_term or peer.raw.state.is_learner:
+        return False
+    return not 0 < peer.leader_commit <= peer.applied_index

@@ -1,0 +1,64 @@
+"""Decides when the Raft logs of a store are truncated, and how far. docs/internals/execution.md has the table.
+
+A log is never truncated above the index that the engine has flushed, because a crash loses the later changes and they
+must be replayed from the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from nokv.multiraft.retention import needed_index
+
+if TYPE_CHECKING:
+    from nokv.raftstore.meta.localmeta import LocalMeta
+    from nokv.raftstore.options import StoreOptions
+    from nokv.raftstore.replica.peer import StorePeer
+
+__all__ = ["cut_logs", "logs_need_flush"]
+
+Exported = Callable[[int], int | None]
+"""Returns the applied index of the outgoing snapshot of a region, or None if it has none."""
+
+
+def cut_logs(
+    peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions, exported: Exported = lambda _: None
+) -> None:
+    """Truncate the logs that are too long.
+
+    If all logs together exceed their limit, the longest are truncated first, and keep no entries for followers.
+    """
+    excess = sum(peer.log.live_bytes for peer in peers) - options.logs_bytes_max
+    if excess > 0:
+        peers = sorted(peers, key=lambda peer: peer.log.live_bytes, reverse=True)
+    for peer in peers:
+        before = peer.log.live_bytes
+        _cut_log(peer, meta, options, exported, crowded=excess > 0)
+        excess -= before - peer.log.live_bytes
+
+
+def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: Exported, *, crowded: bool) -> None:
+    log = peer.log
+    first, last = log.first_index(), log.last_index()
+    many, stale = last - first >= options.log_entries_max, log.stale_index()
+    if not (many or stale or log.live_bytes > options.log_bytes_max or (crowded and last > first)):
+        return
+    flushed = meta.flushed_applied(peer.region_id)
+    if flushed is None:
+        return
+    target = flushed.index
+    if not crowded:
+        kept = max(stale, peer.applied.index - options.log_entries_slack if many else first)
+        if log.live_bytes > options.log_bytes_max:
+            kept = max(kept, log.suffix_start(options.log_bytes_max // 2) - 1)
+        needed = needed_index(peer.raw.state, first, exported(peer.region_id))
+        target = min(target, kept, last if needed is None else needed)
+    if target > first:
+        log.compact(target, flushed.conf_state)
+
+
+def logs_need_flush(peers: Sequence[StorePeer], options: StoreOptions) -> bool:
+    """Return True if a log is so long that the memtable should be flushed to allow its truncation."""
+    entries, size = 2 * options.log_entries_max, 2 * options.log_bytes_max
+    return any(peer.log.last_index() - peer.log.first_index() > entries or peer.log.live_bytes > size for peer in peers)

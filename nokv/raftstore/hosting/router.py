@@ -1,0 +1,117 @@
+"""Finds the peer that serves a region on this store, and builds the errors for misrouted requests. One thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Protocol
+
+from nokv.errors import EpochNotMatch, RegionNotFound, StoreNotMatch
+from nokv.region import Region
+
+if TYPE_CHECKING:
+    from nokv.raftstore.replica.peer import StorePeer
+
+__all__ = ["Epoch", "Router"]
+
+TOLD_MAX = 64
+"""Maximum number of child regions that an error lists for a caller whose route is from before some splits."""
+
+
+class Epoch(Protocol):
+    """The epoch that a caller knows: a `RegionEpoch`, or the request that names it."""
+
+    @property
+    def conf_version(self) -> int: ...
+    @property
+    def version(self) -> int: ...
+
+
+class Router:
+    def __init__(self, store_id: int) -> None:
+        self.successor_of: Callable[[int], int] = lambda region_id: 0
+        """Returns the id of the region into which a region was merged, or 0."""
+        self._store_id = store_id
+        self._peers: dict[int, StorePeer] = {}
+        self._children: dict[int, list[int]] = {}  # region id -> regions split from it since the store started
+
+    def __iter__(self) -> Iterator[StorePeer]:
+        return iter(list(self._peers.values()))
+
+    def __len__(self) -> int:
+        return len(self._peers)
+
+    def add(self, peer: StorePeer) -> None:
+        self._peers[peer.region_id] = peer
+
+    def remove(self, region_id: int) -> None:
+        self._peers.pop(region_id, None)
+
+    def came_out(self, parent_id: int, child_id: int) -> None:
+        """Record that the region `child_id` was split from `parent_id`."""
+        children = self._children.setdefault(parent_id, [])
+        children.append(child_id)
+        del children[:-TOLD_MAX]
+
+    def out_of(self, region_id: int) -> list[Region]:
+        """Return the current descriptors of up to TOLD_MAX hosted regions that descend from this one by splits."""
+        found: list[Region] = []
+        ids = [region_id]
+        for parent_id in ids:
+            for child_id in reversed(self._children.get(parent_id, ())):
+                peer = self._peers.get(child_id)
+                if peer is not None and peer.hosted and child_id not in ids and len(found) < TOLD_MAX:
+                    ids.append(child_id)
+                    found.append(peer.region)
+        return found
+
+    def find(self, region_id: int) -> StorePeer | None:
+        """Return the region's peer, even if it is still waiting for its first snapshot, or None."""
+        return self._peers.get(region_id)
+
+    def hosted(self, region_id: int) -> StorePeer:
+        """Return the peer that hosts the region. Raises RegionNotFound if there is none."""
+        peer = self._peers.get(region_id)
+        if peer is None or not peer.hosted:
+            raise self._not_hosted(region_id)
+        return peer
+
+    def _not_hosted(self, region_id: int) -> RegionNotFound:
+        return RegionNotFound(f"store {self._store_id} does not host region {region_id}", region_id=region_id)
+
+    def _merged_or_not_hosted(self, region_id: int) -> EpochNotMatch | RegionNotFound:
+        successor = self._peers.get(self.successor_of(region_id))
+        if successor is None or not successor.hosted:
+            return self._not_hosted(region_id)
+        regions = (successor.region, *self.out_of(successor.region_id))
+        return EpochNotMatch(f"region {region_id} has become a part of region {successor.region_id}", regions=regions)
+
+    def overlapping(self, region: Region) -> list[StorePeer]:
+        """Return the hosted peers of other regions whose range overlaps that of `region`."""
+        return [
+            peer
+            for peer in self._peers.values()
+            if peer.hosted and peer.region_id != region.region_id and peer.region.overlaps(region)
+        ]
+
+    def check(self, region_id: int, store_id: int, epoch: Epoch, *, follower: bool = False) -> StorePeer:
+        """Return the peer that may serve a request, or raise the error that redirects the caller.
+
+        The peer must be the leader or, if `follower` is true, a voter that knows its leader. The store id, the region,
+        the epoch and the leadership are checked in that order.
+        """
+        if store_id != self._store_id:
+            raise StoreNotMatch(f"this is store {self._store_id}, not {store_id}")
+        peer = self._peers.get(region_id)
+        if peer is None or peer.removed or (region := peer.applier.region) is None:
+            raise self._merged_or_not_hosted(region_id)
+        mine = region.epoch
+        if epoch.version != mine.version or epoch.conf_version != mine.conf_version:
+            others = self.out_of(region_id) if epoch.version < mine.version else ()
+            raise EpochNotMatch(
+                f"region {region_id} has epoch {mine.conf_version}.{mine.version}, "
+                f"not {epoch.conf_version}.{epoch.version}",
+                regions=(region, *others),
+            )
+        if not peer.is_leader and not (follower and peer.can_ask_leader):
+            raise peer.not_leader()
+        return peer

@@ -1,0 +1,154 @@
+"""Reads the newest values of keys while a quorum confirms the leader, instead of afterwards.
+
+At the end of an event-loop iteration, the store asks for the confirmation (`nokv/_ext/cluster/checks.pyx`), and reads
+at once. Nothing is applied in between, so a confirmation proves that the store led the regions at the instant that it
+read. This needs keys that no write in flight touches. Every other read, and every read whose confirmation fails, takes
+the queue of its region (kv/reads.py). One thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from nokv._ext.cluster.command import pack_results
+from nokv._ext.cluster.mvcc import Lifetimes
+from nokv._ext.sst.residency import without_waiting
+from nokv.errors import KeyLocked
+from nokv.raft.config import ReadMode
+from nokv.raftstore.data.scans import ANSWER_BYTES_MAX
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.reads import NEVER_MS
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.runtime import StoreContext
+from nokv.timestamps import physical_ms
+
+__all__ = ["CheckedReads", "RegionRead"]
+
+_READ, _ACCEPTED, _SAFE = AdmissionKind.READ, AdmissionOutcome.ACCEPTED, ReadMode.SAFE
+
+
+class CheckedRead(Protocol):
+    def ask(self, reads: CheckedReads) -> None:
+        """Choose the regions to read, and add their leadership checks."""
+
+    def read(self, reads: CheckedReads) -> None:
+        """Read the values. The checks have just been sent."""
+
+
+class CheckedReads:
+    """The reads of one store that have arrived in this iteration."""
+
+    def __init__(self, store: StoreContext) -> None:
+        self.store = store
+        self._waiting: list[CheckedRead] = []
+        self._unsettled: dict[StorePeer, set[bytes] | None] = {}  # valid during one flush
+
+    def takes(self, peer: StorePeer) -> bool:
+        """Return True if reads of this replica may bypass its queue. They may not while they are traced or sampled.
+
+        Writes in flight are tracked only with a gate, and a leader with a read lease needs no check.
+        """
+        store = self.store
+        observed = store.tracers or peer.requests.note is not None
+        return not observed and store.gate is not None and peer.is_leader and peer.raw.state.config.read_mode is _SAFE
+
+    def add(self, read: CheckedRead) -> None:
+        if not self._waiting:
+            self.store.schedule(self._flush)
+        self._waiting.append(read)
+
+    def _flush(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for read in waiting:
+            read.ask(self)
+        self._unsettled.clear()
+        self.store.host.send_checks()
+        for read in waiting:
+            read.read(self)
+
+    def may_read(self, peer: StorePeer, keys: Sequence[bytes]) -> bool:
+        """Return True if `peer` leads, and the newest values of its `keys` cannot depend on anything in flight."""
+        if not peer.serves_own_term:
+            return False
+        if peer not in self._unsettled:
+            self._unsettled[peer] = peer.requests.unsettled_keys()
+        unsettled = self._unsettled[peer]
+        return unsettled is not None and (not unsettled or unsettled.isdisjoint(keys))
+
+    def values(
+        self, peers: Sequence[StorePeer], keys: Sequence[bytes], bytes_max: int
+    ) -> list[bytes | KeyLocked | None]:
+        """Return the newest values of the first keys, or nothing if they need the ordinary read.
+
+        The keys belong to the regions of `peers`, all of which the reader of the first must be able to read.
+        """
+        oldest_ts = peers[0].applier.state.max_ts
+        for peer in peers:
+            if peer.applier.state.max_ts < oldest_ts:
+                oldest_ts = peer.applier.state.max_ts
+        lifetimes = Lifetimes(physical_ms(oldest_ts))
+        reader = peers[0].applier.reader
+        try:
+            values = without_waiting(lambda: reader.get_many(keys, bytes_max=bytes_max, lifetimes=lifetimes))
+        except Exception:
+            return []  # The caller falls back to the ordinary read, which goes to the disk or reports the failure.
+        if lifetimes.next_ms != NEVER_MS:
+            newest_ts = max(max(peer.applier.state.max_ts, peer.requests.reads.newest_read_ts) for peer in peers)
+            if lifetimes.next_ms <= max(self.store.time_ms(), physical_ms(newest_ts)):
+                return []  # A value may have expired, which takes an entry in the log.
+        return values
+
+
+class RegionRead:
+    """An admitted request for keys of one region. `otherwise()` admits it again, into the region's queue."""
+
+    __slots__ = ("_keys", "_otherwise", "_peer", "_request", "_results", "_store")
+
+    def __init__(self, store: StoreContext, peer: StorePeer, request: KvRequest, otherwise: Callable[[], None]) -> None:
+        self._store = store
+        self._peer = peer
+        self._request = request
+        self._keys: Sequence[bytes] = request.reads  # type: ignore[assignment]  # They are all gets.
+        self._otherwise: Callable[[], None] | None = otherwise  # None once the request has left
+        self._results = b""
+
+    def ask(self, reads: CheckedReads) -> None:
+        peer, request = self._peer, self._request
+        if not (
+            reads.may_read(peer, self._keys)
+            and peer.region.epoch.version == request.range_version
+            and self._store.host.check_leader(peer.region_id, self._checked)
+        ):
+            self._give_up()
+
+    def read(self, reads: CheckedReads) -> None:
+        request, outlet = self._request, self._request.outlet
+        if self._otherwise is None or (outlet is not None and outlet.full):
+            self._give_up()
+            return
+        keys = self._keys
+        values = reads.values((self._peer,), keys, min(request.answer_bytes_max, ANSWER_BYTES_MAX) or ANSWER_BYTES_MAX)
+        if len(values) < len(keys):
+            self._give_up()
+            return
+        self._results = pack_results(values)
+        if outlet is not None:
+            outlet.unsent_bytes += len(self._results)
+
+    def _checked(self, confirmed: bool) -> None:
+        request, results = self._request, self._results
+        if request.outlet is not None:
+            request.outlet.unsent_bytes -= len(results)
+        if not (confirmed and results):
+            self._give_up()
+            return
+        request.reply(request, None, results, 0)
+        self._peer.requests.reads_taken += len(request.reads)
+        self._store.diagnostics.admit(_READ, _ACCEPTED, self._peer.region_id)
+
+    def _give_up(self) -> None:
+        otherwise, self._otherwise = self._otherwise, None
+        if otherwise is not None:
+            otherwise()

@@ -1,0 +1,184 @@
+"""A read of the newest values in several regions that one store leads. It is atomic, and needs no timestamp.
+
+The store reads all regions at one instant, and has its leadership of each confirmed, which proves that it led them at
+that instant (checked_reads.py). A region in which one of the keys is being written contributes nothing, and neither
+does a region that cannot answer for any other reason. The client reads those keys in the ordinary way.
+docs/internals/transactions.md has the argument. One thread.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from nokv._ext.cluster.command import pack_results, unpack_reads
+from nokv.errors import NoKVError, NotLeader, StoreNotMatch, UsageError
+from nokv.raftstore.data.scans import ANSWER_BYTES_MAX
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.service.reply_buffer import Outbox
+
+if TYPE_CHECKING:
+    from nokv._ext.cluster.command import PackedResult
+    from nokv.raftstore.kv.checked_reads import CheckedReads
+    from nokv.raftstore.replica.peer import StorePeer
+    from nokv.raftstore.store import RegionStore
+
+__all__ = ["SpanningRead"]
+
+NOT_READ = 0
+"""The result for a key that the client must read again."""
+_KNOWN = b"known"
+"""The `results` of a request that waits only for the confirmation of its leader."""
+
+
+class _Part:
+    """The keys of one region, and their positions in the request."""
+
+    __slots__ = ("checked", "keys", "peer", "positions", "term")
+
+    def __init__(self, peer: StorePeer, keys: list[bytes], positions: list[int]) -> None:
+        self.peer = peer
+        self.keys = keys
+        self.positions = positions
+        self.term = peer.raw.state.term
+        self.checked = False
+
+
+class SpanningRead:
+    """One such read, from its arrival to its answer. Its values count as unsent bytes of `outbox` meanwhile."""
+
+    __slots__ = ("_key_regions", "_outbox", "_request", "_results", "_size", "_store", "_unconfirmed")
+
+    def __init__(self, store: RegionStore, request: KvRequest, outbox: Outbox, key_regions: Sequence[int]) -> None:
+        """`key_regions` has the region of each key."""
+        self._store = store
+        self._request = request
+        self._outbox = outbox
+        self._key_regions = key_regions
+        self._results: list[PackedResult] = [NOT_READ] * len(key_regions)
+        self._unconfirmed: dict[_Part, None] = {}
+        self._size = 0
+
+    def start(self, store_id: int) -> None:
+        store, key_regions = self._store, self._key_regions
+        request = self._request
+        try:
+            if store_id != store.store_id:
+                raise StoreNotMatch(f"this is store {store.store_id}, not {store_id}")
+            if store.admission.closed:
+                raise NotLeader("the store stops", region_id=key_regions[0])
+            request.reads, all_gets = unpack_reads(request.commands, b"", b"")
+            if not all_gets or len(request.reads) != len(key_regions):
+                raise UsageError("a read over several regions has only gets, and names the region of each")
+        except NoKVError as error:
+            request.reply(request, error, b"", 0)
+            return
+        keys = cast("list[bytes]", request.reads)
+        if not store.cleanup.commits or not store.cleanup.defer(keys, partial(store.checked_reads.add, self)):
+            store.checked_reads.add(self)
+
+    def ask(self, reads: CheckedReads) -> None:
+        store, all_keys = self._store, cast("list[bytes]", self._request.reads)
+        if self._outbox.full or store.gate is None or store.admission.closed:
+            return  # Without a gate, writes in flight are not tracked.
+        by_region: defaultdict[int, list[int]] = defaultdict(list)
+        for at, region_id in enumerate(self._key_regions):
+            by_region[region_id].append(at)
+        host, find, key_at = store.host, store.router.find, all_keys.__getitem__
+        for region_id, positions in by_region.items():
+            peer, keys = find(region_id), list(map(key_at, positions))
+            if peer is None or not reads.may_read(peer, keys):
+                continue
+            region = peer.region
+            for key in keys:
+                if key < region.start_key or (region.end_key and key >= region.end_key):
+                    break
+            else:
+                part = _Part(peer, keys, positions)
+                self._unconfirmed[part] = None
+                part.checked = peer.requests.note is None and host.check_leader(region_id, partial(self._checked, part))
+
+    def read(self, reads: CheckedReads) -> None:
+        parts = list(self._unconfirmed)
+        if not parts or self._outbox.full:
+            self._unconfirmed.clear()
+            self._answer()
+            return
+        self._store.diagnostics.admit(AdmissionKind.READ, AdmissionOutcome.ACCEPTED, self._key_regions[0])
+        unread = [] if _share_a_reader(parts) and self._read(reads, parts) else parts
+        unread = [part for part in unread if not self._read(reads, [part])]
+        self._outbox.unsent_bytes += self._size
+        for part in unread:
+            self._settle(part, confirmed=False)
+        for part in parts:
+            if not part.checked:
+                self._checked(part, False)
+
+    def _read(self, reads: CheckedReads, parts: list[_Part]) -> bool:
+        """Read the first keys of these parts with one cursor, and return True if there were any."""
+        if self._size >= ANSWER_BYTES_MAX:
+            return False
+        peers: list[StorePeer] = []
+        keys: list[bytes] = []
+        positions: list[int] = []
+        for part in parts:
+            peers.append(part.peer)
+            keys += part.keys
+            positions += part.positions
+        values = reads.values(peers, keys, ANSWER_BYTES_MAX - self._size)
+        for at, value in zip(positions, values, strict=False):
+            self._results[at] = value
+            if type(value) is bytes:
+                self._size += len(value)
+        return bool(values)
+
+    def _checked(self, part: _Part, confirmed: bool) -> None:
+        """Take the result of the shared check. Without its confirmation, the region's queue asks in the same term."""
+        peer = part.peer
+        if confirmed:
+            peer.requests.reads_taken += len(part.keys)
+        elif part in self._unconfirmed and peer.is_leader and peer.term == part.term:
+            if self._store.admission.closed or not self._queue_proof(part):
+                self._settle(part, confirmed=False)
+            return
+        self._settle(part, confirmed=confirmed)
+
+    def _queue_proof(self, part: _Part) -> bool:
+        def reply(_proof: KvRequest, error: NoKVError | None, _results: bytes, _commit_ts: int) -> None:
+            self._settle(part, confirmed=error is None)
+
+        try:
+            part.peer.requests.submit(
+                KvRequest(0, False, b"", reply, self._request.deadline_ns, reads=part.keys, results=_KNOWN)
+            )
+        except NoKVError:
+            return False  # The ordinary read of these keys reports it.
+        self._store.flush_soon(part.peer)
+        return True
+
+    def _settle(self, part: _Part, *, confirmed: bool) -> None:
+        if part not in self._unconfirmed:
+            return
+        del self._unconfirmed[part]
+        if not confirmed:
+            for at in part.positions:
+                self._results[at] = NOT_READ
+        if not self._unconfirmed:
+            self._answer()
+
+    def _answer(self) -> None:
+        self._outbox.unsent_bytes -= self._size
+        self._request.reply(self._request, None, pack_results(self._results), 0)
+
+
+def _share_a_reader(parts: list[_Part]) -> bool:
+    """Return True if there are several parts, and their regions have no range records and the same promoted data."""
+    promoted = parts[0].peer.applier.view.promoted.families
+    for part in parts:
+        view = part.peer.applier.view
+        if view.ranges.records or view.promoted.families != promoted:
+            return False
+    return len(parts) > 1

@@ -1,0 +1,105 @@
+"""The local records of the timestamp below which a region's versions may be gone, and of the ranges that kept more."""
+
+from __future__ import annotations
+
+import struct
+from functools import partial
+from typing import Any
+
+from nokv.control import Horizon, RangeHistory
+from nokv.errors import Corruption
+from nokv.raftstore.meta.localmeta import decode_number, decode_record, encode_number, encode_record, stored_record
+
+__all__ = [
+    "collected_key",
+    "collected_records",
+    "decode_collected",
+    "decode_kept",
+    "encode_collected",
+    "encode_kept",
+    "has_kept",
+    "kept_key",
+    "read_collected",
+    "read_kept",
+    "removed_records",
+]
+
+_KIND_COLLECTED = 16
+_KIND_KEPT = 32
+_TIMESTAMP = struct.Struct("<Q")
+_RANGE = struct.Struct("<QII")  # after_ts, and the lengths of the two bounds
+
+_Records = list[tuple[bytes, bytes | None]]
+
+
+def collected_key(region_id: int) -> bytes:
+    """Return the key, in the family `local`, of the region's collected timestamp."""
+    return b"collected/" + region_id.to_bytes(8, "big")
+
+
+encode_collected = partial(encode_number, _KIND_COLLECTED)
+decode_collected = partial(decode_number, _KIND_COLLECTED, what="what was collected")
+
+
+def read_collected(view: Any, region_id: int) -> int:
+    """Return the timestamp below which versions of the region may be missing in `view`, a DB or a snapshot."""
+    record = stored_record(view, collected_key(region_id))
+    return 0 if record is None else decode_collected(record)
+
+
+def kept_key(region_id: int) -> bytes:
+    """Return the key, in the family `local`, of the ranges that the region's sweeps have spared for watchers.
+
+    Release 0.5.0 sweeps without updating this record, so the record must not survive a run of that release. The key
+    therefore looks like a row of the commit index number 0, which that release deletes when it starts.
+    """
+    return b"commits/" + bytes(8) + region_id.to_bytes(8, "big")
+
+
+def encode_kept(horizon: Horizon) -> bytes:
+    ranges = (_RANGE.pack(after_ts, len(low), len(high)) + low + high for low, high, after_ts in horizon.kept)
+    return encode_record(_KIND_KEPT, _TIMESTAMP.pack(horizon.timestamp) + b"".join(ranges))
+
+
+def decode_kept(data: bytes) -> Horizon:
+    """Decode the result of `encode_kept`. Raises Corruption."""
+    body = decode_record(_KIND_KEPT, data, "the ranges kept for watchers")
+    kept, at = [], _TIMESTAMP.size
+    while at + _RANGE.size <= len(body):
+        after_ts, low_bytes, high_bytes = _RANGE.unpack_from(body, at)
+        low_at = at + _RANGE.size
+        high_at = low_at + low_bytes
+        at = high_at + high_bytes
+        kept.append(RangeHistory(body[low_at:high_at], body[high_at:at], after_ts))
+    if at != len(body):
+        raise Corruption("local metadata of the ranges kept for watchers is malformed", expected=at, found=len(body))
+    return Horizon(_TIMESTAMP.unpack_from(body)[0], tuple(kept))
+
+
+def read_kept(view: Any, region_id: int) -> tuple[RangeHistory, ...]:
+    """Return the ranges that have older versions than `read_collected` says. A record of another timestamp is stale."""
+    record = stored_record(view, kept_key(region_id))
+    if record is None:
+        return ()
+    horizon = decode_kept(record)
+    return horizon.kept if horizon.timestamp == read_collected(view, region_id) else ()
+
+
+def collected_records(region_id: int, horizon: Horizon, *, had_kept: bool) -> _Records:
+    """Return the puts and deletes in the family `local` that make `horizon` the region's."""
+    records: _Records = [(collected_key(region_id), encode_collected(horizon.timestamp))]
+    if horizon.kept or had_kept:
+        records.append((kept_key(region_id), encode_kept(horizon) if horizon.kept else None))
+    return records
+
+
+def removed_records(view: Any, region_id: int) -> _Records:
+    """Return the deletes in the family `local` for a replica that ends."""
+    records: _Records = [(collected_key(region_id), None)]
+    if has_kept(view, region_id):
+        records.append((kept_key(region_id), None))
+    return records
+
+
+def has_kept(view: Any, region_id: int) -> bool:
+    return stored_record(view, kept_key(region_id)) is not None

@@ -1,0 +1,63 @@
+"""Chooses where to split a busy region, so that each part gets half of its load. Pure.
+
+For about a second the leader samples the keys that clients ask for (leader.py), and the region is split at their
+median. A split does not help if one key has most of the load. Nor does it help if the load moves, as when keys are
+written in order, because all of it would soon be in one part again.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from nokv._ext.cluster.transaction import written_keys
+
+if TYPE_CHECKING:
+    from nokv.raftstore.replica.request_queue import KvRequest
+
+__all__ = ["NOTED_MIN", "KeyNotes", "load_middle"]
+
+NOTED_MIN = 50
+"""Minimum number of sampled keys for choosing a split point."""
+NOTED_MAX = 20_000
+NOTED_BYTES_MAX = 4 << 20
+
+
+class KeyNotes:
+    """A sample of the keys of requests, in the order of their arrival. Once it is full, further keys are ignored."""
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self._bytes = 0
+
+    def note(self, request: KvRequest) -> None:
+        if len(self.keys) >= NOTED_MAX or self._bytes >= NOTED_BYTES_MAX:
+            return
+        if request.step is not None:
+            keys = request.step.keys
+        elif request.write:
+            keys = sorted(written_keys(request.commands))
+        else:
+            keys = [read if isinstance(read, bytes) else read[0] for read in request.reads]
+        self.keys += keys[: NOTED_MAX - len(self.keys)]
+        self._bytes += sum(map(len, keys))
+
+
+def load_middle(keys: Sequence[bytes]) -> tuple[bytes, str]:
+    """Choose a split key from a non-empty sample of keys, given in the order of their arrival.
+
+    Return (the first key of the upper part, ""), or (the median, the reason why a split would not help).
+    """
+    ordered, count = sorted(keys), len(keys)
+    middle = ordered[count // 2]
+    below, up_to = bisect_left(ordered, middle), bisect_right(ordered, middle)
+    if up_to < count and abs(2 * up_to - count) < abs(2 * below - count):
+        middle, below = ordered[up_to], up_to
+    if 4 * min(below, count - below) < count:  # one key fills the range between the quartiles
+        return ordered[count // 2], "most of its load goes to one key"
+    for half in (keys[: count // 2], keys[count // 2 :]):
+        lower = sum(key < middle for key in half)
+        if 8 * min(lower, len(half) - lower) < len(half):
+            return middle, "its load moves on from key to key"
+    return middle, ""

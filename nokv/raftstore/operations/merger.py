@@ -1,0 +1,96 @@
+"""Carries out the merge of two neighbouring regions, on the store that leads the target.
+
+1. Move the source's leadership to this store.
+2. Publish the plan to the meta-root. Nothing is proposed without it.
+3. Propose the entries to the Raft logs of both regions, which decide the outcome (apply.py).
+
+If the entries have no effect, the plan is cancelled. apply.py handles the consequences of applying them. Everything
+runs on one event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, PreconditionFailed
+from nokv.raftstore.operations.members import CHANGE_TIMEOUT_S
+from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MembersMissing
+from nokv.raftstore.tasks import wait_until
+
+if TYPE_CHECKING:
+    from nokv.raftstore.operations.publisher import EventPublishing
+    from nokv.raftstore.peer_stores import PeerStores
+    from nokv.raftstore.plans.merge import MergePlan
+    from nokv.raftstore.store import RegionStore
+    from nokv.region import Region
+
+__all__ = ["Merger"]
+
+
+LEAD_S = 3.0
+"""The time limit for moving the source's leadership to this store."""
+THAW_S = 3.0
+AGAIN_S = 0.02
+
+
+class Merger:
+    """Merges regions into a target that this store leads."""
+
+    def __init__(self, store: RegionStore, peers: PeerStores, publishing: EventPublishing) -> None:
+        self._store = store
+        self._peers = peers
+        self._publishing = publishing
+
+    async def merge(self, target_id: int, source_id: int, timeout_s: float = CHANGE_TIMEOUT_S) -> Region:
+        """Merge the source into the target, and return the merged region.
+
+        Any error except Indeterminate means that the regions were not merged.
+        """
+        store = self._store
+        target = store.router.hosted(target_id)
+        if not target.is_leader:
+            raise target.not_leader()
+        source = store.router.find(source_id)
+        if source is None or not source.hosted:
+            raise PreconditionFailed(
+                f"region {target_id} has a replica on store {store.store_id}, and region {source_id} has none there",
+                hint="only regions on the same stores can be merged: move the replicas of one of them first",
+            )
+        plan = await self._plan(target_id, source_id)
+        try:
+            return await self._publishing.carry_out(plan, plan.target, timeout_s)
+        except NoKVError as error:
+            if not isinstance(error, Indeterminate):
+                with suppress(DeadlineExceeded):  # The source's leader thaws it, now or later.
+                    await wait_until(store.clock, lambda: not store.merges.is_frozen(source_id), THAW_S, "no thaw")
+            raise
+
+    async def _plan(self, target_id: int, source_id: int) -> MergePlan:
+        """Return the plan once this store leads both regions and has heard from all of their replicas."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + HEARD_WITHIN_S
+        while True:
+            try:
+                await self._lead(source_id)
+                return self._store.topology.plan_merge(target_id, source_id)
+            except (MembersMissing, Busy):
+                if loop.time() >= deadline:
+                    raise
+            await asyncio.sleep(AGAIN_S)
+
+    async def _lead(self, source_id: int) -> None:
+        store, source = self._store, self._store.router.hosted(source_id)
+        if source.is_leader:
+            return
+        leader = source.leader
+        address = source.address_of(leader)
+        if not address:
+            raise Busy(f"region {source_id} has no leader now")
+        try:
+            async with self._peers.at(address) as other:
+                await other.transfer_leader(source_id, source.peer_id, reason="the region is about to be merged")
+            await wait_until(store.clock, lambda: source.is_leader, LEAD_S, f"region {source_id} is not led from here")
+        except (DeadlineExceeded, NotLeader) as error:
+            raise Busy(str(error)) from error

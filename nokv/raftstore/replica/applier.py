@@ -1,0 +1,397 @@
+"""Applies the committed entries of one region as one engine batch, which also holds the new apply state.
+
+The applier owns the region's local state: its descriptor, its apply state and its view of the data. Only entries and
+installed snapshots change them, atomically with the data. kv/requests.py handles the requests that wait for an entry,
+and peer.py handles the other consequences of a region change. The applier runs on the store's thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from nokv._ext.base.batch import WriteBatch, decode_batch
+from nokv._ext.cluster.applying import AppliedWrites, apply_plain
+from nokv._ext.cluster.command import is_part
+from nokv._ext.cluster.mvcc import apply_batch, split_versioned_key
+from nokv._ext.cluster.transaction import apply_records, holds_records
+from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.control import Horizon
+from nokv.metaroot.events import RegionPublished, RootEvent
+from nokv.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader
+from nokv.mvcc.counting import write_counted
+from nokv.raft import ConfChange, ConfChangeV2, ConfState, Entry, EntryKind, decode_conf_change
+from nokv.raftstore.data.commit_index import CommitIndex
+from nokv.raftstore.data.views import region_view
+from nokv.raftstore.meta import undated
+from nokv.raftstore.meta.collected import collected_records, read_collected, read_kept, removed_records
+from nokv.raftstore.meta.horizons import divide, from_pieces
+from nokv.raftstore.meta.localmeta import (
+    ApplyState,
+    LocalMeta,
+    applied_key,
+    counts_versions,
+    encode_applied,
+    versions_record,
+)
+from nokv.raftstore.offline.bootstrap import RAFT_INIT_INDEX, RAFT_INIT_TERM
+from nokv.raftstore.plans.membership import MembershipChange, decode_change
+from nokv.raftstore.plans.merge import (
+    Frozen,
+    MergeEntry,
+    MergeStep,
+    after_merge,
+    committed,
+    decode_merge_entry,
+    gone,
+    renewed,
+)
+from nokv.raftstore.plans.split import RegionSplit, decode_split, is_admin, members_of
+from nokv.raftstore.replica.parts import PartJoiner
+from nokv.region import Region, RegionState
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+    from nokv.mvcc.locks import LockedKeys
+
+__all__ = ["Applied", "AppliedChange", "AppliedMerge", "AppliedSplit", "AppliedWrites", "Applier"]
+
+_NO_KEYS = Region(0, b"", b"\0")
+"""A placeholder for the region of a replica that waits for its first snapshot and serves nothing."""
+
+
+@dataclass(slots=True)
+class AppliedChange:
+    """An applied membership change.
+
+    `region` is the descriptor after the change. It is a tombstone if the change removed this replica.
+    """
+
+    change: MembershipChange
+    region: Region
+    event: RootEvent
+
+
+@dataclass(slots=True)
+class AppliedSplit:
+    """An applied split. `parent` and `child` are the descriptors after the split."""
+
+    split: RegionSplit
+    parent: Region
+    child: Region
+    event: RootEvent
+
+
+@dataclass(slots=True)
+class AppliedMerge:
+    """An applied step of a merge.
+
+    `region` is the descriptor after the step. `source` is the last descriptor of the region that was merged away.
+    """
+
+    entry: MergeEntry
+    region: Region
+    event: RootEvent | None = None
+    source: Region | None = None
+
+
+@dataclass(slots=True)
+class Applied:
+    """The effects of one call of `Applier.apply`. They have been written to the engine."""
+
+    writes: list[AppliedWrites] = field(default_factory=list)
+    parts: int = 0
+    """The number of entries that held a part of a large batch."""
+    changes: tuple[AppliedChange, ...] = ()
+    changes_without_effect: int = 0
+    splits: tuple[AppliedSplit, ...] = ()
+    merges: tuple[AppliedMerge, ...] = ()
+    admins_without_effect: int = 0
+    """The number of splits and merge steps that were rejected."""
+    rest: Sequence[Entry] = ()
+    """Entries that are not applied yet, because the caller must first act on a merge that precedes them."""
+
+
+class Applier:
+    """Applies the log of one replica.
+
+    `region` is None until a replica that another store created has received its first snapshot. `apply_conf_change`
+    tells Raft about new members. `source_of` returns the applier of a merge's source, caught up to its freeze.
+    """
+
+    def __init__(
+        self,
+        db: DB,
+        meta: LocalMeta,
+        region_id: int,
+        peer_id: int,
+        region: Region | None,
+        state: ApplyState,
+        apply_conf_change: Callable[[ConfChange | ConfChangeV2], ConfState],
+        locked_keys: LockedKeys,
+        source_of: Callable[[MergeEntry], Applier],
+    ) -> None:
+        self.region = region
+        self.state = state
+        self.collected_ts = read_collected(db, region_id)
+        """Versions below this timestamp may have been collected, so older reads are refused."""
+        self.kept = read_kept(db, region_id)
+        """The ranges whose changes are complete from an earlier timestamp on, because they were kept for watchers."""
+        self.frozen: Frozen | None = meta.frozen(region_id)
+        """Set while the region waits to be merged into its neighbour."""
+        self.counts_versions = counts_versions(db, region_id)
+        """True once a client has asked for a version in this region. From then on every write records one."""
+        self.index: CommitIndex | None = None
+        """Set while the region is watched. A merge or a snapshot brings commits from outside the log, and ends it."""
+        self.rejected_entries = 0
+        self._db = db
+        self._meta = meta
+        self._region_id = region_id
+        self._applied_key = applied_key(region_id)
+        self._peer_id = peer_id
+        self._apply_conf_change = apply_conf_change
+        self._source_of = source_of
+        self._write_family: int = db.family(FAMILY_WRITE).id
+        self._default_family: int = db.family(FAMILY_DEFAULT).id
+        self._lock_family: int = db.family(FAMILY_LOCK).id
+        self._locked_keys = locked_keys
+        self._parts = PartJoiner()
+        self._loaded_index = 0
+        self._load_view()
+
+    def apply(self, entries: list[Entry]) -> Applied:
+        """Write these entries to the engine together with the apply state, except for `Applied.rest`."""
+        batch, done, before = WriteBatch(), Applied([]), self.state
+        state = ApplyState(before.index, before.term, before.max_ts, False, before.conf_state, before.undated)
+        if not self.counts_versions and (
+            plain := apply_plain(entries, state, batch, self._write_family, self._default_family, done.writes)
+        ):
+            self._parts.clear()
+            entries = entries[plain:]
+        for entry in entries:
+            if entry.index <= state.index:
+                continue
+            if entry.kind is not EntryKind.NORMAL:
+                self._parts.clear()
+                self._apply_membership(entry, batch, state, done)
+            elif entry.data and is_part(entry.data):
+                done.parts += 1
+                whole = self._parts.take(entry.data)
+                if whole is None:
+                    continue  # the rest follows; the apply state stays before the first part
+                self._apply_writes(whole, batch, state, done)
+            else:
+                self._parts.clear()
+                if is_admin(entry.data):
+                    step = decode_merge_entry(entry.data)
+                    # Apply a merge step in its own batch, as it may need a region that an earlier entry creates.
+                    if step is not None:
+                        if state.index == before.index:
+                            self._apply_merge_step(step, entry, batch, state, done)
+                            state.index, state.term = entry.index, entry.term
+                        done.rest = [later for later in entries if later.index > state.index]
+                        break
+                    self._apply_split(entry.data, batch, state, done)
+                elif entry.data:
+                    self._apply_writes(entry.data, batch, state, done)
+            state.index, state.term = entry.index, entry.term
+        self._write(batch, state)
+        self.state = state
+        if done.splits or done.merges:
+            self._load_view()
+        return done
+
+    def first_load(self, entries: list[Entry]) -> tuple[int, Callable[[], None]] | None:
+        """Find the first entry whose versions are not in memory. Return its position and a read of them."""
+        view, families, parts = self.view, (self._write_family, self._default_family), self._parts.copy()
+        for at, entry in enumerate(entries):
+            data = entry.data if entry.kind is EntryKind.NORMAL else None
+            if data and is_part(data):
+                data = parts.take(data)
+            if entry.index > self._loaded_index and data:
+                if is_admin(data) or holds_records(data) or not apply_batch(data, WriteBatch(), *families):
+                    continue
+                try:
+                    without_waiting(write_counted, data, view, WriteBatch(), *families)
+                except NotInMemory:
+                    self._loaded_index = entry.index
+                    return at, partial(write_counted, data, view.at(self._db.snapshot()), WriteBatch(), *families)
+        return None
+
+    def _load_view(self) -> None:
+        """Replace `view` and `reader`, because the region's range or all of its data has changed."""
+        self.view = region_view(self._db, self.region or _NO_KEYS)
+        self.reader = MvccReader(self.view, self._locked_keys)
+
+    def _apply_writes(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
+        if holds_records(payload):
+            families = self._lock_family, self._write_family, self._default_family
+            records = apply_records(payload, batch, *families, self._locked_keys, self.view.ranges.apply)
+            outcome = None if records is None else (records[0], [records[1]], records[2])
+            if records is not None and records[3]:
+                self.counts_versions = True
+                batch.put(*versions_record(self._region_id, True), self._meta.family)
+        elif self.counts_versions:
+            outcome = self._apply_counted(payload, batch, state)
+        else:
+            outcome = apply_batch(payload, batch, self._write_family, self._default_family)
+        if outcome is None:
+            self.rejected_entries += 1  # the same on every replica
+            return
+        proposal_id, counts, max_ts = outcome
+        state.max_ts = max(state.max_ts, max_ts)
+        if proposal_id in (undated.OPEN_ID, undated.CLOSE_ID):
+            state.undated = undated.after_marker(state.undated, proposal_id, max_ts)
+        done.writes.append(AppliedWrites(proposal_id, sum(counts), len(payload)))
+
+    def _apply_counted(self, payload: bytes, batch: WriteBatch, state: ApplyState) -> tuple[int, list[int], int] | None:
+        """Apply a batch in a region that counts versions.
+
+        Each write needs the current version of its key, so all earlier writes are sent to the engine first.
+        """
+        outcome = apply_batch(payload, WriteBatch(), self._write_family, self._default_family)
+        if outcome is not None:
+            if len(batch):
+                self._write(batch, state)
+                self.state = replace(state)  # if a later entry fails, these are not applied again
+                batch.clear()
+            write_counted(payload, self.view, batch, self._write_family, self._default_family)
+        return outcome
+
+    def _write(self, batch: WriteBatch, state: ApplyState) -> None:
+        batch.put(self._applied_key, encode_applied(state), self._meta.family)
+        if self.index is not None:
+            self.index.add_rows(batch)
+        self._db.write(batch, log=False)
+        if self.view.ranges.records:
+            self.view.ranges.written(self._committed_keys(batch), self.state.max_ts)
+
+    def _committed_keys(self, batch: WriteBatch) -> Iterator[bytes]:
+        for _, family, key, _ in decode_batch(batch.payload(1))[1]:
+            if family == self._write_family:
+                yield split_versioned_key(key)[0]
+
+    def _apply_split(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
+        """Give the upper part of the range to a new region. No data moves, but range records are cut in two."""
+        assert self.region is not None, "entries are applied after the first snapshot only"
+        split = decode_split(self._region_id, payload)
+        halves = split.apply_to(self.region) if split is not None else None
+        if split is None or halves is None:
+            self.rejected_entries += 1  # the same on every replica
+            done.admins_without_effect += 1
+            return
+        parent, child = halves
+        event = split.event(parent, child)
+        self.region = parent
+        for key, value in self.view.ranges.cut(split.key):
+            self.view.ranges.apply(key, value)
+            if value is None:
+                batch.delete(key, self._lock_family)
+            else:
+                batch.put(key, value, self._lock_family)
+        self._meta.put_region(batch, parent)
+        self._meta.put_event(batch, parent, event)
+        if self._meta.region(child.region_id) is None:  # otherwise a replayed log repeats this split
+            # Commits of the child come after everything that the parent has promised to its readers.
+            first = ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, state.max_ts, True, members_of(child), state.undated)
+            self._meta.put_region(batch, child)
+            self._meta.put_applied(batch, child.region_id, first)
+            self._meta.put_event(batch, child, event)  # the child's leader publishes it before any change of the child
+            if self.collected_ts:
+                collected = Horizon(self.collected_ts, self.kept)
+                self._meta.put_records(batch, collected_records(child.region_id, collected, had_kept=False))
+            if self.counts_versions:
+                batch.put(*versions_record(child.region_id, True), self._meta.family)
+        done.splits += (AppliedSplit(split, parent, child, event),)
+
+    def _apply_merge_step(
+        self, step: MergeEntry, entry: Entry, batch: WriteBatch, state: ApplyState, done: Applied
+    ) -> None:
+        region, source = self.region, None
+        assert region is not None, "entries are applied after the first snapshot only"
+        if not step.fits(region, self.frozen):
+            self.rejected_entries += 1  # the same on every replica
+            done.admins_without_effect += 1
+            return
+        event: RootEvent | None = None
+        if step.step is MergeStep.MERGE:
+            region, source, event = self._take_in(step, region, batch, state)
+        elif step.step is MergeStep.FREEZE:
+            region = renewed(region)  # reads that were admitted earlier now fail the epoch check
+            self.frozen = Frozen(step.merge, entry.index, entry.term)
+            self._meta.put_frozen(batch, region.region_id, self.frozen)
+        else:
+            if step.step is MergeStep.DECLINE:
+                region = renewed(region)
+            else:
+                self.frozen = None
+                self._meta.put_frozen(batch, region.region_id, None)
+            event = RegionPublished(region)  # no other event records this version
+        self.region = region
+        self._meta.put_region(batch, region)
+        if event is not None:
+            self._meta.put_event(batch, region, event)
+        done.merges += (AppliedMerge(step, region, event, source),)
+
+    def _take_in(
+        self, step: MergeEntry, region: Region, batch: WriteBatch, state: ApplyState
+    ) -> tuple[Region, Region, RootEvent]:
+        """Take over the source's range. Return the merged region, the source as it was, and the event."""
+        source = self._source_of(step)
+        assert source.region is not None
+        whole, self.index = after_merge(region, source.region), None
+        state.max_ts = max(state.max_ts, source.state.max_ts)  # stay above what was read in either region
+        state.undated = undated.joined(state.undated, source.state.undated)
+        ended = self._meta.end_records(gone(source.region), Frozen(step.merge, step.index, step.term))
+        self._meta.put_records(batch, ended)
+        self._meta.put_records(batch, removed_records(self._db, source.region.region_id))
+        if collected_ts := max(self.collected_ts, source.collected_ts):
+            pieces = divide(region.start_key, region.end_key, Horizon(self.collected_ts, self.kept))
+            pieces += divide(source.region.start_key, source.region.end_key, Horizon(source.collected_ts, source.kept))
+            collected = from_pieces(collected_ts, pieces)
+            self._meta.put_records(batch, collected_records(region.region_id, collected, had_kept=bool(self.kept)))
+            self.collected_ts, self.kept = collected
+        batch.delete(versions_record(source.region.region_id, False)[0], self._meta.family)
+        if source.counts_versions and not self.counts_versions:
+            self.counts_versions = True
+            batch.put(*versions_record(region.region_id, True), self._meta.family)
+        return whole, source.region, committed(step.merge, whole, source.region)
+
+    def _apply_membership(self, entry: Entry, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
+        conf_change = decode_conf_change(entry.kind, entry.data)
+        change = decode_change(conf_change.context) if conf_change.context else None
+        region = self.region
+        assert region is not None, "entries are applied after the first snapshot only"
+        if conf_change.as_v2().leaves_joint and state.conf_state.voters_outgoing:
+            state.conf_state = self._apply_conf_change(conf_change)
+            return
+        if change is None or change.conf_version != region.epoch.conf_version or self.frozen is not None:
+            # This is an empty entry in place of a refused change, or a change that was decided on an older membership.
+            # It has no effect, on every replica alike.
+            self.rejected_entries += 1
+            done.changes_without_effect += 1
+            return
+        for one in (conf_change, *change.removals(region)):
+            state.conf_state = self._apply_conf_change(one)
+        region = self.region = change.apply_to(region)
+        if region.peer(self._peer_id) is None:
+            region = replace(region, state=RegionState.TOMBSTONE)
+        event = change.event(region)
+        self._meta.put_region(batch, region)
+        self._meta.put_event(batch, region, event)
+        if change.address:
+            self._meta.put_address(batch, change.peer.store_id, change.address)
+        done.changes += (AppliedChange(change, region, event),)
+
+    def installed(self, region: Region, state: ApplyState) -> None:
+        """Reload the applier's state after a snapshot has replaced the region's data and records."""
+        self._locked_keys.load(self._db)
+        self._parts.clear()
+        self.region, self.state = region, state
+        self.frozen = self.index = None
+        self.collected_ts = read_collected(self._db, self._region_id)
+        self.kept = read_kept(self._db, self._region_id)
+        self.counts_versions = counts_versions(self._db, self._region_id)
+        self._load_view()

@@ -1,0 +1,520 @@
+"""One replica of one region on this store. It connects Raft, the region's local state and the clients' requests.
+
+This module tracks the replica's role and the changes that it has proposed as a leader. Requests are queued in
+kv/requests.py, and committed entries are applied in applier.py. `PeerStore` lists everything that a replica needs from
+its store. The MultiRaftHost drives the replica through GroupCallbacks, and the store drives it through `flush` and
+`expire`, all on one thread. The module uses neither asyncio nor gRPC.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
+
+from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, NotLeader, PreconditionFailed, RegionNotFound
+from nokv.multiraft.ports import GroupCallbacks, SnapshotPayload
+from nokv.raft import (
+    ConfChange,
+    ConfChangeV2,
+    Entry,
+    EntryKind,
+    LogLost,
+    Message,
+    NodeRole,
+    ProposalDropped,
+    RaftSnapshot,
+    RawNode,
+    ReadState,
+    SoftState,
+)
+from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta
+from nokv.raftstore.plans.membership import MembershipChange
+from nokv.raftstore.plans.merge import MergeEntry, MergeStep, encode_merge_entry
+from nokv.raftstore.plans.split import RegionSplit, encode_split, is_admin
+from nokv.raftstore.replica.applier import Applied, AppliedChange, AppliedMerge, AppliedSplit, Applier
+from nokv.raftstore.replica.ports import QueueStore
+from nokv.raftstore.replica.request_queue import RequestQueue
+from nokv.region import Peer, Region
+
+if TYPE_CHECKING:
+    from nokv.multiraft.raftlog import GroupLog
+
+__all__ = ["ChangeDone", "PeerStore", "StorePeer"]
+
+_LEADER, _NORMAL = NodeRole.LEADER, EntryKind.NORMAL  # Module globals are faster, and every request needs these.
+SILENT = 3
+"""A learner assumes that it has lost its leader after this many election timeouts without a message."""
+
+ChangeDone = Callable[[NoKVError | None, Region | None], None]
+"""A callback `done(error, region)` that receives either an error or the descriptor after the change."""
+
+
+@dataclass(slots=True)
+class PendingChange:
+    """A change of the region that this leader proposed. `done` is called exactly once."""
+
+    change: MembershipChange | RegionSplit | MergeEntry
+    done: ChangeDone
+    deadline_ns: int
+
+
+class PeerStore(QueueStore, Protocol):
+    """The interface that a replica needs from its store. Both run on one thread.
+
+    A test can drive a replica with a small stand-in.
+    """
+
+    @property
+    def meta(self) -> LocalMeta: ...
+    def address_of(self, store_id: int) -> str:
+        """Return the address of a store, or "" if it is not known."""
+        ...
+
+    # -- calls into Raft ----------------------------------------------------------------------------------------------
+    def propose_change(self, region_id: int, change: ConfChange | ConfChangeV2, /) -> None:
+        """Propose a configuration change. Raises ProposalDropped if Raft does not accept it."""
+        ...
+
+    def step(self, region_id: int, message: Message, /) -> None:
+        """Deliver a message that the replica had deferred."""
+        ...
+
+    def resume(self, region_id: int, /) -> None: ...
+    def flush_soon(self, peer: StorePeer) -> None:
+        """Call `peer.flush` in the next round, which is usually at the end of this event-loop iteration."""
+        ...
+
+    def watch_deadlines(self, peer: StorePeer) -> None:
+        """Call `peer.expire` from time to time while it is `waited_for`."""
+        ...
+
+    # -- snapshots ----------------------------------------------------------------------------------------------------
+    def snapshot_payload(self, region_id: int, message: Message, /) -> SnapshotPayload:
+        """Return the files to send with this snapshot message."""
+        ...
+
+    def install_snapshot(self, peer: StorePeer, snapshot: RaftSnapshot, /) -> tuple[Region, ApplyState]:
+        """Replace the region's data with the received snapshot. The change is durable on return."""
+        ...
+
+    # -- notifications to the store -----------------------------------------------------------------------------------
+    def written(self, peer: StorePeer, commands: int, size_bytes: int, /) -> None:
+        """Called after the replica has applied a batch of this many commands and bytes."""
+        ...
+
+    def commits_applied(self, peer: StorePeer, /) -> None:
+        """Called after a watched region has applied entries."""
+        ...
+
+    def leader_applied(self, peer: StorePeer, /) -> None: ...
+    def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None: ...
+    def region_changed(self, peer: StorePeer) -> None:
+        """Called after the replica's descriptor has changed."""
+        ...
+
+    def replica_lost(self, peer: StorePeer, error: LogLost) -> None:
+        """Called after Raft has stopped the replica, because its log does not match what it had acknowledged."""
+        ...
+
+    def change_applied(self, peer: StorePeer, applied: AppliedChange) -> None:
+        """Called after a membership change was applied. If it removed this replica, the store stops the replica."""
+        ...
+
+    def split_applied(self, peer: StorePeer, applied: AppliedSplit) -> None:
+        """Called after a split was applied. The store has to start its replica of the new region."""
+        ...
+
+    def source_of(self, step: MergeEntry, /) -> Applier:
+        """Return the applier of a merge's source, applied up to FREEZE. Raises LogLost if the source is incomplete."""
+        ...
+
+    def merge_applied(self, peer: StorePeer, applied: AppliedMerge) -> None:
+        """Called after a merge step was applied. If the region has grown, the store stops the source's replica."""
+        ...
+
+    def source_lost(self, peer: StorePeer, error: LogLost) -> None:
+        """Called if the replica cannot apply a merge because the source's data is missing. The replica is then lost."""
+        ...
+
+
+class StorePeer(GroupCallbacks):
+    """One replica of a region. A replica that another store created has no region until its first snapshot."""
+
+    def __init__(
+        self,
+        store: PeerStore,
+        region_id: int,
+        peer_id: int,
+        raw: RawNode,
+        log: GroupLog,
+        region: Region | None,
+        applied: ApplyState,
+    ) -> None:
+        self.region_id = region_id
+        self.peer_id = peer_id
+        self.raw = raw
+        self.log = log
+        self.removed = self.is_leader = False
+        self.leader_commit = 0
+        """The answer to the first ReadIndex request of this replica, or 0."""
+        self.applier = Applier(
+            store.db,
+            store.meta,
+            region_id,
+            peer_id,
+            region,
+            applied,
+            raw.apply_conf_change,
+            store.locked_keys,
+            store.source_of,
+        )
+        self.requests = RequestQueue(region_id, store, self.applier, self.not_leader, self._wake)
+        self.requests.freeze(self.applier.frozen is not None)
+        self._store = store
+        self._soft = SoftState(0, NodeRole.FOLLOWER)
+        self._change: PendingChange | None = None
+        self._stops: list[tuple[int, Callable[[], None]]] = []
+
+    # -- state --------------------------------------------------------------------------------------------------------
+    @property
+    def hosted(self) -> bool:
+        return self.applier.region is not None and not self.removed
+
+    @property
+    def region(self) -> Region:
+        region = self.applier.region
+        if region is None:
+            raise RegionNotFound(f"region {self.region_id} waits for its first snapshot", region_id=self.region_id)
+        return region
+
+    @property
+    def applied(self) -> ApplyState:
+        return self.applier.state
+
+    @property
+    def applied_index(self) -> int:
+        return self.applier.state.index
+
+    @property
+    def leader(self) -> Peer | None:
+        region = self.applier.region
+        return region.peer(self._soft.leader) if region is not None and self._soft.leader else None
+
+    @property
+    def can_ask_leader(self) -> bool:
+        """True if this follower may serve reads after it has asked its leader for the read index."""
+        return self.leader is not None and not self.raw.state.is_learner
+
+    @property
+    def isolated(self) -> bool:
+        """True if the replica knows no leader, or is a learner whose leader has been silent for too long.
+
+        A learner never forgets its leader, because it cannot start an election.
+        """
+        state = self.raw.state
+        return self.leader is None or (
+            state.is_learner and state.election_elapsed > SILENT * state.config.election_ticks
+        )
+
+    @property
+    def term(self) -> int:
+        return self.raw.state.term
+
+    @property
+    def serves_own_term(self) -> bool:
+        """True if this is a leader that has applied an entry of its own term, and so knows all committed entries."""
+        return self.is_leader and self.applier.state.term == self.raw.state.term
+
+    @property
+    def waited_for(self) -> bool:
+        """True if a request or a change with a deadline is pending."""
+        return self.requests.outstanding > 0 or self._change is not None
+
+    def address_of(self, peer: Peer | None) -> str:
+        return "" if peer is None else self._store.address_of(peer.store_id)
+
+    def not_leader(self) -> NotLeader:
+        """Return the error for a request that only the leader can serve. It names the leader if one is known."""
+        leader = self.leader
+        return NotLeader(
+            f"peer {self.peer_id} does not lead region {self.region_id}"
+            if leader is not None
+            else f"region {self.region_id} has no leader now",
+            region_id=self.region_id,
+            leader=leader,
+            address=self.address_of(leader),
+        )
+
+    # -- driven by the store ------------------------------------------------------------------------------------------
+    def flush(self) -> None:
+        """Hand the requests that arrived since the last flush to Raft. This runs at the end of a loop iteration."""
+        if self.serves_own_term:
+            self.requests.flush()
+        elif not self.is_leader:
+            self.requests.flush_follower(asks=self.can_ask_leader)
+        # A new leader keeps its requests queued until it has applied an entry of its own term.
+
+    def _wake(self) -> None:
+        if self.is_leader:
+            self._store.flush_soon(self)
+
+    def expire(self, now_ns: int) -> None:
+        """Answer the requests and the pending change if their deadline has passed."""
+        self.requests.expire(now_ns)
+        if self.requests.reads.doubtful and self.is_leader:
+            self._store.flush_soon(self)
+        if self._change is not None and self._change.deadline_ns <= now_ns:
+            self._finish_change(Indeterminate("the deadline passed after the change was proposed"), None)
+
+    def mark_removed(self) -> None:
+        self.removed, self.is_leader = True, False
+
+    def close(self, why: str) -> None:
+        """Answer every pending request and change, because the replica is removed or the store stops."""
+        self.requests.close(why)
+        self._lose_change(why)
+
+    # -- GroupCallbacks -----------------------------------------------------------------------------------------------
+    def apply(self, entries: list[Entry]) -> None:
+        """Apply committed entries. One that needs the disk goes back to Raft until a thread has read its keys."""
+        if self.applier.counts_versions and (load := self.applier.first_load(entries)) is not None:
+            self.raw.put_back(entries[load[0]].index)
+            self._store.load_pages(load[1], partial(self._store.resume, self.region_id))
+            entries = entries[: load[0]]
+        self.apply_now(entries)
+
+    def apply_now(self, entries: list[Entry]) -> None:
+        """Apply committed entries, answer their requests, and then act on any changes of the region."""
+        requests, store = self.requests, self._store
+        while entries and not self.removed:
+            later: Sequence[Entry] = ()
+            if self._stops:
+                entries, later = self._until_stop(entries)
+            for tracer in store.tracers:
+                tracer.applying()
+            try:
+                done = self.applier.apply(entries)
+            except LogLost as error:  # the data of a merge's source is missing on this store
+                store.source_lost(self, error)
+                return
+            for tracer in store.tracers:
+                tracer.applied()
+            if self.applier.index is not None:
+                store.commits_applied(self)
+            requests.applied(done)
+            for writes in done.writes:
+                store.written(self, writes.commands, writes.size_bytes)
+            if done.splits or done.merges or done.changes or done.changes_without_effect or done.admins_without_effect:
+                self._region_changes(done)
+            if self._stops:
+                self._pass_stops()
+            if not (done.rest or later):
+                break
+            entries = [*done.rest, *later]
+        if not self.removed:
+            requests.reads.run_confirmed()
+            if self.is_leader:
+                store.leader_applied(self)
+                if requests.wants_flush:
+                    store.flush_soon(self)
+
+    def apply_early(self, entries: list[Entry]) -> bool:
+        """Apply entries that only write data. A change of the region touches Raft logs, so it waits for their sync."""
+        for entry in entries:
+            if entry.kind is not _NORMAL or is_admin(entry.data):
+                return False
+        self.apply(entries)
+        return True
+
+    def at_index(self, index: int, act: Callable[[], None]) -> None:
+        """Call `act` when the log is applied exactly up to `index`, before any later entry is applied."""
+        if index <= self.applied.index:
+            raise PreconditionFailed(f"region {self.region_id} has applied {self.applied.index} entries already")
+        self._stops.append((index, act))
+
+    def _until_stop(self, entries: list[Entry]) -> tuple[list[Entry], list[Entry]]:
+        index = min(stop for stop, _ in self._stops)
+        now = [entry for entry in entries if entry.index <= index]
+        return (now, entries[len(now) :]) if now else (entries, [])
+
+    def _pass_stops(self) -> None:
+        reached = [act for index, act in self._stops if index <= self.applied.index]
+        self._stops = [stop for stop in self._stops if stop[0] > self.applied.index]
+        for act in reached:
+            act()
+
+    def _region_changes(self, done: Applied) -> None:
+        for split in done.splits:
+            self._split_applied(split)
+        for merge in done.merges:
+            self._merge_applied(merge)
+        for applied in done.changes:
+            self._change_applied(applied)
+        if done.changes_without_effect or done.admins_without_effect:
+            self._check_overtaken(done.admins_without_effect)
+
+    def on_soft_state(self, state: SoftState) -> None:
+        was_leader, leader = self.is_leader, self._soft.leader
+        self._soft, self.is_leader = state, state.role is _LEADER and not self.removed
+        if was_leader and not self.is_leader:
+            self.requests.fail("leadership moved", stays=not self.removed)
+            self._lose_change("leadership moved")
+        elif state.leader != leader:
+            self.requests.reads.refuse_unconfirmed()
+        self._store.leadership_changed(self, was_leader)
+
+    def on_read_states(self, states: list[ReadState]) -> None:
+        self.leader_commit = self.leader_commit or states[0].index
+        self.requests.reads.confirmed(states)
+        if self.requests.reads.doubtful:
+            self._store.flush_soon(self)
+
+    def defers_read_index(self, message: Message) -> bool:
+        if not self.is_leader or not self.requests.defer(partial(self._store.step, self.region_id, message)):
+            return False
+        self._store.flush_soon(self)
+        return True
+
+    def on_dropped(self, proposals: list[bytes]) -> None:
+        if any(is_admin(payload) for payload in proposals):
+            self._admin_dropped()
+        self.requests.dropped(proposals, leads=self.is_leader)
+        if self.requests.wants_flush and self.is_leader:
+            self._store.flush_soon(self)  # other requests may have waited for these proposals
+
+    def snapshot_payload(self, message: Message) -> SnapshotPayload | None:
+        return self._store.snapshot_payload(self.region_id, message)
+
+    def on_snapshot(self, snapshot: RaftSnapshot) -> bool:
+        """Install a staged snapshot, with its data and local metadata in one atomic step, and start to host it."""
+        self.applier.installed(*self._store.install_snapshot(self, snapshot))
+        self.requests.freeze(False)
+        self.requests.snapshot_installed()
+        self._store.region_changed(self)
+        return True
+
+    def on_log_lost(self, error: LogLost) -> None:
+        self._store.replica_lost(self, error)
+
+    # -- changes of the region that this replica proposes as a leader -------------------------------------------------
+    @property
+    def pending_change(self) -> MembershipChange | RegionSplit | MergeEntry | None:
+        return None if self._change is None else self._change.change
+
+    @property
+    def changes_nothing(self) -> bool:
+        """True if this leader knows that no change of the region is pending, even from an earlier leader."""
+        state = self.raw.state
+        return (
+            self.serves_own_term
+            and self._change is None
+            and not self.requests.writes.held
+            and self.applier.frozen is None
+            and not self.region.former_voters
+            and state.pending_conf_index <= state.log.applied
+        )
+
+    def propose_change(self, change: MembershipChange, deadline_ns: int, done: ChangeDone) -> None:
+        """Propose a validated membership change. Raises Busy while another change is in flight."""
+        if not self.is_leader:
+            raise self.not_leader()
+        if self.applier.frozen is not None:
+            raise Busy(f"region {self.region_id} is about to become a part of its neighbour")
+        if self._change is not None or self.requests.writes.sends_parts or self.requests.writes.held:
+            raise Busy(f"region {self.region_id}: another change is in flight")
+        if not self.serves_own_term:
+            raise Busy(f"region {self.region_id}: the leader is new")
+        if change.conf_version != self.region.epoch.conf_version:
+            raise EpochNotMatch("the membership has changed meanwhile", regions=(self.region,))
+        entry = change.entry(self.region)
+        self._change = PendingChange(change, done, deadline_ns)
+        try:
+            self._store.propose_change(self.region_id, entry)
+        except ProposalDropped as error:
+            self._change = None
+            raise Busy(f"region {self.region_id}: {error}") from error
+        self._store.watch_deadlines(self)
+
+    def propose_split(self, split: RegionSplit, deadline_ns: int, done: ChangeDone) -> None:
+        """Propose a validated split. Writes are kept out of the log until it has been applied."""
+        self._check_changes_nothing()
+        if split.epoch != self.region.epoch:
+            raise EpochNotMatch("the region has changed meanwhile", regions=(self.region,))
+        self._propose_admin(PendingChange(split, done, deadline_ns), encode_split(split, self._store.new_id()))
+
+    def propose_merge_step(self, step: MergeEntry, deadline_ns: int, done: ChangeDone) -> None:
+        """Propose a step of a merge. As for a split, writes are held back until it has been applied.
+
+        Writes that follow a merge must commit above every timestamp that the source has served.
+        """
+        if step.step is not MergeStep.THAW:
+            self._check_changes_nothing()
+        elif self._change is not None or not self.serves_own_term:
+            raise Busy(f"region {self.region_id}: the leader is new, or does this already")
+        if not step.fits(self.region, self.applier.frozen):
+            raise EpochNotMatch("the region has changed meanwhile", regions=(self.region,))
+        self._propose_admin(PendingChange(step, done, deadline_ns), encode_merge_entry(step, self._store.new_id()))
+
+    def _propose_admin(self, change: PendingChange, payload: bytes) -> None:
+        self._change = change
+        self.requests.writes.hold()
+        self._store.propose(self.region_id, payload)
+        self._store.watch_deadlines(self)
+
+    def _check_changes_nothing(self) -> None:
+        if not self.is_leader:
+            raise self.not_leader()
+        if not self.changes_nothing or self.requests.writes.sends_parts:
+            raise Busy(f"region {self.region_id}: another change is in flight, or the leader is new")
+
+    def _split_applied(self, applied: AppliedSplit) -> None:
+        self._store.split_applied(self, applied)
+        self.requests.writes.release()
+        refusal = EpochNotMatch(f"region {self.region_id} was split", regions=(applied.parent, applied.child))
+        self.requests.refuse_queued(refusal)  # these were checked against the former range
+        if self._change is not None and self._change.change == applied.split:
+            self._finish_change(None, applied.parent)
+
+    def _admin_dropped(self) -> None:
+        """Fail the pending split or merge step, because Raft has dropped its proposal."""
+        self.requests.writes.release()
+        if self._change is not None and isinstance(self._change.change, (RegionSplit, MergeEntry)):
+            self._finish_change(Busy(f"region {self.region_id} takes no changes now"), None)
+
+    def _merge_applied(self, applied: AppliedMerge) -> None:
+        self._store.merge_applied(self, applied)
+        requests, step = self.requests, applied.entry
+        requests.writes.release()
+        requests.freeze(self.applier.frozen is not None)
+        if self.applier.frozen is None:
+            reason = f"region {self.region_id} has another range, or another version of it"
+            requests.refuse_queued(EpochNotMatch(reason, regions=(applied.region,)))
+        if self._change is not None and self._change.change == step:
+            self._finish_change(None, applied.region)
+
+    def _change_applied(self, applied: AppliedChange) -> None:
+        self._store.change_applied(self, applied)
+        if self._change is not None and self._change.change.transition_id == applied.change.transition_id:
+            self._finish_change(None, applied.region)
+
+    def _check_overtaken(self, admins: int) -> None:
+        change = None if self._change is None else self._change.change
+        if admins:
+            self.requests.writes.release()
+        if isinstance(change, (RegionSplit, MergeEntry)):
+            overtaken = admins > 0
+        else:
+            overtaken = change is not None and change.conf_version != self.region.epoch.conf_version
+        if overtaken:
+            self._finish_change(PreconditionFailed("another change of the region came first"), None)
+
+    def _lose_change(self, why: str) -> None:
+        if self._change is not None:
+            self._finish_change(Indeterminate(f"region {self.region_id}: {why} before the change was applied"), None)
+
+    def _finish_change(self, error: NoKVError | None, region: Region | None) -> None:
+        pending, self._change = self._change, None
+        assert pending is not None
+        pending.done(error, region)

@@ -1,0 +1,423 @@
+"""The reads of one region, from their ReadIndex round to the answer.
+
+A read runs when a quorum has confirmed the leader, the replica has applied the read index, and the writes that may be
+ordered before the read are settled (`KvRequest.behind`). The answer to a write that changed nothing takes the same
+round, because a deposed leader could have computed it from old data. One thread.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from nokv._ext.cluster.command import pack_results
+from nokv._ext.cluster.mvcc import Lifetimes
+from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.control import Horizon
+from nokv.errors import (
+    AmbiguousTimestamp,
+    Busy,
+    DeadlineExceeded,
+    EpochNotMatch,
+    InvariantError,
+    NoKVError,
+    PreconditionFailed,
+    RegionNotFound,
+    Unavailable,
+    UsageError,
+)
+from nokv.keyspace import intersection
+from nokv.mvcc import TS_MAX, MvccReader
+from nokv.mvcc.counting import present_stamp
+from nokv.mvcc.locks import LockedKeys
+from nokv.mvcc.view import RegionView
+from nokv.raft import ReadState
+from nokv.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX, run_scan, wants_versions
+from nokv.raftstore.meta import undated
+from nokv.raftstore.meta.horizons import divide
+from nokv.raftstore.replica.applier import Applier
+from nokv.raftstore.replica.ports import QueueStore
+from nokv.raftstore.request import KvRequest, Replies
+from nokv.region import Region
+from nokv.timestamps import physical_ms
+
+if TYPE_CHECKING:
+    from nokv._ext.cluster.command import PackedResult
+
+__all__ = ["ReadQueue"]
+
+logger = logging.getLogger("nokv.raftstore")
+NO_TIME_NS = 500_000_000
+"""A read that needs to know the time waits this long for a coordinator."""
+NEVER_MS = (1 << 64) - 1
+FOLLOWER_LAG_MAX = 1_000
+"""A follower that is this many entries behind refuses at once."""
+CONTINUATIONS_MAX = 64
+UNCONFIRMED = "the read was confirmed"
+
+
+@dataclass(slots=True)
+class _Doubtful:
+    """A read that has met a value whose time to live may have ended."""
+
+    request: KvRequest
+    expires_ms: int
+    until_ns: int
+
+
+class ReadQueue:
+    """The pending reads of one region. `not_leader()` returns the error that names the current leader."""
+
+    def __init__(
+        self, region_id: int, store: QueueStore, applier: Applier, replies: Replies, not_leader: Callable[[], NoKVError]
+    ) -> None:
+        self.queued: list[KvRequest] = []
+        """The reads that no round covers yet."""
+        self.leads = False
+        """Whether this replica led at the last flush."""
+        self.closed = False
+        self.newest_read_ts = 0
+        """The largest timestamp at which this replica has been read. It is not replicated."""
+        self.doubtful: list[_Doubtful] = []
+        """The reads that wait for the coordinator's time. The next flush checks whether it is known."""
+        self._region_id = region_id
+        self._store = store
+        self._applier = applier
+        self._replies = replies
+        self._not_leader = not_leader
+        self._rounds: dict[bytes, list[KvRequest]] = {}  # by the context of their ReadIndex
+        self._confirmed: list[tuple[int, list[KvRequest]]] = []  # (read index, reads waiting for its apply)
+        self._blocked: list[KvRequest] = []  # confirmed reads that wait for a write
+        self._no_news_since = 0  # the newest timestamp when a read had waited needlessly for a later one
+        self._continuations: deque[int] = deque(maxlen=CONTINUATIONS_MAX)  # recent values of `go_on_ts`
+
+    # -- into Raft ----------------------------------------------------------------------------------------------------
+    def take_floor_reads(self) -> tuple[int, list[KvRequest]]:
+        """Remove the reads that need a replicated floor first, and return that floor with them.
+
+        These are reads that must see a value expire, and reads at a new timestamp in a region that does not record its
+        undated writes. Other reads only raise `newest_read_ts`.
+        """
+        state, floor = self._applier.state, 0
+        ahead = []
+        for request in self.queued:
+            if request.read_ts > state.max_ts:
+                ahead.append(request)
+        if ahead:
+            self.newest_read_ts = max(self.newest_read_ts, *(request.read_ts for request in ahead))
+            if state.undated is None:
+                floor = self.newest_read_ts
+                self.queued = [request for request in self.queued if request.read_ts <= state.max_ts]
+            else:
+                ahead = []
+        if self.doubtful:
+            newest = max(self._store.newest_timestamp, self.newest_read_ts)
+            sure = [read.request for read in self.doubtful if read.expires_ms <= physical_ms(newest)]
+            self.doubtful = [read for read in self.doubtful if read.expires_ms > physical_ms(newest)]
+            if sure:
+                ahead, floor = ahead + sure, max(floor, newest)
+            if self.doubtful:
+                self._store.ask_time()
+        return floor, ahead
+
+    def ask_index(self, requests: list[KvRequest]) -> None:
+        """Start one ReadIndex round for these requests."""
+        if requests:
+            context = self._store.new_id().to_bytes(8, "big")
+            self._rounds[context] = requests
+            for tracer in self._store.tracers:
+                tracer.read_index_asked(self._region_id, context)
+            self._store.read_index(self._region_id, context)
+
+    # -- back from Raft -----------------------------------------------------------------------------------------------
+    def confirmed(self, states: list[ReadState]) -> None:
+        """A quorum has confirmed the leader, so these reads run when their index is applied."""
+        for tracer in self._store.tracers:
+            tracer.read_index_confirmed(self._region_id, states)
+        for state in states:
+            waiting = self._rounds.pop(state.context, None)
+            if waiting is None:
+                continue
+            lag = state.index - self._applier.state.index
+            if lag > FOLLOWER_LAG_MAX and not self.leads:
+                self._replies.refuse(waiting, Busy(f"region {self._region_id}: this replica is {lag} entries behind"))
+            elif lag > 0 or self._confirmed:
+                self._confirmed.append((state.index, waiting))
+            else:
+                self.run(waiting)
+        self.run_confirmed()
+
+    def run_confirmed(self) -> None:
+        """Run every confirmed read that has nothing left to wait for."""
+        if self._confirmed:
+            index = self._applier.state.index
+            ready = [waiting for read_index, waiting in self._confirmed if read_index <= index]
+            self._confirmed = [(read_index, waiting) for read_index, waiting in self._confirmed if read_index > index]
+            for waiting in ready:
+                self.run(waiting)
+        if self._blocked:
+            blocked, self._blocked = self._blocked, []
+            self.run(blocked)
+
+    def take_queued(self) -> list[KvRequest]:
+        """Remove and return the reads that wait for a flush."""
+        queued = self.queued + [read.request for read in self.doubtful]
+        self.queued, self.doubtful = [], []
+        return queued
+
+    def refuse_unconfirmed(self) -> None:
+        """Give up the open rounds, because the former leader may never answer them."""
+        rounds, self._rounds = self._rounds, {}
+        for waiting in rounds.values():
+            self._replies.refuse(waiting, self._not_leader())
+
+    def refuse_all(self) -> None:
+        self.refuse_unconfirmed()
+        waiting = [request for _, requests in self._confirmed for request in requests] + self._blocked
+        self._confirmed, self._blocked = [], []
+        self._replies.refuse(waiting + self.take_queued(), self._not_leader())
+
+    def expire(self, now_ns: int) -> None:
+        expire = self._replies.expire
+        self.queued = expire(self.queued, now_ns, "anything was proposed")
+        self._rounds = {
+            context: left for context, waiting in self._rounds.items() if (left := expire(waiting, now_ns, UNCONFIRMED))
+        }
+        self._confirmed = [
+            (index, left) for index, waiting in self._confirmed if (left := expire(waiting, now_ns, UNCONFIRMED))
+        ]
+        self._blocked = expire(self._blocked, now_ns, "an earlier write had finished")
+        if self._blocked:
+            self.run_confirmed()
+        if self.doubtful:
+            self._end_doubts(now_ns)
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+    def run(self, requests: list[KvRequest]) -> None:
+        """Answer requests for which the leadership has been proved."""
+        if not requests:
+            return
+        reader = self._applier.reader
+        for request in requests:
+            outlet = request.outlet
+            if request.results:
+                self._replies.send(request, None, request.results)
+            elif request.behind and not all(write.is_settled for write in request.behind):
+                self._blocked.append(request)
+            elif outlet is not None and outlet.full:
+                self._replies.outstanding -= 1  # it waits for its client, not for the region
+                outlet.hold(request, partial(self._resume, request))
+            else:
+                self._answer(reader, request)
+
+    def _resume(self, request: KvRequest) -> None:
+        self._replies.outstanding += 1
+        self._retry(request, has_room=True)
+
+    def _retry(self, request: KvRequest, *, has_room: bool = False) -> None:
+        """Run a read that waited for its client or the disk. Its read index is applied, so any replica may answer."""
+        replies = self._replies
+        if self.closed:
+            replies.send(request, RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id))
+        elif request.deadline_ns <= self._store.now_ns():
+            replies.send(request, DeadlineExceeded("the deadline passed while waiting for the client or the disk"))
+        elif not has_room:
+            self.run([request])  # its client may have fallen behind meanwhile
+        else:
+            self._answer(self._applier.reader, request)
+
+    def _answer(self, reader: MvccReader, request: KvRequest) -> None:
+        lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
+        try:
+            self._check(request)
+            if request.missed:
+                results = self._read(reader, request, lifetimes)
+            else:
+                results = without_waiting(self._read, reader, request, lifetimes)
+        except Exception as error:
+            self._failed(request, error)
+        else:
+            if results is None:
+                self._begin_long(request, lifetimes)
+            else:
+                self._send(request, results, lifetimes)
+
+    def _send(self, request: KvRequest, results: bytes, lifetimes: Lifetimes) -> None:
+        if lifetimes.next_ms == NEVER_MS or request.read_ts or not self._doubt(request, lifetimes.next_ms):
+            self._replies.send(request, None, results, request.commit_ts)
+
+    def _failed(self, request: KvRequest, error: Exception) -> None:
+        if isinstance(error, NotInMemory):
+            return self._load(request)
+        if isinstance(error, InvariantError):
+            raise error  # the state of the store is wrong, so it must not write again
+        if not isinstance(error, NoKVError):
+            # Nothing has changed, and the client's retries would end one replica after another.
+            logger.error("region %d: a read failed", self._region_id, exc_info=error)
+            error = Unavailable(f"region {self._region_id}: a read failed: {type(error).__name__}: {error}")
+        self._replies.send(request, error)
+
+    def _load(self, request: KvRequest) -> None:
+        """Run a read that needs the disk on another thread, from a snapshot of the current state.
+
+        A scan is answered with that result. Gets only load their pages there, and then run again on the event loop.
+        """
+        store, ts = self._store, request.read_ts or TS_MAX
+        snapshot = store.db.snapshot()
+        view = self._applier.view.at(snapshot)
+        reader = MvccReader(view, LockedKeys(store.locked_keys))
+        lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
+        results = b""
+
+        def read() -> None:
+            nonlocal results
+            with snapshot:
+                if not request.all_gets:
+                    steps = _run_commands(view, reader, request, lifetimes)
+                    try:
+                        while store.now_ns() < request.deadline_ns:
+                            next(steps)
+                    except StopIteration as end:
+                        results = end.value
+                elif store.now_ns() < request.deadline_ns:
+                    keys = cast("Sequence[bytes]", request.reads)
+                    reader.get_many(keys, ts, bytes_max=_answer_bytes_max(request), lifetimes=lifetimes)
+
+        def loaded() -> None:
+            is_full = request.outlet is not None and request.outlet.full
+            if not results or is_full or self.closed or request.deadline_ns <= store.now_ns():
+                return self._retry(request)
+            try:
+                self._check(request)  # a long scan may have missed after the region had changed
+            except NoKVError as error:
+                return self._failed(request, error)
+            self._send(request, results, lifetimes)
+
+        request.missed = True
+        store.load_pages(read, loaded)
+
+    def _begin_long(self, request: KvRequest, lifetimes: Lifetimes) -> None:
+        """Read again in steps, from a snapshot of the current state, which later changes of the region do not touch."""
+        snapshot = self._store.db.snapshot()
+        view = self._applier.view.at(snapshot)
+        reader = MvccReader(view, LockedKeys(self._store.locked_keys))
+        steps = _run_commands(view, reader, request, lifetimes)
+
+        def step() -> bool:
+            try:
+                if self.closed:
+                    raise RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id)
+                if request.deadline_ns <= self._store.now_ns():
+                    raise DeadlineExceeded("the deadline passed while a scan stepped over deleted keys")
+                next(steps) if request.missed else without_waiting(next, steps)
+                return True
+            except StopIteration as end:
+                self._send(request, end.value, lifetimes)
+            except Exception as error:
+                self._failed(request, error)
+            snapshot.close()
+            return False
+
+        self._store.in_steps(step)
+
+    def _doubt(self, request: KvRequest, expires_ms: int) -> bool:
+        """Put off a read without a timestamp if a value that it found may have expired, and return True in that case.
+
+        The read is repeated when the region's time has advanced.
+        """
+        store = self._store
+        seen_expired = physical_ms(self.newest_read_ts) >= expires_ms
+        if not seen_expired and (store.time_ms() < expires_ms or store.newest_timestamp == self._no_news_since):
+            return False
+        if self.leads:
+            self.doubtful.append(_Doubtful(request, expires_ms, store.now_ns() + NO_TIME_NS))
+        else:
+            self._replies.send(request, self._not_leader())
+        return True
+
+    def _end_doubts(self, now_ns: int) -> None:
+        """Answer the reads that waited too long for the time. Nothing expires while no coordinator answers."""
+        late = [read.request for read in self.doubtful if min(read.until_ns, read.request.deadline_ns) <= now_ns]
+        if late:
+            self.doubtful = [read for read in self.doubtful if read.request not in late]
+            self._no_news_since = self._store.newest_timestamp
+            self.run(self._replies.expire(late, now_ns, "the time was known"))
+
+    def _check(self, request: KvRequest) -> None:
+        """Raise an error if this replica cannot serve the read."""
+        applier, ts = self._applier, request.read_ts
+        region, state = applier.region, applier.state
+        if region is None or region.epoch.version != request.range_version:
+            # Another region has some of the keys by now, and what it has written may not have come here yet.
+            raise EpochNotMatch(
+                f"the range of region {self._region_id} has changed", regions=(region,) if region else ()
+            )
+        if not ts:
+            return
+        if ts > state.max_ts and state.undated is None:
+            raise self._not_leader()  # only a leader can guarantee that nothing else commits below it
+        if ts < applier.collected_ts and not _is_kept(request, region, Horizon(applier.collected_ts, applier.kept)):
+            raise PreconditionFailed(
+                f"timestamp {ts} is too old: versions before {applier.collected_ts} may be gone",
+                hint="take a new snapshot",
+            )
+        if undated.covers(state.undated, ts) and ts not in self._continuations:
+            raise AmbiguousTimestamp(
+                f"region {self._region_id} was written without a coordinator around timestamp {ts}, so it cannot tell "
+                "what was visible then; take a new snapshot"
+            )
+
+    def _read(self, reader: MvccReader, request: KvRequest, lifetimes: Lifetimes) -> bytes | None:
+        """Return the packed results, or None if a scan needs more than one step."""
+        ts = request.read_ts or TS_MAX
+        if request.all_gets:
+            bytes_max = _answer_bytes_max(request)
+            keys = cast("Sequence[bytes]", request.reads)
+            values = reader.get_many(keys, ts, bytes_max=bytes_max, passing=request.passing, lifetimes=lifetimes)
+            if len(values) < len(request.reads):
+                if not request.answer_bytes_max:
+                    raise UsageError(
+                        f"the answer has more than the {UNDIVIDED_BYTES_MAX:,} bytes that this client takes",
+                        hint="ask for fewer keys at once, or update the client",
+                    )
+                request.go_on_ts = request.read_ts or max(self._applier.state.max_ts, 1)
+                self._store.keep_versions(request.go_on_ts)
+                if not request.read_ts:  # this timestamp is valid only for this region, not for the whole cluster
+                    self._continuations.append(request.go_on_ts)
+            return pack_results(values)
+        try:
+            next(_run_commands(self._applier.view, reader, request, lifetimes))
+        except StopIteration as end:
+            return cast("bytes", end.value)
+        return None
+
+
+def _is_kept(request: KvRequest, region: Region, collected: Horizon) -> bool:
+    """Return True if the sweeps have spared, for a watcher, every version that this read at a timestamp needs."""
+    swept = [one for one in divide(region.start_key, region.end_key, collected) if one.after_ts > request.read_ts]
+    ranges = ((read, read + b"\0") if isinstance(read, bytes) else read[:2] for read in request.reads)
+    return not any(intersection(low, high, one.low, one.high) for low, high in ranges for one in swept)
+
+
+def _answer_bytes_max(request: KvRequest) -> int:
+    return min(request.answer_bytes_max, ANSWER_BYTES_MAX) or UNDIVIDED_BYTES_MAX
+
+
+def _run_commands(
+    view: RegionView, reader: MvccReader, request: KvRequest, lifetimes: Lifetimes
+) -> Generator[None, None, bytes]:
+    """Return the packed results of a group that has a scan. It yields whenever `run_scan` does."""
+    ts = request.read_ts or TS_MAX
+    results: list[PackedResult] = []
+    for command in request.reads:
+        if isinstance(command, bytes):
+            results.append(reader.get_many([command], ts, passing=request.passing, lifetimes=lifetimes)[0])
+        else:
+            results.append((yield from run_scan(view, reader, command, ts, request.passing, lifetimes)))
+            if wants_versions((command,)):
+                request.commit_ts = present_stamp(view, command[0], lifetimes.now_ms, ts)
+    return pack_results(results)

@@ -1,0 +1,249 @@
+"""The requests of one region: admission, and the order between its reads (reads.py) and its writes (writes.py).
+
+    requests of one event-loop iteration -> one entry for the writes, one ReadIndex round for the reads
+    committed entries                    -> the answers
+    leadership lost                      -> proposed writes wait a moment for the next leader to commit them, and are
+                                            Indeterminate if it does not; everything else is NotLeader
+
+A write gets its timestamp before it is applied, so a read waits for the writes in flight that may be ordered before it.
+A follower answers only reads whose client allows it, and its leader does that waiting for it. One thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nokv.errors import Busy, NoKVError
+from nokv.raftstore.data.scans import wants_versions
+from nokv.raftstore.replica.applier import Applied, Applier
+from nokv.raftstore.replica.ports import QueueStore
+from nokv.raftstore.replica.reads import ReadQueue
+from nokv.raftstore.replica.writes import WriteQueue
+from nokv.raftstore.request import KvRequest, Outlet, Replies, Reply
+
+__all__ = ["KvRequest", "Outlet", "Reply", "RequestQueue"]
+
+FOLLOWER_WAIT_NS = 500_000_000
+"""A follower that has not heard from its leader, or not caught up, within this time refuses the read."""
+DEFERRED_MAX = 1024
+"""Maximum number of deferred ReadIndex requests from followers.
+
+At this bound the oldest one is dropped, and its reads go to the leader.
+"""
+
+
+class RequestQueue:
+    """The pending reads and writes of one region.
+
+    `not_leader()` returns the error that names the current leader. `wake()` asks for a call of `flush`.
+    """
+
+    def __init__(
+        self,
+        region_id: int,
+        store: QueueStore,
+        applier: Applier,
+        not_leader: Callable[[], NoKVError],
+        wake: Callable[[], None],
+    ) -> None:
+        self.reads_taken = 0
+        self.writes_taken = 0
+        self.note: Callable[[KvRequest], None] | None = None
+        """If set, it is called with every request. The splitter samples keys in this way."""
+        self._replies = Replies()
+        self.reads = ReadQueue(region_id, store, applier, self._replies, not_leader)
+        self.writes = WriteQueue(region_id, store, applier, self._replies, wake)
+        self._region_id = region_id
+        self._store = store
+        self._applier = applier
+        self._not_leader = not_leader
+        self._is_frozen = False
+        self._time_passes = False
+        self._uncounted: list[KvRequest] = []  # reads of versions that wait until the region counts versions
+        self._deferred: list[tuple[list[KvRequest], Callable[[], None]]] = []
+
+    @property
+    def outstanding(self) -> int:
+        """The number of requests that wait for their answer."""
+        return self._replies.outstanding
+
+    # -- from the queue into Raft -------------------------------------------------------------------------------------
+    def submit(self, request: KvRequest) -> None:
+        """Queue a validated request for the next flush. Raise Busy if the region waits to be merged."""
+        if self._is_frozen:
+            raise self._frozen_error()
+        self._replies.outstanding += 1
+        if request.write:
+            self.writes_taken += request.count or 1  # a step of a transaction counts as one
+            self.writes.submit(request)
+        else:
+            self.reads_taken += len(request.reads)
+            if not request.all_gets and not self._applier.counts_versions and wants_versions(request.reads):
+                self._uncounted.append(request)
+            else:
+                self.reads.queued.append(request)
+        if self.note is not None:
+            self.note(request)
+
+    def _frozen_error(self) -> Busy:
+        return Busy(f"region {self._region_id} is about to become a part of its neighbour")
+
+    @property
+    def wants_flush(self) -> bool:
+        reads = self.reads
+        if reads.queued or self._uncounted or self._deferred or reads.doubtful or self._time_passes:
+            return True
+        return self.writes.has_work
+
+    def flush(self) -> None:
+        """Hand all waiting requests to Raft. Only a leader that has applied an entry of its own term may call this."""
+        reads, writes = self.reads, self.writes
+        if not reads.leads:
+            reads.leads = True
+            writes.end_former_terms()
+        floor, floor_reads = reads.take_floor_reads() if reads.queued or reads.doubtful else (0, [])
+        if floor > writes.newest_ts or reads.newest_read_ts > writes.newest_ts:
+            writes.newest_ts = max(reads.newest_read_ts, floor)
+        asking, reads.queued = reads.queued, []
+        if (asking or floor_reads or self._uncounted) and writes.has_requests:
+            self._order_behind_writes(asking + floor_reads + self._uncounted)
+        if writes.accepts_entries:
+            if self._time_passes:
+                self._time_passes = False
+                writes.pass_time()
+            if self._uncounted:
+                uncounted, self._uncounted = self._uncounted, []
+                writes.count_versions(uncounted)
+            if floor_reads or writes.has_work:
+                asking += writes.propose(floor, floor_reads)
+        else:
+            reads.queued = floor_reads  # they wait until the log takes entries again
+            writes.propose_parts()
+        if asking:
+            reads.ask_index(asking)
+        if self._deferred:
+            self._resume_deferred()
+
+    def _order_behind_writes(self, reads: list[KvRequest]) -> None:
+        """Note for each read which writes it must wait for.
+
+        A read at a timestamp waits for the entries that commit at or below it. Writes that are not proposed yet will
+        commit above it. A read of the newest data waits for every earlier write of its keys, because such a write may
+        be dated before a snapshot that was taken before the read.
+        """
+        newest = [read for read in reads if not (read.read_ts or read.behind or read.results)]
+        if len(newest) < len(reads) and (in_log := self.writes.in_log()):
+            for read in reads:
+                if read.read_ts:
+                    read.behind = [write for write in in_log if 0 < write.commit_ts <= read.read_ts]
+        if newest and (unsettled := self.writes.unsettled()):
+            written = set().union(*[write.touched_keys() for write in unsettled])
+            for read in newest:
+                if _overlaps(read, written):
+                    read.behind = [write for write in unsettled if _overlaps(read, write.touched_keys())]
+
+    def unsettled_keys(self) -> set[bytes] | None:
+        """Return the keys whose newest value may depend on a write in flight, or None if that holds for all."""
+        if self.writes.held or self._applier.frozen is not None:
+            return None
+        keys: set[bytes] = set()
+        for write in self.writes.unsettled():
+            keys |= write.touched_keys()
+        return keys
+
+    def defer(self, resume: Callable[[], None]) -> bool:
+        """Arrange to call `resume` when the writes in flight are settled. Return False if there are none.
+
+        A follower's ReadIndex request names neither keys nor a timestamp, so it waits for all of these writes.
+        """
+        unsettled = self.writes.unsettled()
+        if unsettled:
+            self._deferred.append((unsettled, resume))
+            del self._deferred[:-DEFERRED_MAX]
+        return bool(unsettled)
+
+    def _resume_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, []
+        for writes, resume in deferred:
+            if all(write.is_settled for write in writes):
+                resume()
+            else:
+                self._deferred.append((writes, resume))
+
+    def flush_follower(self, *, asks: bool) -> None:
+        """Send one ReadIndex request to the leader for the waiting reads if `asks` is true, and refuse all else."""
+        self.reads.leads = False
+        reads: list[KvRequest] = []
+        if asks:
+            reads, self.reads.queued = self.reads.queued, []
+            until_ns = self._store.now_ns() + FOLLOWER_WAIT_NS
+            for request in reads:
+                request.deadline_ns = min(request.deadline_ns, until_ns)
+        self.refuse_queued()
+        self.reads.ask_index(reads)
+
+    def pass_time(self, at_least_ts: int = 0) -> None:
+        """Make the next flush advance the time of the region, for values that have expired or for a watcher."""
+        self.reads.newest_read_ts = max(self.reads.newest_read_ts, at_least_ts)
+        self._time_passes = not self._is_frozen
+
+    def freeze(self, frozen: bool) -> None:
+        """Refuse every request while the region waits to be merged."""
+        if frozen == self._is_frozen:
+            return
+        self._is_frozen = frozen
+        if frozen:
+            self.refuse_queued(self._frozen_error())
+
+    # -- results from Raft --------------------------------------------------------------------------------------------
+    def applied(self, done: Applied) -> None:
+        """Answer the writes of these batches, and the reads that waited for them."""
+        if reads := self.writes.applied(done):
+            self.reads.run(reads)
+
+    def snapshot_installed(self) -> None:
+        self.applied(Applied())
+        self.reads.run_confirmed()
+
+    def dropped(self, payloads: list[bytes], *, leads: bool) -> None:
+        """Refuse the requests of entries that Raft did not take. Nothing happened, so the clients may try again."""
+        why = f"region {self._region_id} takes no proposals now: too many, or its leadership moves"
+        for payload in payloads:
+            self.writes.dropped(payload, Busy(why) if leads else self._not_leader())
+
+    def refuse_queued(self, refusal: NoKVError | None = None) -> None:
+        """Refuse every request that has not been handed to Raft yet, with NotLeader unless `refusal` is given."""
+        queued = self.writes.take_queued() + self.reads.take_queued() + self._uncounted
+        self._uncounted, self._time_passes = [], False
+        if queued:
+            self._replies.refuse(queued, refusal or self._not_leader())
+
+    def fail(self, why: str, *, stays: bool = False) -> None:
+        """Fail all requests, because the replica is removed or, if it `stays`, has lost the leadership."""
+        self.reads.leads = False
+        self._deferred.clear()
+        self.refuse_queued()
+        self.reads.refuse_all()
+        self.writes.abandon(why, self._not_leader(), stays=stays)
+
+    def close(self, why: str) -> None:
+        """Stop permanently. Reads that wait for a slow client are refused when they resume."""
+        self.reads.closed = True
+        self.fail(why)
+
+    def expire(self, now_ns: int) -> None:
+        """Answer the requests whose deadline has passed."""
+        self._uncounted = self._replies.expire(self._uncounted, now_ns, "anything was proposed")
+        self.writes.expire(now_ns, leads=self.reads.leads)
+        self.reads.expire(now_ns)
+
+
+def _overlaps(read: KvRequest, keys: set[bytes]) -> bool:
+    if read.all_gets:
+        return not keys.isdisjoint(read.reads)
+    return any(
+        command in keys
+        if isinstance(command, bytes)
+        else any(command[0] <= key and (not command[1] or key < command[1]) for key in keys)
+        for command in read.reads
+    )

@@ -1,0 +1,397 @@
+"""The steps of transactions in one region and the plain writes beside them: which may go now, and which must wait.
+
+The leader carries a step out against what it has applied (nokv/mvcc/steps.py), and the log carries the resulting
+records. Therefore nothing else on the same keys may be in flight, and requests for one key go in the order of their
+arrival. A write that has read nothing cannot conflict, so it queues behind a lock instead of being refused.
+docs/internals/transactions.md explains why the replicas do not carry out steps themselves. One thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Any
+
+from nokv._ext.cluster.command import pack_results
+from nokv._ext.cluster.mvcc import TS_MAX, encode_key, lock_start_ts
+from nokv._ext.cluster.steps import GroupRun
+from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
+from nokv.mvcc.locks import LockedKeys
+from nokv.mvcc.requests import (
+    LOCKS_AT_ONCE,
+    STEP_RECORDS_BYTES_MAX,
+    CheckStatus,
+    CommitAtOnce,
+    LockRanges,
+    PutIfVersion,
+    Records,
+    Resolve,
+    Step,
+    StepGroup,
+    StepKind,
+    WriteStep,
+    carry_out,
+    carry_out_usual,
+    encode_answer,
+)
+from nokv.mvcc.steps import Answer, Outcome, locks_of
+from nokv.raftstore.meta import undated
+from nokv.raftstore.replica.applier import Applier
+from nokv.raftstore.request import KvRequest
+
+__all__ = ["Decisions", "StepQueue", "Write"]
+
+_COMMITS = (StepKind.COMMIT_AT_ONCE, StepKind.COMMIT, StepKind.PUT_IF_VERSION)
+_NEW_WRITES = (StepKind.COMMIT_AT_ONCE, StepKind.PREWRITE, StepKind.PUT_IF_VERSION, StepKind.GROUP)
+RECORDS_BYTES_MAX = 4 << 20
+"""The steps of one flush share an entry up to about this size."""
+ANSWERS_BYTES_MAX = 24 << 20
+"""A group of steps is refused at this size of its answers, each of which may hold a lock with a long value."""
+_FRAMING_BYTES = 8  # at most, for each record in an entry
+_EVERY_KEY: Any = object()
+"""Stands for the keys of a step that locks ranges. Such a step runs alone in its region."""
+LOCK_WAIT_NS = 200_000_000
+"""A write waits this long for one lock. Then its client is told, and checks whether the lock's owner is alive."""
+PUSHES_MAX = 2
+"""Maximum number of times that readers can push a commit. Later readers wait for it, so that it cannot starve."""
+PUSHED_MAX = 1024
+_ARRIVAL = attrgetter("arrival")
+
+
+@dataclass(slots=True)
+class Write:
+    """The records of some steps, which become one entry."""
+
+    requests: list[KvRequest] = field(default_factory=list)
+    records: Records = field(default_factory=Records)
+    keys: set[bytes] = field(default_factory=set)
+    ts: int = 0
+    """The largest timestamp in the records."""
+    size: int = 0
+
+
+@dataclass(slots=True)
+class Decisions:
+    """The decisions that the step queue has made in one flush."""
+
+    newest_ts: int
+    now_ms: int
+    """The store's estimate of the coordinator's time."""
+    writes: list[Write] = field(default_factory=list)
+    unchanged: list[KvRequest] = field(default_factory=list)
+    """The requests that wrote nothing. Their `results` may be sent once a quorum has confirmed the leader."""
+    failed: list[tuple[KvRequest, NoKVError]] = field(default_factory=list)
+    missed: list[KvRequest] = field(default_factory=list)
+    """The steps that need data from the disk. Each waits until its `loading` is cleared."""
+
+
+class StepQueue:
+    """Orders the transaction steps and plain writes of one region that touch the same keys.
+
+    Only a leader that has applied an entry of its own term may call `run` and `sort`.
+    """
+
+    def __init__(self, locked: LockedKeys, applier: Applier) -> None:
+        self.waiting: list[KvRequest] = []
+        self.held: list[KvRequest] = []
+        """Plain writes that wait for a step on the same key."""
+        self.counts = False
+        """True if the log says that the region counts versions, even if that entry is not applied yet."""
+        self._locked = locked
+        self._applier = applier
+        self._taken: dict[int, set[bytes]] = {}  # by the id of a proposal: the keys that its records touch
+        self._parked: dict[bytes, list[KvRequest]] = {}  # by a locked key: the writes that wait for it
+        self._pushes: dict[int, int] = {}  # by start_ts: how often a commit was too early
+
+    @property
+    def has_requests(self) -> bool:
+        return bool(self.waiting or self.held or self._parked)
+
+    def concerns(self, plain: list[KvRequest]) -> bool:
+        """Return True if steps wait, or if these plain writes may meet a step, a lock or a dropped family."""
+        ranges = self._applier.view.ranges
+        if self.waiting or self.held or self._taken or self._locked or ranges.locks:
+            return True
+        return bool(ranges.records) and ranges.may_name_dropped(request.commands for request in plain)
+
+    def requests(self) -> Iterator[KvRequest]:
+        return chain(self.waiting, self.held, *self._parked.values())
+
+    def proposed(self, proposal_id: int, write: Write) -> None:
+        self._taken[proposal_id] = write.keys
+
+    def ended(self, proposal_id: int) -> None:
+        """Free the keys of a proposal that is applied or never will be."""
+        keys = self._taken.pop(proposal_id, None)
+        if keys is not None and self._parked:
+            self._unpark(keys & self._parked.keys() if keys else list(self._parked))  # no keys: it ended range locks
+
+    def clear(self) -> None:
+        self._taken.clear()
+        self.counts = False  # the entry that said so may be lost
+
+    def release(self) -> list[KvRequest]:
+        """Remove and return the held plain writes, so that they try again."""
+        held, self.held = self.held, []
+        return sorted(held, key=_ARRIVAL) if held else held
+
+    def take_all(self) -> list[KvRequest]:
+        requests = list(self.requests())
+        self.waiting, self.held, self._parked = [], [], {}
+        return requests
+
+    # -- waiting for a lock -------------------------------------------------------------------------------------------
+    def _park(self, request: KvRequest, key: bytes, lock_ts: int, now_ns: int) -> bool:
+        """Queue a write behind a lock. Return False if it has waited long enough for this one."""
+        if request.lock_wait[0] != lock_ts:
+            request.lock_wait = (lock_ts, now_ns + min(LOCK_WAIT_NS, (request.deadline_ns - now_ns) // 2))
+        if now_ns >= request.lock_wait[1]:
+            return False
+        self._parked.setdefault(key, []).append(request)
+        return True
+
+    def wake_overdue(self, now_ns: int) -> bool:
+        """Requeue the writes that have waited long enough for a lock. Return True if there were any."""
+        keys = [key for key, parked in self._parked.items() if any(each.lock_wait[1] <= now_ns for each in parked)]
+        self._unpark(keys)
+        return bool(keys)
+
+    def _unpark(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            for request in self._parked.pop(key):
+                (self.held if request.step is None else self.waiting).append(request)
+
+    # -- one flush ----------------------------------------------------------------------------------------------------
+    def run(self, in_log: Iterable[KvRequest], plain: list[KvRequest], decided: Decisions, now_ns: int) -> None:
+        """Carry out the steps that may go. Their commits get timestamps above `decided.newest_ts`.
+
+        `in_log` are the writes that are proposed and not applied, and `plain` the plain writes that are not proposed.
+        """
+        waiting, self.waiting = sorted(self.waiting, key=_ARRIVAL), []
+        in_flight: set[bytes] = set().union(*self._taken.values())
+        for each in in_log:
+            if each.step is None:
+                in_flight |= each.touched_keys()
+        first_plain = _first_arrivals(plain) if plain else {}
+        reserved: set[bytes] = set()  # by steps that must wait; later steps do not overtake them
+        for request in waiting:
+            step = request.step
+            assert step is not None
+            try:
+                busy = in_flight
+                if isinstance(step, Resolve):
+                    request.keys = self._locks_of(step)
+                elif isinstance(step, LockRanges):
+                    request.keys = {_EVERY_KEY}
+                    busy = in_flight - {step.primary}  # the transaction's own lock orders the writes of that key
+                keys = request.touched_keys()
+                behind_plain = (
+                    first_plain
+                    and step.kind in _NEW_WRITES
+                    and any(first_plain.get(key, request.arrival) < request.arrival for key in keys)
+                )
+                blocked = request.loading or behind_plain
+                if blocked or (busy and _overlap(busy, keys)) or (reserved and _overlap(reserved, keys)):
+                    self.waiting.append(request)
+                    reserved |= keys
+                elif (
+                    self._carry_out(request, step, decided, now_ns)
+                    if request.missed
+                    else without_waiting(self._carry_out, request, step, decided, now_ns)
+                ):
+                    in_flight |= keys
+            except NotInMemory:
+                request.missed = request.loading = True
+                decided.missed.append(request)
+                self.waiting.append(request)
+                reserved |= request.touched_keys()
+            except NoKVError as error:
+                decided.failed.append((request, error))
+
+    def _carry_out(self, request: KvRequest, step: Step, decided: Decisions, now_ns: int) -> bool:
+        """Add the step to `decided`, or park it. Return True if it wrote records."""
+        if request.guard is not None:
+            request.guard(self._applier.view.for_transaction(step.start_ts))
+        records, newest_ts = Records(), decided.newest_ts
+        run = GroupRun(records, newest_ts)
+        parts = step.parts
+        is_group = isinstance(step, StepGroup)
+        self._run_usual(run, parts, decided)
+        if is_group or run.results:
+            answers_bytes = 0
+            while len(run.results) < len(parts):
+                self._run_member(run, parts[len(run.results)], decided)
+                answers_bytes += len(run.results[-1] or b"")
+                if answers_bytes > ANSWERS_BYTES_MAX:
+                    raise UsageError(f"the answers to a group of steps have at most {ANSWERS_BYTES_MAX:,} bytes")
+                self._run_usual(run, parts, decided)
+            request.results = pack_results(run.results) if is_group else run.results[0] or b""
+            request.commit_ts, newest_ts = run.commit_ts, run.newest_ts  # a read waits if it may see any member
+        else:
+            answer = self._answer_of(step, records, newest_ts + 1, decided.now_ms)
+            queues = isinstance(step, PutIfVersion) or (isinstance(step, WriteStep) and step.waits_for_locks)
+            queues |= isinstance(step, LockRanges) and not records  # it has met the lock of another range
+            if queues and answer.outcome is Outcome.LOCKED and self._park(request, answer.key, answer.ts, now_ns):
+                return False
+            request.results = encode_answer(answer)
+            if records:
+                request.commit_ts = _commit_ts(step, answer)
+                resolved_ts = step.commit_ts if isinstance(step, Resolve) else 0  # no later write may hide below it
+                newest_ts = max(newest_ts, request.commit_ts, resolved_ts, step.start_ts)
+        if not records:
+            decided.unchanged.append(request)
+            return False
+        size = 0
+        for _, key, value in records:
+            size += len(key) + len(value) if value else len(key)
+        if size + _FRAMING_BYTES * len(records) > STEP_RECORDS_BYTES_MAX:
+            raise UsageError(f"a step of a transaction writes at most {STEP_RECORDS_BYTES_MAX:,} bytes, not {size:,}")
+        decided.newest_ts = newest_ts
+        if not decided.writes or decided.writes[-1].size >= RECORDS_BYTES_MAX:
+            decided.writes.append(Write())
+        write = decided.writes[-1]
+        write.requests.append(request)
+        write.keys |= request.touched_keys()
+        write.records.extend(records)
+        write.size += size
+        write.ts = decided.newest_ts
+        return True
+
+    def _run_usual(self, run: GroupRun, steps: Sequence[Step], decided: Decisions) -> None:
+        """Carry out the next steps of `run` in the compiled loop, which stops at a lock or a conflict."""
+        applier = self._applier
+        if len(run.results) < len(steps) and not self.counts and not applier.counts_versions:
+            oldest_ts, spans = applier.collected_ts, applier.state.undated
+            if spans:  # `_answer_of` decides about the transactions that began before the last span had ended
+                oldest_ts = min(max(oldest_ts, spans[-1][1] + 1), TS_MAX)
+            carry_out_usual(run, steps, applier.view, self._locked, collected_ts=oldest_ts, now_ms=decided.now_ms)
+
+    def _run_member(self, run: GroupRun, step: Step, decided: Decisions) -> None:
+        """Carry out the next step of a group.
+
+        A step does not see the records of the earlier ones. If it shares a key with them, it is left out, and its
+        client sends it again by itself. The exception is a commit by value that follows other one-step commits: it
+        conflicts if it has read such a key, and otherwise overwrites it.
+        """
+        keys, written = step.keys, run.written
+        if not written.isdisjoint(keys):
+            checks = step.checks if isinstance(step, WriteStep) else None
+            if checks and (changed := next((key for key in checks if key in written), None)) is not None:
+                run.results.append(encode_answer(Answer(Outcome.CONFLICT, key=changed)))
+                return
+            overwrites = checks is not None and isinstance(step, CommitAtOnce)
+            if not overwrites or self.counts or self._applier.counts_versions or not run.exclusive.isdisjoint(keys):
+                run.results.append(None)
+                return
+        own = Records()
+        answer = self._answer_of(step, own, run.newest_ts + 1, decided.now_ms, written)
+        run.results.append(encode_answer(answer))
+        if own:
+            run.records.extend(own)
+            written.update([key for key, _ in step.mutations] if keys else ())
+            if not isinstance(step, CommitAtOnce):
+                run.exclusive.update(keys)
+            commit_ts = _commit_ts(step, answer)
+            if commit_ts and not 0 < run.commit_ts < commit_ts:
+                run.commit_ts = commit_ts
+            run.newest_ts = max(run.newest_ts, commit_ts, step.start_ts)
+
+    def _answer_of(
+        self, step: Step, records: Records, next_ts: int, now_ms: int, written: Container[bytes] = ()
+    ) -> Answer:
+        applier = self._applier
+        region, collected_ts = applier.region, applier.collected_ts
+        assert region is not None
+        if spans := applier.state.undated:
+            by_time = isinstance(step, WriteStep) and not step.is_blind
+            if by_time and undated.covers(spans, step.start_ts):
+                collected_ts = max(collected_ts, step.start_ts + 1)  # an undated write could hide below its start_ts
+            if step.is_parallel and undated.is_open(spans):
+                collected_ts = max(collected_ts, step.start_ts + 1)  # its lock could not be dated
+        if isinstance(step, CheckStatus) and self._pushes.get(step.start_ts, 0) >= PUSHES_MAX:
+            step = replace(step, reader_ts=0)
+        answer = carry_out(
+            step,
+            self._applier.view,
+            records,
+            next_ts=next_ts,
+            collected_ts=collected_ts,
+            start=region.start_key,
+            end=region.end_key,
+            counts=self.counts or applier.counts_versions,
+            reader=applier.reader,
+            now_ms=now_ms,
+            written=written,
+        )
+        if isinstance(step, PutIfVersion):
+            if self.counts and not applier.counts_versions:
+                records.count_versions()  # Raft may have dropped the entry that said so first
+            self.counts = True
+        elif answer.outcome is Outcome.TOO_EARLY:
+            self._pushes[step.start_ts] = self._pushes.pop(step.start_ts, 0) + 1
+            if len(self._pushes) > PUSHED_MAX:
+                del self._pushes[next(iter(self._pushes))]
+        return answer
+
+    def _locks_of(self, step: Step) -> set[bytes]:
+        """Return the keys that a RESOLVE would finish now."""
+        region = self._applier.region
+        assert region is not None
+        locks = locks_of(self._applier.view, step.first_key(region.start_key), region.end_key, step.start_ts)
+        return {key for key, _ in islice(locks, LOCKS_AT_ONCE)}
+
+    def sort(self, writes: list[KvRequest], decided: Decisions, now_ns: int) -> list[KvRequest]:
+        """Return the plain writes that may go. The others wait here, or are refused in `decided`."""
+        if not writes:
+            return []
+        taken = set().union(*self._taken.values())
+        first_step = _first_arrivals(self.waiting)
+        free: list[KvRequest] = []
+        for request in writes:
+            keys, arrival = request.touched_keys(), request.arrival
+            behind_step = first_step and any(first_step.get(key, arrival) < arrival for key in (_EVERY_KEY, *keys))
+            if behind_step or _overlap(taken, keys):
+                self.held.append(request)
+                continue
+            try:
+                self._applier.view.ranges.check_not_dropped(keys, TS_MAX)
+            except NotFound as error:
+                decided.failed.append((request, error))
+                continue
+            lock = self._lock_on(keys)
+            if lock is None:
+                free.append(request)
+            elif not self._park(request, lock[0], lock_start_ts(lock[1]), now_ns):
+                request.results = pack_results([KeyLocked("the key is locked by a transaction", lock=lock)])
+                decided.unchanged.append(request)
+        return free
+
+    def _lock_on(self, keys: set[bytes]) -> tuple[bytes, bytes] | None:
+        """Return one of the keys that is locked, with its lock record."""
+        view = self._applier.view
+        if not self._locked and not view.ranges.locks:
+            return None
+        for key in keys:
+            if view.ranges.locks or encode_key(key) in self._locked:
+                record = view.family("lock").get(encode_key(key))
+                if record is not None:
+                    return key, record
+        return None
+
+
+def _commit_ts(step: Step, answer: Answer) -> int:
+    """Return the earliest timestamp at which the records of this step become visible, or 0 if a later step decides."""
+    commits = step.kind in _COMMITS or step.is_parallel
+    return answer.ts if commits and answer.outcome is Outcome.DONE else 0
+
+
+def _overlap(busy: set[bytes], keys: set[bytes]) -> bool:
+    return _EVERY_KEY in busy or (_EVERY_KEY in keys and bool(busy)) or not busy.isdisjoint(keys)
+
+
+def _first_arrivals(requests: list[KvRequest]) -> dict[bytes, int]:
+    """Return for each key the arrival of its first request. `requests` are in the order of their arrival."""
+    return {key: request.arrival for request in reversed(requests) for key in request.touched_keys()}

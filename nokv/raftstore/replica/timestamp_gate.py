@@ -1,0 +1,138 @@
+"""The calls with which a store gets timestamps from the coordinator for its writes.
+
+A write waits for a call that began after it arrived, so it commits above every timestamp that was handed out before.
+A read at a timestamp of unknown origin waits too, so that the store can check that the coordinator has reached it. All
+requests that wait together share one call. While no client takes timestamps, the answer carries a short lease, during
+which writes do not wait. The coordinator recalls it when a client asks. docs/internals/transactions.md has the
+argument. One event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Protocol
+
+from nokv.errors import Busy, NoKVError
+from nokv.raftstore.replica.timestamps import HeardTimestamps
+
+__all__ = ["OraclePort", "TimestampGate"]
+
+ASK_TIMEOUT_S = 1.0
+"""After this time without a timestamp, writes go on without the coordinator."""
+RETRY_PAUSE_S = 0.02
+WAITING_MAX = 65_536
+"""Maximum number of waiting reads. The next one is refused with Busy."""
+
+
+class OraclePort(Protocol):
+    """The source of the timestamps with which a store dates its writes."""
+
+    async def write_timestamp(self, timeout_s: float) -> tuple[int, int]:
+        """Return a new timestamp, and for how many milliseconds after this call began no client gets a later one."""
+        ...
+
+    def on_recall(self, end_lease: Callable[[], None]) -> None:
+        """Call `end_lease` when a lease ends early. Clients may get timestamps as soon as it has returned."""
+        ...
+
+
+class TimestampGate:
+    """Holds requests back until a call to the coordinator has returned a timestamp.
+
+    The calls are numbered from 1. `now_ns` is the store's clock. `lease_clock` must keep running while the machine
+    sleeps.
+    """
+
+    def __init__(
+        self, oracle: OraclePort, heard: HeardTimestamps, now_ns: Callable[[], int], lease_clock: Callable[[], int]
+    ) -> None:
+        self.calls = 0
+        self.answered = 0
+        """The number of the last call that brought a timestamp."""
+        self.unreachable = False
+        """True from the moment when calls have failed for ASK_TIMEOUT_S until one succeeds."""
+        self.heard = heard
+        self._oracle = oracle
+        self._now_ns = now_ns
+        self._lease_clock = lease_clock
+        self._lease_until_ns = 0
+        self._renew_ns = 0  # a write after this time starts the call for the next lease
+        self._recalled_call = 0  # the last call that had begun before a recall
+        self._watchers: dict[Callable[[], None], None] = {}
+        self._reads: list[tuple[int, Callable[[], None]]] = []
+        self._wake = asyncio.Event()
+        oracle.on_recall(self.end_lease)
+
+    def ticket(self) -> int:
+        """Return the value that `answered` must reach before a write that arrives now is dated."""
+        now_ns = self._lease_clock()
+        if now_ns < self._lease_until_ns:
+            if now_ns >= self._renew_ns:
+                self._renew_ns = self._lease_until_ns
+                self._wake.set()
+            return 0
+        self._wake.set()
+        return self.calls + 1
+
+    def probe(self) -> None:
+        """Ask for a timestamp although no request needs one, so that `unreachable` is up to date."""
+        self._wake.set()
+
+    def end_lease(self) -> None:
+        """Stop using the lease, and refuse the one that the call in progress may bring."""
+        self._lease_until_ns, self._recalled_call = 0, self.calls
+
+    def watch(self, wake: Callable[[], None]) -> None:
+        """Call `wake` once, when `answered` rises or the coordinator becomes unreachable."""
+        self._watchers[wake] = None
+
+    def wait(self, resume: Callable[[], None]) -> None:
+        """Call `resume` when a call that begins after now has been answered, or the coordinator is unreachable."""
+        if self.unreachable:
+            raise Busy("no coordinator answers, so this store cannot check the timestamp")
+        if len(self._reads) >= WAITING_MAX:
+            raise Busy(f"{WAITING_MAX} requests are waiting for a timestamp")
+        self._reads.append((self.calls + 1, resume))
+        self._wake.set()
+
+    def release_all(self) -> None:
+        """Resume every read that waits."""
+        self._release(self.calls + 1)
+
+    async def run(self) -> None:
+        while True:
+            await self._wake.wait()
+            give_up_ns = self._now_ns() + int(ASK_TIMEOUT_S * 0.9e9)  # a timer may fire a little early
+            while not await self._ask():
+                if not self.unreachable and self._now_ns() >= give_up_ns:
+                    self.unreachable = True
+                    self.release_all()
+                await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def _ask(self) -> bool:
+        self._wake.clear()
+        asked_ns, lease_from_ns = self._now_ns(), self._lease_clock()
+        self.calls += 1
+        try:
+            timestamp, lease_ms = await self._oracle.write_timestamp(ASK_TIMEOUT_S)
+        except NoKVError:
+            return False
+        self.answered, self.unreachable = self.calls, False
+        self.heard.heard(timestamp, asked_ns)
+        if self.calls != self._recalled_call:
+            self._lease_until_ns = lease_from_ns + lease_ms * 1_000_000
+            trip_ns = self._lease_clock() - lease_from_ns
+            self._renew_ns = self._lease_until_ns - max(lease_ms * 500_000, 3 * trip_ns)
+        self._release(self.answered)
+        return True
+
+    def _release(self, call: int) -> None:
+        watchers, self._watchers = self._watchers, {}
+        for wake in watchers:
+            wake()
+        if self._reads:
+            ready = [resume for ticket, resume in self._reads if ticket <= call]
+            del self._reads[: len(ready)]
+            for resume in ready:
+                resume()

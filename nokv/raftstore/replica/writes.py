@@ -1,0 +1,384 @@
+"""The writes of one region on its leader: their timestamps, their Raft entries, and their answers.
+
+    wait for a timestamp (dating.py) -> wait for steps on the same keys (transactions.py) -> proposed -> applied
+
+A write commits just above the largest of three timestamps: the newest one that was committed or read in the region,
+the newest one from the coordinator, and the newest one that its client has seen. While no coordinator answers, the
+leader records in the log that its writes are undated (undated.py). One thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import chain
+from operator import attrgetter
+
+from nokv._ext.cluster.command import batch_proposal_id, pack_batch, pack_done
+from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_records
+from nokv.errors import Indeterminate, NoKVError
+from nokv.mvcc import MvccReader
+from nokv.mvcc.locks import LockedKeys
+from nokv.raftstore.meta import undated
+from nokv.raftstore.replica.applier import Applied, Applier
+from nokv.raftstore.replica.parts import WHOLE_BYTES_MAX, cut
+from nokv.raftstore.replica.ports import QueueStore
+from nokv.raftstore.replica.step_queue import Decisions, StepQueue
+from nokv.raftstore.replica.timestamp_gate import TimestampGate
+from nokv.raftstore.request import KvRequest, Replies
+
+__all__ = ["WriteQueue"]
+
+ENTRY_BYTES_MAX = 4 << 20
+"""The groups of one flush are cut into entries of about this size."""
+PARTS_AHEAD_MAX = 8
+"""Maximum number of parts of a large batch that are proposed and not yet applied."""
+SUCCESSOR_NS = 1_000_000_000
+"""After a hand-over, proposed writes wait this long for the new leader to commit them."""
+CLOSE_PAUSE_NS = 50_000_000
+"""The pause after Raft has dropped the entry that closes a span. A later request causes the next attempt."""
+UNPROPOSED = "anything was proposed"
+_READ_TS = attrgetter("read_ts")
+
+
+@dataclass(slots=True)
+class _Proposal:
+    """The requests that wait until one batch is applied. `writes` are its groups, in the same order."""
+
+    writes: list[KvRequest] = field(default_factory=list)
+    reads: list[KvRequest] = field(default_factory=list)
+
+
+class WriteQueue:
+    """The pending writes of one region.
+
+    `wake()` asks for another flush. Only a leader that has applied an entry of its own term may call `propose`.
+    """
+
+    def __init__(
+        self, region_id: int, store: QueueStore, applier: Applier, replies: Replies, wake: Callable[[], None]
+    ) -> None:
+        self.newest_ts = applier.state.max_ts
+        """The largest timestamp that was given to a write or a read here, applied or not."""
+        self.held = False
+        """True while a split or merge is in the log. A write behind it could be for a key that has left by then."""
+        self.steps = StepQueue(store.locked_keys, applier)
+        self._region_id = region_id
+        self._store = store
+        self._applier = applier
+        self._replies = replies
+        self._wake = wake
+        self._arrivals = 0
+        self._gated: list[KvRequest] = []  # these wait for a timestamp
+        self._plain: list[KvRequest] = []
+        self._proposed: dict[int, _Proposal] = {}
+        self._parts: Iterator[bytes] | None = None  # the parts of a large batch that are not proposed yet
+        self._parts_of = 0  # the proposal id of that batch
+        self._parts_ahead = 0
+        self._close_ticket: int | None = None  # taken after the last undated write
+        self._close_from_ns = 0
+
+    def submit(self, request: KvRequest) -> None:
+        self._arrivals = request.arrival = self._arrivals + 1
+        gate = self._store.gate
+        if gate is not None and (request.step is None or request.is_dated):
+            request.ticket = gate.ticket()
+            if request.ticket > gate.answered or self._gated:
+                self._gated.append(request)
+                return
+        (self._plain if request.step is None else self.steps.waiting).append(request)
+
+    @property
+    def has_work(self) -> bool:
+        """True if a flush may find something to propose."""
+        steps = self.steps
+        if self._gated or self._plain or steps.waiting or steps.held or self._parts is not None:
+            return True
+        return self._applier.state.undated != () and self._wants_close()
+
+    @property
+    def has_requests(self) -> bool:
+        """True if any write is queued or in the log."""
+        return bool(self._gated or self._plain or self._proposed) or self.steps.has_requests
+
+    @property
+    def has_proposals(self) -> bool:
+        return bool(self._proposed)
+
+    @property
+    def sends_parts(self) -> bool:
+        """True while a large batch is under way. Nothing else may come between its parts."""
+        return self._parts is not None
+
+    @property
+    def accepts_entries(self) -> bool:
+        return self._parts is None and not self.held
+
+    def in_log(self) -> list[KvRequest]:
+        """Return the writes that are proposed and not applied, in the order of the log."""
+        return [request for proposal in self._proposed.values() for request in proposal.writes]
+
+    def unsettled(self) -> list[KvRequest]:
+        """Return the writes that may still commit below a timestamp that a client already has."""
+        if self._store.gate is None or not self.has_requests:
+            return []
+        everything = chain(self._gated, self._plain, self.steps.requests(), self.in_log())
+        return [request for request in everything if request.is_dated]
+
+    # -- into Raft ----------------------------------------------------------------------------------------------------
+    def propose(self, floor: int, floor_reads: list[KvRequest]) -> list[KvRequest]:
+        """Propose every write that may go now, and return those whose answer needs no entry.
+
+        `floor_reads` wait for an entry that replicates `floor`. Call this only if `accepts_entries` is true.
+        """
+        gate = self._store.gate
+        if gate is not None and (self._gated or self._close_ticket is not None or self._applier.state.undated != ()):
+            self._pass_gate(gate)
+        unchanged = self._run_steps() if self.steps.concerns(self._plain) else []
+        if self._plain or floor_reads:
+            self._propose_plain(floor, floor_reads)
+        return unchanged
+
+    def _pass_gate(self, gate: TimestampGate) -> None:
+        """Let the writes go that have a timestamp, and the others too if they can be recorded as undated."""
+        gated, spans = self._gated, self._applier.state.undated
+        ready = 0
+        for request in gated:
+            if request.ticket > gate.answered:
+                break
+            ready += 1
+        if ready < len(gated) and gate.unreachable and not self._is_marking():
+            if undated.is_open(spans):
+                ready, self._close_ticket = len(gated), None
+            else:
+                self._mark(undated.OPEN_ID, max(gate.heard.lower_bound(), *(request.read_ts for request in gated)))
+        for request in gated[:ready]:
+            (self._plain if request.step is None else self.steps.waiting).append(request)
+        del gated[:ready]
+        if self._wants_close():
+            if self._close_ticket is None:
+                self._close_ticket = 0 if spans is None else gate.ticket()
+            if self._close_ticket <= gate.answered:
+                self._mark(undated.CLOSE_ID, 0)
+        if gated or self._close_ticket is not None:
+            gate.watch(self._wake)
+
+    def _wants_close(self) -> bool:
+        """Return True if a span is open, or if the region should begin to record its spans."""
+        spans = self._applier.state.undated
+        if spans is not None and not (spans and undated.is_open(spans)):
+            return False
+        if self._store.gate is None or self._applier.frozen is not None:
+            return False
+        return not self._is_marking() and self._store.now_ns() >= self._close_from_ns
+
+    def _is_marking(self) -> bool:
+        """Return True if an entry that changes the spans is under way."""
+        return undated.OPEN_ID in self._proposed or undated.CLOSE_ID in self._proposed
+
+    def _mark(self, proposal_id: int, at_least_ts: int) -> None:
+        self._close_ticket = None
+        self.newest_ts = max(self.newest_ts, self._store.newest_timestamp, at_least_ts)
+        self._send(proposal_id, pack_batch(proposal_id, self.newest_ts, []), _Proposal())
+
+    def pass_time(self) -> None:
+        """Replicate the coordinator's time, so that values expire in a region without writes."""
+        self.newest_ts = max(self.newest_ts, self._store.newest_timestamp)
+        self._store.propose(self._region_id, pack_batch(self._store.new_id(), self.newest_ts, []))
+
+    def count_versions(self, reads: list[KvRequest]) -> None:
+        """Make the region count versions. `reads` asked for versions, and run when the entry is applied."""
+        self.newest_ts = max(self.newest_ts, *(request.read_ts for request in reads))
+        self.steps.counts = True
+        proposal_id = self._store.new_id()
+        payload = pack_records(proposal_id, self.newest_ts, [(4, COUNTS_VERSIONS, b"")])
+        self._send(proposal_id, payload, _Proposal(reads=reads))
+
+    def _run_steps(self) -> list[KvRequest]:
+        """Propose the steps that may go, and keep back the plain writes that must not go beside them."""
+        steps, now_ns = self.steps, self._store.now_ns()
+        self._plain = steps.release() + self._plain
+        newest_ts = max(self.newest_ts, self._store.newest_timestamp, *map(_READ_TS, steps.waiting))
+        decided = Decisions(newest_ts, self._store.time_ms())
+        if steps.waiting:
+            steps.run(self.in_log(), self._plain, decided, now_ns)
+        for write in decided.writes:
+            self.newest_ts = max(self.newest_ts, write.ts)
+            proposal_id = self._store.new_id()
+            steps.proposed(proposal_id, write)
+            self._send(proposal_id, pack_records(proposal_id, write.ts, write.records), _Proposal(write.requests))
+        queued = len(self._plain)
+        self._plain = steps.sort(self._plain, decided, now_ns)
+        if steps.waiting and len(self._plain) + len(steps.held) < queued:
+            self._wake()  # a step may have waited for a plain write that has now met a lock
+        for request, error in decided.failed:
+            self._replies.send(request, error)
+        for request in decided.missed:
+            self._load(request)
+        return decided.unchanged
+
+    def _load(self, request: KvRequest) -> None:
+        """Read the keys of a step on another thread, which brings them into memory, and then flush again."""
+        keys = [key for key in request.touched_keys() if isinstance(key, bytes)]
+        snapshot = self._store.db.snapshot()
+        reader = MvccReader(self._applier.view.at(snapshot), LockedKeys())
+
+        def read() -> None:
+            with snapshot:
+                for key in keys:
+                    reader.get_many([key])
+
+        def retry() -> None:
+            request.loading = False
+            self._wake()
+
+        self._store.load_pages(read, retry)
+
+    def _propose_plain(self, floor: int, floor_reads: list[KvRequest]) -> None:
+        store = self._store
+        writes, self._plain = self._plain, []
+        commit_ts = max(self.newest_ts, store.newest_timestamp)
+        for request in writes:
+            if request.read_ts > commit_ts:  # the newest timestamp that its client has seen
+                commit_ts = request.read_ts
+        while writes or floor_reads:
+            size = 0
+            groups: list[tuple[int, bytes]] = []
+            for request in writes:
+                commands = request.commands
+                if groups and size + len(commands) > ENTRY_BYTES_MAX:
+                    break
+                request.commit_ts = commit_ts = commit_ts + 1
+                request.in_log = True
+                groups.append((commit_ts, commands))
+                size += len(commands)
+            self.newest_ts = commit_ts
+            proposal_id = store.new_id()
+            self._proposed[proposal_id] = _Proposal(writes[: len(groups)], floor_reads)
+            writes, floor_reads = writes[len(groups) :], []
+            if len(groups) == 1 and size > WHOLE_BYTES_MAX:
+                self._parts, self._parts_of = cut(proposal_id, floor, *groups[0]), proposal_id
+                self._plain = writes
+                self.propose_parts()
+                return
+            store.propose(self._region_id, pack_batch(proposal_id, floor, groups))
+
+    def propose_parts(self) -> None:
+        """Propose the next few parts of a large batch, so that heartbeats and reads go on between them."""
+        while self._parts is not None and self._parts_ahead < PARTS_AHEAD_MAX:
+            part = next(self._parts, None)
+            if part is None:
+                self._parts = None
+                self._wake()  # for the requests that waited behind it
+            else:
+                self._parts_ahead += 1
+                self._store.propose(self._region_id, part)
+
+    def _send(self, proposal_id: int, payload: bytes, proposal: _Proposal) -> None:
+        self._proposed[proposal_id] = proposal
+        for request in proposal.writes:
+            request.in_log = True
+        self._store.propose(self._region_id, payload)
+
+    def hold(self) -> None:
+        """Keep writes out of the log until `release`, because a split or merge is being proposed."""
+        self.held = True
+
+    def release(self) -> None:
+        """Let writes go on after a split or merge was applied or lost."""
+        self.held = False
+        self._close_ticket = None  # a merge may have brought undated writes that are newer than the ticket
+
+    # -- back from Raft -----------------------------------------------------------------------------------------------
+    def applied(self, done: Applied) -> list[KvRequest]:
+        """Answer the writes of these batches, and return the reads that waited for them."""
+        if done.parts:
+            self._parts_ahead = max(0, self._parts_ahead - done.parts)
+        if self._applier.state.max_ts > self.newest_ts:
+            self.newest_ts = self._applier.state.max_ts
+        reads: list[KvRequest] = []
+        for batch in done.writes if self._proposed else ():
+            proposal = self._end(batch.proposal_id)
+            if proposal is not None:
+                for request in proposal.writes:
+                    if not request.answered:
+                        results = request.results or pack_done(request.count)
+                        self._replies.send(request, None, results, request.commit_ts)
+                reads += proposal.reads
+        return reads
+
+    def dropped(self, payload: bytes, refusal: NoKVError) -> None:
+        """Refuse the requests of an entry that Raft did not take."""
+        proposal_id = batch_proposal_id(payload)
+        if self._parts_of == proposal_id:
+            self._parts = None  # the parts that are in the log will never be complete
+        elif proposal_id == undated.OPEN_ID:
+            gated, self._gated = self._gated, []
+            self._replies.refuse(gated, refusal)
+        elif proposal_id == undated.CLOSE_ID:
+            self._close_from_ns = self._store.now_ns() + CLOSE_PAUSE_NS
+        self._refuse(proposal_id, refusal)
+
+    def _end(self, proposal_id: int) -> _Proposal | None:
+        self.steps.ended(proposal_id)
+        proposal = self._proposed.pop(proposal_id, None)
+        if proposal is not None:
+            for request in proposal.writes:
+                request.in_log = False
+        return proposal
+
+    def _refuse(self, proposal_id: int, refusal: NoKVError) -> None:
+        proposal = self._end(proposal_id)
+        if proposal is not None:
+            self._replies.refuse(proposal.writes + proposal.reads, refusal)
+
+    def take_queued(self) -> list[KvRequest]:
+        """Remove and return the writes that are not proposed."""
+        queued = self._gated + self._plain + self.steps.take_all()
+        self._gated, self._plain = [], []
+        return queued
+
+    def abandon(self, why: str, not_leader: NoKVError, *, stays: bool) -> None:
+        """Answer the proposed requests after the leadership was lost.
+
+        If the replica `stays`, plain writes wait a moment for the next leader to commit them. A client can repeat a
+        step, so steps are answered at once.
+        """
+        self.steps.clear()
+        if self._parts is not None and next(self._parts, None):  # without this part the batch will never be complete
+            self._refuse(self._parts_of, not_leader)
+        self._parts, self._parts_ahead = None, 0
+        self.release()
+        unknown = Indeterminate(f"region {self._region_id}: {why} before the write was applied")
+        until_ns = self._store.now_ns() + SUCCESSOR_NS
+        proposed, self._proposed = self._proposed, {}
+        for proposal_id, proposal in proposed.items():
+            self._replies.refuse(proposal.reads, not_leader)
+            self._replies.refuse([each for each in proposal.writes if each.step is not None or not stays], unknown)
+            waiting = [request for request in proposal.writes if not request.answered]
+            for request in waiting:
+                request.deadline_ns = min(request.deadline_ns, until_ns)
+            if waiting:
+                self._proposed[proposal_id] = _Proposal(waiting)
+
+    def end_former_terms(self) -> None:
+        """Answer what this replica proposed in earlier terms. It leads again and has applied an entry of its term."""
+        for proposal_id in list(self._proposed):
+            self._refuse(proposal_id, Indeterminate(f"region {self._region_id}: another leader came in between"))
+
+    def expire(self, now_ns: int, *, leads: bool) -> None:
+        replies, steps = self._replies, self.steps
+        if steps.wake_overdue(now_ns):
+            self._wake()
+        self._gated = replies.expire(self._gated, now_ns, "a coordinator answered")
+        self._plain = replies.expire(self._plain, now_ns, UNPROPOSED)
+        steps.waiting = replies.expire(steps.waiting, now_ns, UNPROPOSED)
+        steps.held = replies.expire(steps.held, now_ns, UNPROPOSED)
+        for proposal in self._proposed.values():
+            proposal.reads = replies.expire(proposal.reads, now_ns, "the read was confirmed")
+            for request in proposal.writes:
+                if request.deadline_ns <= now_ns and not request.answered:
+                    cause = "the deadline passed" if leads else f"region {self._region_id} lost its leader"
+                    replies.send(request, Indeterminate(f"{cause} after the write was proposed"))
+        if self._proposed and not leads and not replies.outstanding:
+            self._proposed.clear()  # what another leader's log has replaced is never applied

@@ -1,0 +1,42 @@
+"""Frees a store's disk space when a client calls `compact()`. It runs on the store's event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from nokv.raftstore.data.views import region_ranges
+from nokv.raftstore.runtime import Lane
+from nokv.raftstore.tasks import outcome_of
+from nokv.region import Region
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+    from nokv.raftstore.replica.peer import StorePeer
+    from nokv.raftstore.store import RegionStore
+
+__all__ = ["compact"]
+
+
+async def compact(store: RegionStore, start: bytes, end: bytes) -> None:
+    """Sweep the replicas that overlap the raw range [start, end) up to the safe point, then compact its tables."""
+    span = Region(0, start, end)
+    for peer in store.hosted():
+        if peer.hosted and peer.region.overlaps(span):
+            await outcome_of(partial(_sweep, store, peer))
+    work = partial(_compact, store.db, span)
+    await outcome_of(lambda done: store.background(work, lambda result, error: done(error, result), Lane.JOBS))
+    store.cut_logs()
+
+
+def _sweep(store: RegionStore, peer: StorePeer, done: Callable[[None, None], None]) -> None:
+    store.garbage.sweep_now(peer, partial(done, None, None))
+
+
+def _compact(db: DB, span: Region) -> None:
+    if not span.start_key and not span.end_key:
+        db.compact()
+        return
+    for name, low, high in region_ranges(db, span):
+        db.family(name).compact(low, high)

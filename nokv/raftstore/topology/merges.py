@@ -1,0 +1,365 @@
+"""Drives the merges of neighbouring regions on this store, and makes sure that each one ends.
+
+1. FREEZE is committed in the source's log. The source serves nothing from then on.
+2. The leader waits until every replica of the source has that entry on disk.
+3. MERGE is committed in the target's log. Each replica of the target takes over the source's replica on its store.
+4. If the merge fails, the source's leader proposes DECLINE in the target's log, and then THAW in the source's.
+
+One store leads both regions during a merge. If it dies or loses a leadership, the next leader of the source learns the
+outcome from the target's replica on its own store.
+
+This module also tracks frozen regions and the replicas that were merged away. plan.py computes the descriptors, and
+leader.py makes the checks before a merge. Everything runs on one thread.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
+
+from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, Unavailable
+from nokv.raft import EntryKind, LogLost
+from nokv.raftstore.plans.merge import (
+    Frozen,
+    LeftBehind,
+    MergeEntry,
+    MergePlan,
+    MergeStep,
+    RegionMerge,
+    gone,
+    what_to_do,
+)
+from nokv.raftstore.plans.split import decode_split, is_admin
+from nokv.region import Region
+
+if TYPE_CHECKING:
+    from nokv.raftstore.garbage import GarbageCollector
+    from nokv.raftstore.hosting.replicas import Replicas
+    from nokv.raftstore.replica.applier import AppliedMerge, Applier
+    from nokv.raftstore.replica.peer import ChangeDone, StorePeer
+    from nokv.raftstore.runtime import StoreContext
+    from nokv.raftstore.topology.children import Children
+
+__all__ = ["Merges"]
+
+logger = logging.getLogger("nokv.raftstore")
+
+GATHER_NS = 2_000_000_000
+"""If a replica of the source does not receive FREEZE within this time, the merge is abandoned."""
+CHECK_TICKS = 5
+"""A frozen region whose merge is not running on this store is checked once in this many ticks."""
+STEP_NS = 5_000_000_000
+TOLD_MAX = 64
+"""Maximum number of earlier merges that a snapshot lists."""
+ALL_BYTES = 1 << 62
+
+
+@dataclass(slots=True)
+class _Run:
+    """A merge that this store carries out."""
+
+    merge: RegionMerge
+    done: ChangeDone
+    deadline_ns: int
+    gather_until_ns: int = 0
+    proposed: bool = False
+
+
+class LeaderMoves(Protocol):
+    def transfer_leader(self, region_id: int, peer_id: int, reason: str, /) -> object: ...
+    def hand_over(self, peer: StorePeer, reason: str, /) -> object: ...
+
+
+class Merges:
+    def __init__(
+        self,
+        store: StoreContext,
+        replicas: Replicas,
+        children: Children,
+        garbage: GarbageCollector,
+        topology: Callable[[], LeaderMoves],
+    ) -> None:
+        self._store = store
+        self._replicas = replicas
+        self._children = children
+        self._garbage = garbage
+        self._topology = topology
+        self._merged = store.meta.merged()  # by source: the merge that ended it
+        self._unflushed: set[int] = set()  # sources whose merge is not flushed, so a crash would undo it
+        self._frozen: dict[int, int] = {}  # region id -> ticks since it was last checked
+        self._running: dict[int, _Run] = {}  # by source
+
+    # -- one merge, step by step --------------------------------------------------------------------------------------
+    def begin(self, plan: MergePlan, deadline_ns: int, done: ChangeDone) -> None:
+        """Start a merge of two regions that this store leads. Raises if nothing was proposed.
+
+        `done(error, region)` is called once. Any error except Indeterminate means that the regions were not merged.
+        """
+        run = _Run(merge := plan.merge, done, deadline_ns)
+
+        def frozen(error: NoKVError | None, _region: Region | None) -> None:
+            if error is not None:
+                self._end(run, error)
+            else:
+                run.gather_until_ns = min(run.deadline_ns, self._store.now_ns() + GATHER_NS)
+                self._gather(run)
+
+        source = self._store.router.hosted(merge.source_id)
+        source.propose_merge_step(MergeEntry(MergeStep.FREEZE, merge), run.deadline_ns, frozen)
+        self._running[merge.source_id] = run
+
+    def _gather(self, run: _Run) -> None:
+        """Poll until MERGE can be proposed. This does not wait for ticks, because the source is refusing writes."""
+        if self._running.get(run.merge.source_id) is run and not run.proposed:
+            self._go_on(run)
+            self._store.host.soon(lambda: self._gather(run))
+
+    def _go_on(self, run: _Run) -> None:
+        """Propose MERGE if every replica of the source has FREEZE, or end the merge if it cannot succeed."""
+        store, merge = self._store, run.merge
+        source, target = store.router.find(merge.source_id), store.router.find(merge.target_id)
+        if source is None or target is None or not source.serves_own_term or not target.serves_own_term:
+            self._end(run, Unavailable("the leadership of one of the regions has moved"))
+            return
+        frozen = source.applier.frozen
+        if frozen is None or frozen.merge != merge:
+            self._end(run, Unavailable("the merge was cancelled meanwhile"))
+            return
+        followers = source.raw.status().progress  # empty if Raft already knows of another leader
+        there = {peer_id for peer_id, progress in followers.items() if progress.match >= frozen.index}
+        behind = [peer.store_id for peer in source.region.peers if peer.peer_id not in there]
+        if behind:
+            if store.now_ns() >= run.gather_until_ns:
+                names = ", ".join(map(str, sorted(behind)))
+                self._end(run, DeadlineExceeded(f"the replicas of region {merge.source_id} on {names} do not follow"))
+            return
+
+        step = MergeEntry(MergeStep.MERGE, merge, frozen.index, frozen.term)
+        try:
+            target.propose_merge_step(step, run.deadline_ns, partial(self._end, run))
+        except Busy as error:
+            if store.now_ns() >= run.gather_until_ns:
+                self._end(run, error)
+        except NoKVError as error:
+            self._end(run, error)
+        else:
+            run.proposed = True
+
+    def _end(self, run: _Run, error: NoKVError | None, region: Region | None = None) -> None:
+        if self._running.pop(run.merge.source_id, None) is None:
+            return
+        if error is not None and not run.proposed and isinstance(error, Indeterminate):
+            error = Unavailable(f"regions are not merged: {error}")  # MERGE was not proposed, and never will be
+        if run.merge.source_id in self._frozen:
+            self._frozen[run.merge.source_id] = CHECK_TICKS  # check it at the next tick
+        run.done(error, region)
+
+    # -- frozen regions -----------------------------------------------------------------------------------------------
+    def opened(self, peer: StorePeer) -> None:
+        if peer.applier.frozen is not None:
+            self._frozen[peer.region_id] = 0
+
+    def is_frozen(self, region_id: int) -> bool:
+        return region_id in self._frozen
+
+    def tick(self) -> None:
+        """Resolve abandoned merges. Call this once per Raft tick."""
+        for region_id, ticks in list(self._frozen.items()):
+            peer = self._store.router.find(region_id)
+            if peer is None or peer.applier.frozen is None:
+                del self._frozen[region_id]
+                continue
+            due = ticks >= CHECK_TICKS
+            self._frozen[region_id] = 0 if due else ticks + 1
+            if due and region_id not in self._running and peer.serves_own_term:
+                try:
+                    self._resolve_frozen(peer, peer.applier.frozen.merge)
+                except NoKVError as error:  # a leader is new or a member is down; it is checked again later
+                    logger.debug("region %d waits for the end of its merge: %s", region_id, error)
+
+    def _resolve_frozen(self, source: StorePeer, merge: RegionMerge) -> None:
+        """Take the next step to end an abandoned merge, based on the local state of its target."""
+        store = self._store
+        target = store.router.find(merge.target_id)
+        hosted = target is not None and target.hosted
+        known = target.region if target is not None and hosted else store.meta.region(merge.target_id)
+        leader = target.leader if target is not None else None
+        epoch = None if known is None else known.epoch
+        leads = target is not None and target.is_leader
+        deadline_ns = store.now_ns() + STEP_NS
+        match what_to_do(merge, epoch, hosted=hosted, leads=leads, leader_known=leader is not None):
+            case LeftBehind.THAW:
+                source.propose_merge_step(MergeEntry(MergeStep.THAW, merge), deadline_ns, _ignore_result)
+            case LeftBehind.DECLINE:
+                assert target is not None
+                target.propose_merge_step(MergeEntry(MergeStep.DECLINE, merge), deadline_ns, _ignore_result)
+            case LeftBehind.FOLLOW_TARGET:
+                assert leader is not None
+                beside = source.region.peer_on(leader.store_id)
+                if beside is not None:
+                    self._topology().transfer_leader(source.region_id, beside.peer_id, "a merge is unfinished")
+            case LeftBehind.HAND_OVER:
+                self._topology().hand_over(source, "a merge is unfinished")
+            case LeftBehind.WAIT:
+                pass
+
+    # -- applied entries ----------------------------------------------------------------------------------------------
+    def applied(self, peer: StorePeer, applied: AppliedMerge) -> None:
+        step = applied.entry
+        if step.step is MergeStep.FREEZE:
+            self._frozen[peer.region_id] = 0
+        elif step.step is MergeStep.THAW:
+            self._frozen.pop(peer.region_id, None)
+            logger.info("region %d serves again: it was not merged", peer.region_id)
+        elif step.step is MergeStep.MERGE:
+            assert applied.source is not None
+            source = self._store.router.find(applied.source.region_id)
+            assert source is not None, "the applier has asked for it"
+            self._garbage.merged(peer, source)
+            self._unflushed.add(source.region_id)
+            self._take_over(source, applied.source, Frozen(step.merge, step.index, step.term))
+            if peer.is_leader:
+                self._store.host.tell_commit(peer.region_id)  # the source's other replicas can then end without delay
+            self._children.save_soon()
+
+    def _take_over(self, source: StorePeer, region: Region, frozen: Frozen) -> None:
+        """Stop the source's replica. Its log stays until the merge is flushed, because a crash would replay it."""
+        self._merged[region.region_id] = frozen
+        self._frozen.pop(region.region_id, None)
+        self._replicas.end_peer(source, gone(region))
+
+    def source_of(self, step: MergeEntry, /) -> Applier:
+        """Return the applier of the merge's source, applied up to FREEZE. Raises LogLost if that is impossible.
+
+        The entry in the target's log proves that FREEZE is committed, even if the source's replica has not learned that
+        from Raft yet.
+        """
+        source = self._bring(step.merge.source_id, step.index, step.term)
+        if source is None:
+            raise LogLost(f"region {step.merge.source_id} has become a part of this one, and is not whole here")
+        return source.applier
+
+    def _bring(self, region_id: int, index: int, term: int) -> StorePeer | None:
+        """Apply the region's log up to this committed entry, and return its local replica.
+
+        Return None if there is no such replica, or if its log does not have the entry.
+        """
+        store, peer = self._store, self._store.router.find(region_id)
+        if peer is None or not peer.hosted:
+            made = self._made_ahead().get(region_id)
+            if made is None or self._bring(*made) is None:
+                return None
+            peer = store.router.find(region_id)
+            if peer is None or not peer.hosted:
+                return None
+        applied = peer.applied.index
+        if applied < index:
+            log = peer.log
+            if log.last_index() < index or log.term(index) != term:
+                return None
+            peer.raw.state.log.commit_to(index)
+            peer.apply_now(log.entries(applied + 1, index + 1, ALL_BYTES))
+        return None if peer.removed else peer
+
+    def _made_ahead(self) -> dict[int, tuple[int, int, int]]:
+        """Map each region that an unapplied split will create to the (parent id, index, term) of that split.
+
+        After a crash, the engine may have gone back to before a split whose child has changed a lot since then.
+        """
+        found = {}
+        raftlog = self._store.raftlog
+        for parent_id in set(raftlog.group_ids()) - set(raftlog.damaged()):
+            if self.has_ended(parent_id):
+                continue
+            log, parent = raftlog.group(parent_id), self._store.router.find(parent_id)
+            applied = parent.applied.index if parent is not None else 0
+            for entry in log.entries(max(log.first_index(), applied + 1), log.last_index() + 1, ALL_BYTES):
+                if entry.kind is EntryKind.NORMAL and is_admin(entry.data):
+                    split = decode_split(parent_id, entry.data)
+                    if split is not None:
+                        found[split.child_id] = parent_id, entry.index, entry.term
+        return found
+
+    # -- the logs of regions that have ended --------------------------------------------------------------------------
+    def depend_on(self, region_id: int) -> bool:
+        """Return True if a crash now would bring back a region that was merged into this one."""
+        self.flushed()
+        return any(self._merged[source_id].merge.target_id == region_id for source_id in self._unflushed)
+
+    def flushed(self) -> None:
+        """Remove the logs of sources whose merge has been flushed. Call this after a flush, and periodically."""
+        for source_id in list(self._unflushed):
+            if self._store.meta.flushed_gone(source_id):
+                self._unflushed.discard(source_id)
+                self._store.raftlog.remove(source_id, sync=False)  # the next start does it again if this is lost
+
+    # -- snapshots ----------------------------------------------------------------------------------------------------
+    def into(self, region_id: int) -> tuple[Frozen, ...]:
+        """Return the newest merges into this region. A replica that has missed them learns them from its snapshot."""
+        found = [merge for merge in self._merged.values() if merge.merge.target_id == region_id]
+        found.sort(key=lambda merge: merge.merge.target_epoch.version)
+        return tuple(filter(self.stands, found[-TOLD_MAX:]))
+
+    def replaced_by(self, merged: tuple[Frozen, ...]) -> list[StorePeer]:
+        """Return the local replicas that a snapshot with these merges replaces.
+
+        Each is first applied as far as its log allows, so that regions that were merged into it end before it does.
+        """
+        found = []
+        news = [one for one in merged if not self.has_ended(one.merge.source_id)]
+        ahead = self._made_ahead() if news else {}
+        for one in news:
+            source_id = one.merge.source_id
+            if self._store.router.find(source_id) is None and source_id not in ahead:
+                continue  # the region was never on this store
+            self._bring(source_id, one.index, one.term)
+            peer = self._store.router.find(source_id)
+            if peer is not None and peer.hosted:
+                found.append(peer)
+        return found
+
+    def installed(self, merged: tuple[Frozen, ...], replaced: list[StorePeer]) -> None:
+        """Record the merges of a snapshot that is now durable, and stop the replicas that it has replaced."""
+        ended = {peer.region_id: peer for peer in replaced}
+        for one in merged:
+            peer = ended.get(one.merge.source_id)
+            if peer is None:
+                self._merged[one.merge.source_id] = one
+            else:
+                self._take_over(peer, peer.region, one)
+                self._store.raftlog.remove(peer.region_id)
+
+    # -- queries ------------------------------------------------------------------------------------------------------
+    def stands(self, merged: Frozen) -> bool:
+        """Return False if this store knows that a recovery has brought the source of the merge back.
+
+        A recovery follows the rooted log, so it undoes a merge that stores had applied but not published. Those stores
+        still have its record, and pass it on.
+        """
+        source = self._store.meta.region(merged.merge.source_id)
+        return source is None or not source.epoch.is_recovered_since(merged.merge.source_epoch)
+
+    def end_of(self, region_id: int) -> tuple[Region, int] | None:
+        """Return the last descriptor of a region that was merged away and the id of its target, or None."""
+        region = self._store.meta.region(region_id) if self.has_ended(region_id) else None
+        return None if region is None else (region, self._merged[region_id].merge.target_id)
+
+    def has_ended(self, region_id: int) -> bool:
+        return region_id in self._merged and self.stands(self._merged[region_id])
+
+    def successor_of(self, region_id: int) -> int:
+        """Follow the merges that start at this region, and return the id of the last target.
+
+        Return 0 if this store has not seen the region being merged away.
+        """
+        successor = 0
+        while self.has_ended(region_id):
+            successor = region_id = self._merged[region_id].merge.target_id
+        return successor
+
+
+def _ignore_result(_error: NoKVError | None, _region: Region | None) -> None:
+    """Ignore the result of a proposal. The next check of the frozen region finds out what happened."""

@@ -1,0 +1,144 @@
+"""Starts, fills and ends the commit indexes of one store (commit_index.py). One thread."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable
+from contextlib import suppress
+from operator import attrgetter
+from typing import TYPE_CHECKING, NamedTuple
+
+from nokv.errors import Busy, NoKVError, ReadOnly
+from nokv.raftstore.data.commit_index import CommitIndex, Fill, IndexedRange, delete_index, stored_indexes
+from nokv.raftstore.runtime import Lane
+
+if TYPE_CHECKING:
+    from nokv._ext.base.batch import WriteBatch
+    from nokv.raftstore.replica.peer import StorePeer
+    from nokv.raftstore.runtime import StoreContext
+
+__all__ = ["CommitIndexes"]
+
+FORGET_NS = 30_000_000_000
+"""The interval at which the indexes forget what no watcher needs any more."""
+MARK_NS = 1_000_000_000
+MARKS_MAX = 128
+"""At this number, every second one of the older marks is dropped."""
+
+
+class _Mark(NamedTuple):
+    """The engine's entries up to `sequence` have no commit after `max_ts`."""
+
+    max_ts: int
+    sequence: int
+
+
+class CommitIndexes:
+    """The indexes of a store's replicas. `filled(peer, indexed, error)` is called when a fill has ended or failed."""
+
+    def __init__(
+        self, store: StoreContext, filled: Callable[[StorePeer, IndexedRange, NoKVError | None], None]
+    ) -> None:
+        self.fills = 0
+        """The number of passes over stored versions that have begun."""
+        self._store = store
+        self._filled = filled
+        self._indexes: dict[StorePeer, CommitIndex] = {}
+        self._ended = stored_indexes(store.db)  # the numbers of the indexes whose rows are still to be deleted
+        self._last_number = max(self._ended, default=0)
+        self._marks: list[_Mark] = []
+        self._mark_due_ns = 0
+        self._forget_due_ns = store.now_ns() + FORGET_NS
+
+    def of(self, peer: StorePeer) -> CommitIndex:
+        """Return the index of a replica, after starting it if necessary."""
+        applier = peer.applier
+        if applier.index is None:
+            self._end(peer)
+            self._last_number += 1
+            applier.index = CommitIndex(self._store.db, self._last_number, applier.view.family_ids)
+            self._indexes[peer] = applier.index
+        return applier.index
+
+    def _end(self, peer: StorePeer) -> None:
+        peer.applier.index = None
+        if (index := self._indexes.pop(peer, None)) is not None:
+            self._ended.append(index.number)
+
+    def tick(self) -> None:
+        now_ns = self._store.now_ns()
+        if now_ns >= self._mark_due_ns:
+            self._mark_due_ns = now_ns + MARK_NS
+            self._mark()
+        with suppress(Busy, ReadOnly):  # the engine has no room for deletes now, so a later tick does them
+            if now_ns >= self._forget_due_ns:
+                self._forget_due_ns = now_ns + FORGET_NS
+                self._forget()
+            while self._ended:
+                delete_index(self._store.db, self._ended[-1])
+                self._ended.pop()
+
+    def _forget(self) -> None:
+        for peer, index in list(self._indexes.items()):
+            is_current = peer.hosted and peer.applier.index is index
+            if is_current:
+                index.forget(self._store.timestamps.safe_point)
+            if not (is_current and index.ranges):
+                self._end(peer)
+
+    # -- which tables a fill may skip ---------------------------------------------------------------------------------
+    def _mark(self) -> None:
+        marks, sequence = self._marks, self._store.db.sequence
+        if marks and marks[-1].sequence == sequence:
+            return
+        max_ts = max((peer.applied.max_ts for peer in self._store.hosted()), default=0)
+        marks.append(_Mark(max(max_ts, marks[-1].max_ts if marks else 0), sequence))
+        if len(marks) >= MARKS_MAX:
+            del marks[1 : MARKS_MAX // 2 : 2]
+
+    def data_arrived(self) -> None:
+        """Drop the marks, because they do not account for a replica that was opened or has received a snapshot."""
+        self._marks.clear()
+
+    def _old_sequence(self, after_ts: int) -> int:
+        at = bisect_right(self._marks, after_ts, key=attrgetter("max_ts"))
+        return self._marks[at - 1].sequence if at else 0
+
+    # -- fills --------------------------------------------------------------------------------------------------------
+    def fill(self, peer: StorePeer, indexed: IndexedRange, after_ts: int) -> None:
+        """Begin to add the commits after this timestamp. If the range has an unfinished fill, continue that instead."""
+        index, fill = self.of(peer), indexed.fill
+        if fill is None:
+            self.fills += 1
+            fill = index.begin_fill(indexed, after_ts, self._old_sequence(after_ts))
+        if not fill.running:
+            self._fill_step(peer, index, indexed, fill)
+
+    def _fill_step(self, peer: StorePeer, index: CommitIndex, indexed: IndexedRange, fill: Fill) -> None:
+        snapshot = self._store.db.snapshot()
+
+        def work() -> tuple[WriteBatch, bytes | None]:
+            with snapshot:
+                return index.find_rows(indexed, fill, snapshot.sequence)
+
+        def done(found: tuple[WriteBatch, bytes | None] | None, error: BaseException | None) -> None:
+            fill.running = False
+            if not peer.is_leader or peer.applier.index is not index:
+                return  # the change of the replica has sent its requests away, or has given them another index
+            try:
+                if error is not None:
+                    raise error
+                assert found is not None
+                index.write_rows(indexed, fill, *found)
+            except (Busy, ReadOnly) as refusal:
+                self._filled(peer, indexed, Busy(f"the store has no room to index the changes: {refusal}"))
+            except NoKVError as failure:
+                self._filled(peer, indexed, failure)
+            else:
+                if indexed.fill is None:
+                    self._filled(peer, indexed, None)
+                else:
+                    self._fill_step(peer, index, indexed, fill)
+
+        fill.running = True
+        self._store.background(work, done, Lane.CLIENTS)

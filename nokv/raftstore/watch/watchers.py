@@ -1,0 +1,349 @@
+"""Answers the requests of watchers with pages of changes, in the order of their commits.
+
+A request names a range and the timestamp after which it wants changes. It waits here until there is one, or until the
+range is *resolved* up to the request's `read_ts`. A range is resolved up to the region's largest applied timestamp,
+except that a lock may still commit at its `min_commit_ts`. Both are replicated, so an answer needs no confirmation of
+the leader and stays true after an election. To resolve a quiet region, its leader proposes an entry without writes.
+All pages are read from the replica's index (kv/commit_index.py), however far behind the watcher is.
+docs/internals/execution.md has the whole design. One thread.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import chain
+from operator import attrgetter
+from typing import NamedTuple, cast
+
+from nokv._ext.cluster.mvcc import decode_key, encode_key, versioned_key
+from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.control import Horizon
+from nokv.errors import Busy, Corruption, EpochNotMatch, KeyLocked, NoKVError, NotLeader, PreconditionFailed
+from nokv.keyspace import intersection
+from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
+from nokv.mvcc.changes import INDEXING, ChangePage, RawChange, encode_page
+from nokv.mvcc.locks import decode_lock, is_lock
+from nokv.mvcc.view import RegionView
+from nokv.raftstore.activity.clients import WatchClients
+from nokv.raftstore.data.changes import range_deletes, value_of
+from nokv.raftstore.data.commit_index import CommitIndex, IndexedRange
+from nokv.raftstore.data.scans import Scan
+from nokv.raftstore.locks.cleanup import CommitCleanup
+from nokv.raftstore.meta.horizons import highest_in
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.runtime import StoreContext
+from nokv.raftstore.watch.indexes import CommitIndexes
+
+__all__ = ["Watchers"]
+
+WAIT_NS = 2_000_000_000
+"""A request is answered after this time even if nothing has changed, so that its client notices a dead store."""
+LOCK_WAIT_NS = 50_000_000
+"""A request with a timestamp waits this long for a lock. Then its client checks whether the lock's owner is alive."""
+INDEXING_WAIT_NS = 200_000_000
+"""A request waits this long for the index. Then its client is told that the store is at work, and asks again."""
+WAITING_MAX = 4096
+"""At most this many requests wait in one region. Others get Busy."""
+READERS_MAX = 2
+"""At most this many pages are read by other threads of one store. Other requests wait."""
+PAGE_BYTES_MAX = 1 << 20
+"""A page ends with the change that reaches this size, or the smaller size that its client asks for."""
+CHANGE_BYTES = 32  # what a change counts beside its key and value
+PAGE_ROWS_MAX = 32_768
+"""A page also ends after this many rows of the index, which may be those of other ranges."""
+AT_ONCE_ROWS_MAX = 256
+"""A page of more rows than this is left to another thread."""
+STORE_LOCKS_MAX, RANGE_LOCKS_MAX = 4096, 256
+"""With more locked keys than this in the store or in its range, a request is left to another thread."""
+
+_READ_TS = attrgetter("request.read_ts")
+_Locks = Iterable[tuple[bytes, bytes | None]]
+"""Encoded keys with their records in the family `lock`."""
+
+
+@dataclass(slots=True, eq=False)
+class _Waiter:
+    request: KvRequest
+    low: bytes
+    high: bytes
+    after_ts: int
+    since_ns: int
+    needs: IndexedRange | None = None
+    """Set while it waits for a fill of this range."""
+    has_nothing_in: CommitIndex | None = None
+    """Set while this index is known to have no rows for it, so that it need not pass those of other ranges again."""
+
+
+class _Row(NamedTuple):
+    commit_ts: int
+    key: bytes
+
+
+class _Found(NamedTuple):
+    """The puts and deletes of a page. `next_row` is the first row that was not read, or None if there is none."""
+
+    changes: list[RawChange]
+    next_row: _Row | None
+
+
+class Watchers:
+    """The requests of one store that wait for changes."""
+
+    def __init__(self, store: StoreContext, cleanup: CommitCleanup) -> None:
+        self.indexes = CommitIndexes(store, self._filled)
+        self.clients = WatchClients()
+        self._store = store
+        self._cleanup = cleanup
+        self._waiters: dict[StorePeer, list[_Waiter]] = {}
+        self._readers = 0
+        self._want_reader: dict[StorePeer, None] = {}
+
+    def submit(self, peer: StorePeer, request: KvRequest) -> None:
+        """Answer a checked request now or later. Raises Busy if too many wait."""
+        if len(self._waiters.get(peer, ())) >= WAITING_MAX:
+            raise Busy(f"region {peer.region_id}: {WAITING_MAX} watchers are waiting")
+        low, high, after_ts, _ = cast("Scan", request.reads[0])
+        if request.read_ts > peer.applied.max_ts:
+            peer.requests.pass_time(request.read_ts)
+            self._store.flush_soon(peer)
+        now_ns = self._store.now_ns()
+        if request.outlet is not None:
+            request.outlet.watching += 1
+            self.clients.note(request.outlet.client, low, high, now_ns)
+        self._serve_or_keep(peer, _Waiter(request, low, high, after_ts, now_ns))
+
+    def applied(self, peer: StorePeer) -> None:
+        """Serve the waiters whose range the last entries have touched."""
+        index = peer.applier.index
+        touched = None if index is None else index.take_touched()
+        if touched == [] and not any(map(_READ_TS, self._waiters.get(peer, ()))):
+            return  # Idle watchers of other keys must not slow a write.
+        for waiter in self._waiters.pop(peer, ()):
+            is_touched = touched is None or _any_in(touched, waiter.low, waiter.high)
+            if is_touched:
+                waiter.has_nothing_in = None
+            self._serve_or_keep(peer, waiter, is_due=is_touched or waiter.request.read_ts != 0)
+
+    def changed(self, peer: StorePeer) -> None:
+        """Serve all waiters of a replica, which may have lost its leadership or a part of its range."""
+        for waiter in self._waiters.pop(peer, ()):
+            self._serve_or_keep(peer, waiter)
+
+    def tick(self) -> None:
+        self.indexes.tick()
+        now_ns = self._store.now_ns()
+        for peer in list(self._waiters):
+            for waiter in self._waiters.pop(peer, ()):
+                is_late = now_ns - waiter.since_ns >= (WAIT_NS if waiter.needs is None else INDEXING_WAIT_NS)
+                is_due = is_late or waiter.request.read_ts != 0 or not peer.is_leader
+                self._serve_or_keep(peer, waiter, is_due=is_due, hurried=is_late)
+
+    def close(self) -> None:
+        waiters, self._waiters = self._waiters, {}
+        for peer, of_peer in waiters.items():
+            for waiter in of_peer:
+                _answer(waiter, NotLeader("the store stops", region_id=peer.region_id))
+
+    def _filled(self, peer: StorePeer, indexed: IndexedRange, error: NoKVError | None) -> None:
+        for waiter in self._waiters.pop(peer, ()):
+            if waiter.needs is indexed and error is not None:
+                _answer(waiter, error)
+            else:
+                self._serve_or_keep(peer, waiter, is_due=waiter.needs is indexed)
+
+    # -- one request --------------------------------------------------------------------------------------------------
+    def _serve_or_keep(self, peer: StorePeer, waiter: _Waiter, *, is_due: bool = True, hurried: bool = False) -> None:
+        try:
+            if not (is_due and self._serve(peer, waiter, hurried=hurried)):
+                self._waiters.setdefault(peer, []).append(waiter)
+        except NoKVError as error:
+            _answer(waiter, error)
+
+    def _serve(self, peer: StorePeer, waiter: _Waiter, *, hurried: bool) -> bool:
+        """Answer the request if there is something to tell or it is `hurried`. Return False if it goes on waiting."""
+        request, max_ts = waiter.request, peer.applied.max_ts
+        self._check(peer, waiter)
+        index = self.indexes.of(peer)
+        indexed = index.range_for(waiter.low, waiter.high, waiter.after_ts, max_ts)
+        waiter.needs = indexed if waiter.after_ts < indexed.floor else None
+        if waiter.needs is not None:
+            self.indexes.fill(peer, indexed, waiter.after_ts)
+            if hurried:
+                _answer(waiter, encode_page(ChangePage([], waiter.high, INDEXING)))
+            return hurried
+        if request.read_ts > max_ts and not hurried:
+            return False
+        if (at_once := self._page_at_once(peer, index, waiter)) is None:
+            return self._read_in_thread(peer, index, waiter)
+        page, is_full = at_once
+        if page.lock is not None:
+            is_ready = self._store.now_ns() - waiter.since_ns >= LOCK_WAIT_NS
+        elif request.read_ts:
+            is_ready = is_full or page.resolved_ts >= request.read_ts
+        else:
+            is_ready = bool(page.changes)
+        if is_ready or hurried:
+            _answer(waiter, encode_page(page))
+            return True
+        if not page.changes:
+            waiter.has_nothing_in = index
+        if self._cleanup.commits:
+            self._cleanup.hurry(self._cleanup.keys_of(request))
+        return False
+
+    def _check(self, peer: StorePeer, waiter: _Waiter) -> None:
+        request, collected_ts = waiter.request, peer.applier.collected_ts
+        if not peer.is_leader:
+            raise peer.not_leader()
+        if peer.region.epoch.version != request.range_version:
+            raise EpochNotMatch(f"the range of region {peer.region_id} has changed", regions=(peer.region,))
+        if waiter.after_ts < collected_ts:  # the sweeps may have spared this range
+            collected_ts = highest_in(waiter.low, waiter.high, Horizon(collected_ts, peer.applier.kept))
+        if waiter.after_ts < collected_ts:
+            raise PreconditionFailed(f"timestamp {waiter.after_ts} is too old: versions before {collected_ts} are gone")
+        if request.outlet is not None and request.outlet.full:
+            raise Busy("the client has not taken its earlier answers")
+
+    def _page_at_once(self, peer: StorePeer, index: CommitIndex, waiter: _Waiter) -> tuple[ChangePage, bool] | None:
+        """Return the page and whether more changes follow, or None if it needs the disk, many rows or many locks."""
+        view, locked, high = peer.applier.view, self._store.locked_keys, waiter.high
+        if len(locked) > STORE_LOCKS_MAX:
+            return None
+        keys = list(locked.between(encode_key(waiter.low), encode_key(high) if high else None)) if locked else []
+        if len(keys) > RANGE_LOCKS_MAX:
+            return None
+
+        def read() -> tuple[ChangePage, bool] | None:
+            found = _Found([], None)
+            if waiter.has_nothing_in is not index:
+                found = _find(view, index, waiter, AT_ONCE_ROWS_MAX)
+            if found.next_row is not None and _size_of(found.changes) < _page_bytes(waiter):
+                return None
+            locks = ((key, view.family(FAMILY_LOCK).get(key)) for key in keys)
+            return _page(view, waiter, found, locks, peer.applied.max_ts), found.next_row is not None
+
+        try:
+            return without_waiting(read)
+        except NotInMemory:
+            return None
+
+    def _read_in_thread(self, peer: StorePeer, index: CommitIndex, waiter: _Waiter) -> bool:
+        """Answer from a snapshot, on another thread. Return False if the request must wait for a free one."""
+        if self._readers >= READERS_MAX:
+            self._want_reader[peer] = None
+            return False
+        low, high, max_ts = waiter.low, waiter.high, peer.applied.max_ts
+        snapshot = self._store.db.snapshot()
+        view = peer.applier.view.at(snapshot)
+        outcome: bytes | NoKVError = Busy("the changes could not be read")
+
+        def read() -> None:
+            nonlocal outcome
+            try:
+                with snapshot:
+                    found = _find(view, index, waiter, PAGE_ROWS_MAX)
+                    locks = view.family(FAMILY_LOCK).scan(encode_key(low), encode_key(high) if high else None)
+                    outcome = encode_page(_page(view, waiter, found, locks, max_ts))
+            except NoKVError as error:
+                outcome = error
+
+        def done() -> None:
+            self._readers -= 1
+            _answer(waiter, outcome)
+            while self._want_reader and self._readers < READERS_MAX:
+                first = next(iter(self._want_reader))
+                del self._want_reader[first]
+                self.changed(first)
+
+        self._readers += 1
+        self._store.load_pages(read, done)
+        return True
+
+
+def _answer(waiter: _Waiter, outcome: bytes | NoKVError) -> None:
+    request = waiter.request
+    if request.outlet is not None:
+        request.outlet.watching -= 1
+    if isinstance(outcome, NoKVError):
+        request.reply(request, outcome, b"", 0)
+    else:
+        request.reply(request, None, outcome, 0)
+
+
+# -- one page ---------------------------------------------------------------------------------------------------------
+def _page_bytes(waiter: _Waiter) -> int:
+    return min(waiter.request.answer_bytes_max or PAGE_BYTES_MAX, PAGE_BYTES_MAX)
+
+
+def _size_of(changes: list[RawChange]) -> int:
+    return sum(CHANGE_BYTES + len(change.key) + len(change.value or b"") for change in changes)
+
+
+def _find(view: RegionView, index: CommitIndex, waiter: _Waiter, rows_max: int) -> _Found:
+    """Read the first puts and deletes after the waiter's position, by timestamp and then by key."""
+    low, high, room = waiter.low, waiter.high, _page_bytes(waiter)
+    get_record = view.engine.family(FAMILY_WRITE).get
+    changes: list[RawChange] = []
+    for count, (commit_ts, key) in enumerate(index.rows(view.engine, waiter.after_ts, low)):
+        if count >= rows_max or room <= 0:
+            return _Found(changes, _Row(commit_ts, key))
+        if low <= key and (not high or key < high):
+            record = get_record(versioned_key(key, commit_ts))
+            if record is None:
+                raise Corruption(f"the commit record of {key[:64]!r} at {commit_ts} is missing")
+            value = value_of(view, key, record)
+            changes.append(RawChange(commit_ts, key, value, None))
+            room -= CHANGE_BYTES + len(key) + len(value or b"")
+    return _Found(changes, None)
+
+
+def _resolved(view: RegionView, waiter: _Waiter, stored: _Locks, max_ts: int) -> tuple[int, KeyLocked | None]:
+    """Return the timestamp up to which the range is resolved, and a lock that keeps it below `read_ts`."""
+    request, resolved_ts, blocking = waiter.request, max_ts, None
+    range_locks = [
+        (common[0], record.as_lock())
+        for record in view.ranges.locks.values()
+        if (common := intersection(waiter.low, waiter.high, record.low, record.high))
+    ]
+    key_locks = ((decode_key(key), record) for key, record in stored if record and is_lock(record))
+    for key, record in chain(range_locks, key_locks):
+        lock = decode_lock(record)
+        below_ts = lock.min_commit_ts - 1
+        if lock.start_ts in request.passing:  # the client knows that it commits after `read_ts`
+            below_ts = max(below_ts, request.read_ts)
+        if below_ts < request.read_ts and blocking is None:
+            blocking = KeyLocked("the key is locked by a transaction", lock=(key, record))
+        resolved_ts = min(resolved_ts, below_ts)
+    return resolved_ts, blocking
+
+
+def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_ts: int) -> ChangePage:
+    """Return the page of these changes.
+
+    If more follow, it ends after its last whole commit. A commit that is larger than a page is divided by key, once the
+    watcher's position is just before it. The rest of the range is then resolved up to that position.
+    """
+    resolved_ts, lock = _resolved(view, waiter, locks, max_ts)
+    changes, end, until_ts = found.changes, waiter.high, max_ts
+    if found.next_row is not None:
+        until_ts, next_key = found.next_row
+        is_whole = bool(waiter.high) and next_key >= waiter.high
+        if not is_whole and until_ts == waiter.after_ts + 1 and until_ts <= resolved_ts:
+            end = next_key
+        elif not is_whole:
+            until_ts -= 1
+            # One later change remains if there is no other, so that the client asks for its timestamp.
+            changes = [change for change in changes if change.commit_ts <= until_ts] or changes[:1]
+        if waiter.after_ts < until_ts <= resolved_ts:
+            lock = None  # it does not affect this page
+        resolved_ts = min(resolved_ts, until_ts)
+    deletes = range_deletes(view.ranges, waiter.low, end, waiter.after_ts, until_ts)
+    return ChangePage(changes + deletes, end, resolved_ts, lock)
+
+
+def _any_in(keys: list[bytes], low: bytes, high: bytes) -> bool:
+    at = bisect_left(keys, low)
+    return at < len(keys) and (not high or keys[at] < high)
