@@ -67,7 +67,7 @@ NETWORK_FILES = frozenset(
         "nokv/admin/blocking.py",
         "nokv/admin/coordinator.py",
         "nokv/admin/dating.py",
-        "nokv/admin/reach.py",
+        "nokv/admin/reachability.py",
         "nokv/aio/opening.py",
         "nokv/aio/scan.py",
         "nokv/aio/threads.py",

@@ -16,7 +16,7 @@ from typing import Any
 
 from nokv.admin.dating import DatingStream
 from nokv.admin.learning import LearnedCoordinators, follows_same_log
-from nokv.admin.reach import ReachedCoordinators
+from nokv.admin.reachability import CoordinatorReachability
 from nokv.control import Horizon, LeaderReport, ReplicaProblem, StoreOperation, StoreRecord, StoreReport
 from nokv.coordinator.node import Freshness
 from nokv.coordinator.view import Route
@@ -118,7 +118,7 @@ class CoordinatorCalls:
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
         self._dating = DatingStream()
-        self._reached = ReachedCoordinators(dispatcher)
+        self._reachability = CoordinatorReachability(dispatcher)
         self._learned = LearnedCoordinators(dispatcher.addresses)
 
     @property
@@ -128,7 +128,7 @@ class CoordinatorCalls:
 
     async def close(self) -> None:
         self._dating.close()
-        self._reached.close()
+        self._reachability.close()
         await self._coordinators.close()
 
     # -- the ControlPort of a store ------------------------------------------------------------------------------------
@@ -171,11 +171,11 @@ class CoordinatorCalls:
         self._learned.before_heartbeat()
         request = report_to_pb(report, self._membership_epoch)
         request.standbys, request.missed_holder = self._standbys, self._missed_holder
-        request.reached.CopyFrom(self._reached.take_report())
+        request.reached.CopyFrom(self._reachability.take_report())
         self._missed_holder = True  # unless the holder answers
         found: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)
         self._learned.answered(found)
-        self._reached.answered(found)
+        self._reachability.answered(found)
         answers = list(found.values())
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
         operations = [operation_from_pb(operation) for answer in answers for operation in answer.operations]

@@ -10,5 +10,5 @@ The public functions are in `create`, `restore` (with `verify`), `prune` and `ca
     restore.py    restores or checks a backup; building.py prepares the directory
     prune.py      removes old backups
     collapse.py   turns a cluster into a standalone directory; bulk.py turns sorted rows into tables
-    copy.py       makes any store equal to a snapshot of another; ends.py opens the two
+    copy.py       makes any store equal to a snapshot of another; endpoints.py opens the two
 """

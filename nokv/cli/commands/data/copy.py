@@ -21,7 +21,7 @@ from nokv.keyspace import PLAIN_NAME
 
 if TYPE_CHECKING:
     from nokv.backup.copy import Changes
-    from nokv.backup.ends import End
+    from nokv.backup.endpoints import Endpoint
 
 __all__ = ["copy"]
 
@@ -81,38 +81,38 @@ def copy(
     Example:
       nokv copy etcd://127.0.0.1:2379 data
     """
-    from nokv.backup.ends import DirectoryEnd
+    from nokv.backup.endpoints import DirectoryEndpoint
 
-    ends = _end(source, family, from_tls_dir, timeout_s), _end(target, family, to_tls_dir, timeout_s)
-    if ends[0].name == ends[1].name:
-        raise UsageError(f"FROM and TO are both {ends[0].name}")
-    if options["at"] and isinstance(ends[0], DirectoryEnd):
+    endpoints = _endpoint(source, family, from_tls_dir, timeout_s), _endpoint(target, family, to_tls_dir, timeout_s)
+    if endpoints[0].name == endpoints[1].name:
+        raise UsageError(f"FROM and TO are both {endpoints[0].name}")
+    if options["at"] and isinstance(endpoints[0], DirectoryEndpoint):
         raise UsageError("--at is for a server: a directory keeps no old versions")
-    wanted = _prefix(prefix, ends, family, replace=options["replace"]) if prefix else None
-    done = _copy(*ends, _Options(wanted, family, **options))
+    wanted = _prefix(prefix, endpoints, family, replace=options["replace"]) if prefix else None
+    done = _copy(*endpoints, _Options(wanted, family, **options))
     del done["first_loss"]
-    emit("copy", {"from": ends[0].name, "to": ends[1].name, **done}, output, _text)
+    emit("copy", {"from": endpoints[0].name, "to": endpoints[1].name, **done}, output, _text)
 
 
-def _prefix(text: str, ends: tuple[End, End], family: str | None, *, replace: bool) -> bytes:
+def _prefix(text: str, endpoints: tuple[Endpoint, Endpoint], family: str | None, *, replace: bool) -> bytes:
     """Return the meaning of --prefix for the keys that are copied, and for those that `replace` may delete."""
-    from nokv.backup.ends import ServerEnd
+    from nokv.backup.endpoints import ServerEndpoint
 
     word = key_word(text, family, "prefix")
     if word.typed is None and not word.may_match_a_tag:
         return word.plain
-    between_servers = all(isinstance(end, ServerEnd) for end in ends)
+    between_servers = all(isinstance(endpoint, ServerEndpoint) for endpoint in endpoints)
     selections: list[Selection] = []
     with ExitStack() as opened:
-        for end in ends if replace else ends[:1]:
-            if (store := end.open_store()) is not None:
-                uses_plain = family is not None and isinstance(end, ServerEnd) and not between_servers
+        for endpoint in endpoints if replace else endpoints[:1]:
+            if (store := endpoint.open_store()) is not None:
+                uses_plain = family is not None and isinstance(endpoint, ServerEndpoint) and not between_servers
                 selections += every_family(opened.enter_context(store), PLAIN_NAME if uses_plain else family)
         return common_prefix(selections, word, deletes=replace)
 
 
-def _end(text: str, family: str | None, tls_dir: str | None, timeout_s: float) -> End:
-    from nokv.backup.ends import end_of
+def _endpoint(text: str, family: str | None, tls_dir: str | None, timeout_s: float) -> Endpoint:
+    from nokv.backup.endpoints import endpoint_of
 
     if (connection := connection_of(text)) is not None:
         text, tls_dir = connection.address, tls_dir or given_tls_dir() or connection.tls_dir
@@ -124,25 +124,25 @@ def _end(text: str, family: str | None, tls_dir: str | None, timeout_s: float) -
         tls_dir = tls_dir or (local.client_tls_dir and (current_tls_dir() or local.client_tls_dir))
     elif text.startswith("nokv://"):
         tls_dir = tls_dir or current_tls_dir()
-    return end_of(text, family=family, tls_dir=tls_dir, timeout_s=timeout_s)
+    return endpoint_of(text, family=family, tls_dir=tls_dir, timeout_s=timeout_s)
 
 
-def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
+def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, Any]:
     from nokv.backup.copy import Copy
-    from nokv.backup.ends import Bookmark, ServerEnd
+    from nokv.backup.endpoints import ResumeMarker, ServerEndpoint
 
     prefix, timestamp = options.prefix, None
-    bookmark = Bookmark(source, target, prefix)
+    marker = ResumeMarker(source, target, prefix)
     with source.read() as reading, ExitStack() as opened:
-        if isinstance(source, ServerEnd):
+        if isinstance(source, ServerEndpoint):
             timestamp = source.pin(options.at or 0, prefix)  # fail before the target is created
-        if not options.dry_run and not isinstance(target, ServerEnd):
+        if not options.dry_run and not isinstance(target, ServerEndpoint):
             target.prepare_for(source)
         writing = target.preview() if options.dry_run else target.write()
         if writing is not None:
             opened.enter_context(writing)
-        if isinstance(source, ServerEnd):
-            earlier = 0 if options.at or options.replace else bookmark.read()
+        if isinstance(source, ServerEndpoint):
+            earlier = 0 if options.at or options.replace else marker.read()
             if earlier and writing is not None and list(writing.pairs(prefix=prefix, limit=1)):
                 try:
                     timestamp = source.pin(earlier, prefix)
@@ -151,7 +151,7 @@ def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
                     note("the source no longer has the snapshot of the interrupted copy")
             note(f"reading {source.name} as of {timestamp}")
         families, rows = reading.families() if options.family is None else [], reading
-        if options.family is not None and isinstance(source, ServerEnd) and isinstance(target, ServerEnd):
+        if options.family is not None and isinstance(source, ServerEndpoint) and isinstance(target, ServerEndpoint):
             rows = reading.family(options.family)
             writing = target.family(options.family, create=not options.dry_run)
         line = opened.enter_context(ProgressLine())
@@ -166,7 +166,7 @@ def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
         replace = _permit(losses, target, options)
         try:
             if timestamp:
-                bookmark.write(timestamp)
+                marker.write(timestamp)
         except OSError as error:
             note(f"if this copy is interrupted, resume with --at {timestamp} ({error})")
         try:
@@ -175,17 +175,17 @@ def _copy(source: End, target: End, options: _Options) -> dict[str, Any]:
             line.say(f"{target.name} may be incomplete; the same command resumes it")
             raise
         except (NotSupported, UsageError):
-            bookmark.remove()  # the target refuses a row of this snapshot, so the next copy must read a new one
+            marker.remove()  # the target refuses a row of this snapshot, so the next copy must read a new one
             raise
-        bookmark.remove()
-        if isinstance(source, ServerEnd):
+        marker.remove()
+        if isinstance(source, ServerEndpoint):
             for sentence in reading.left_out():
                 line.say(sentence)
     totals = {"keys": digest.keys, "bytes": digest.bytes, "digest": digest.digest}
     return {"timestamp": timestamp, **asdict(changes), **totals}
 
 
-def _permit(changes: Changes, target: End, options: _Options) -> bool:
+def _permit(changes: Changes, target: Endpoint, options: _Options) -> bool:
     """Return True if the user allows the copy to overwrite or delete keys, and False if it affects none.
 
     Raise PreconditionFailed if it would lose keys and the user has not allowed that.

@@ -20,10 +20,10 @@ from nokv.transfer.directory import DirectoryRows, is_private, open_directory, r
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["Bookmark", "DirectoryEnd", "End", "ServerEnd", "end_of"]
+__all__ = ["DirectoryEndpoint", "Endpoint", "ResumeMarker", "ServerEndpoint", "endpoint_of"]
 
 
-class DirectoryEnd:
+class DirectoryEndpoint:
     """A directory as source or target. `name` is for messages, and the user types `short_name` to confirm a loss."""
 
     def __init__(self, path: str, family: str | None) -> None:
@@ -55,9 +55,9 @@ class DirectoryEnd:
         """Open the directory once more, to read it through `nokv.api`. Return None if it does not exist yet."""
         return open_directory(self._path, write=False) if os.path.isdir(self._path) and os.listdir(self._path) else None
 
-    def prepare_for(self, source: End) -> None:
+    def prepare_for(self, source: Endpoint) -> None:
         """Create a missing directory, for its owner only if `source` is a server or a private directory."""
-        if not os.path.lexists(self._path) and (isinstance(source, ServerEnd) or is_private(source.name)):
+        if not os.path.lexists(self._path) and (isinstance(source, ServerEndpoint) or is_private(source.name)):
             make_private_directory(self._path)
 
     def check_rows(self, rows: list[Row]) -> None:
@@ -73,7 +73,7 @@ class DirectoryEnd:
             raise
 
 
-class ServerEnd:
+class ServerEndpoint:
     """A cluster, an etcd or a TiKV. Its names have no password in them."""
 
     def __init__(self, url: str, tls_dir: str | None, timeout_s: float) -> None:
@@ -107,23 +107,23 @@ class ServerEnd:
         return self._rows.pin(at, prefix)
 
 
-End = DirectoryEnd | ServerEnd
+Endpoint = DirectoryEndpoint | ServerEndpoint
 
 
-def end_of(text: str, *, family: str | None, tls_dir: str | None, timeout_s: float) -> End:
+def endpoint_of(text: str, *, family: str | None, tls_dir: str | None, timeout_s: float) -> Endpoint:
     """Return the server that a URL names, or else the directory at this path."""
     path = directory_of(text)
     if path is None and "://" in text:
-        return ServerEnd(text, tls_dir, timeout_s)
+        return ServerEndpoint(text, tls_dir, timeout_s)
     if path is None and ":" in text and text.rpartition(":")[2].isdigit() and "/" not in text:
         raise UsageError(f"{text} looks like an address", hint=f"nokv://{text}, etcd://{text}, or ./{text}")
-    return DirectoryEnd(path or text, family)
+    return DirectoryEndpoint(path or text, family)
 
 
-class Bookmark:
+class ResumeMarker:
     """The timestamp of an unfinished copy, as the name of an empty file. If it is lost, the copy starts again."""
 
-    def __init__(self, source: End, target: End, prefix: bytes | None) -> None:
+    def __init__(self, source: Endpoint, target: Endpoint, prefix: bytes | None) -> None:
         state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         self._folder = Path(state, "nokv", "copy")
         self._stem = hashlib.sha256(repr((source.name, target.name, prefix)).encode()).hexdigest()[:32]

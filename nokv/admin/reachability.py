@@ -12,12 +12,12 @@ from nokv.errors import NoKVError
 from nokv.pb import coordinator_pb2 as pb
 from nokv.rpc.callers import Dispatcher
 
-__all__ = ["ReachedCoordinators"]
+__all__ = ["CoordinatorReachability"]
 
 CHECK_TIMEOUT_S = 1.0
 
 
-class ReachedCoordinators:
+class CoordinatorReachability:
     """The coordinators that answered the last heartbeat.
 
     A standby sends clients to the address that the holder advertises. If that is not one of the store's own addresses
