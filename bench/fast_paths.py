@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 import nokv
 from bench.delay import KEYS, increment, median_s, two_regions
-from nokv.client.cluster import ClusterBackend
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.loop_thread import LoopThread
 from nokv.client.routing.waves import NOT_SENT
 from nokv.client.transport import FOR_WATCH
@@ -54,7 +54,7 @@ def rows_on(db: Any) -> dict[str, Row]:
         "[spanning read](#reads) | `get_many` over two regions": (
             lambda: db.get_many(KEYS),
             # The cluster is real. Without a spanning call, the client reads each region in the ordinary way.
-            lambda: patch("nokv.client.cluster.read_call", lambda *_: None),
+            lambda: patch("nokv.client.cluster_backend.read_call", lambda *_: None),
         ),
         "`nokv/client/direct.py` | get": (
             lambda: db.get(KEYS[0]),

@@ -10,8 +10,8 @@ from itertools import count, pairwise
 from typing import TYPE_CHECKING
 
 from nokv.admin.blocking import CoordinatorAdmin, RootAdmin, first_answer
+from nokv.client.hold import HOLD_MS
 from nokv.client.loop_thread import LoopThread
-from nokv.client.txn.holds import HOLD_MS
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
 from nokv.keyspace import PLAIN_NAME, Catalog, Keyspace, in_area

@@ -341,7 +341,7 @@ def open_target(
         except BaseException:
             db.close()
             raise
-    from nokv.client.txn.holds import HOLD_MS
+    from nokv.client.hold import HOLD_MS
     from nokv.transfer.cluster import ClusterRows
 
     store = ClusterRows.connect(target.coordinators, timeout_s=timeout_s, tls_dir=current_tls_dir())

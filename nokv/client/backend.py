@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 from nokv._ext.base.batch import expiry_after
 from nokv.api.types import Ttl
 from nokv.client.arguments import Write, check_step_sizes
+from nokv.client.contention import KeyQueues
 from nokv.client.forks import register
+from nokv.client.hold import Hold
+from nokv.client.readset import ReadSet
 from nokv.client.routing.deadlines import Deadlines
-from nokv.client.txn.contention import KeyQueues
-from nokv.client.txn.holds import Hold
-from nokv.client.txn.readset import ReadSet
 from nokv.errors import Conflict, NoKVError, NotSupported
 from nokv.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 
 if TYPE_CHECKING:
-    from nokv.client.txn.pacing import Pacing
+    from nokv.client.routing.pacing import Pacing
     from nokv.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 

@@ -18,8 +18,8 @@ from nokv.api.derived import MISSING, TransactionMethods
 from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
+from nokv.client.aio import ATTEMPTS_MAX, AsyncClusterFamily, AsyncWrites
 from nokv.client.arguments import ReadFrom
-from nokv.client.base import ATTEMPTS_MAX, AsyncClusterFamily, AsyncWrites
 from nokv.client.bulk import BulkLoad, update_pairs
 from nokv.client.loop_thread import LoopThread
 from nokv.client.routing.deadlines import Deadlines

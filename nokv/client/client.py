@@ -6,9 +6,9 @@ import os
 import random
 from collections.abc import Callable, Sequence
 
+from nokv.client.aio import AsyncClient
 from nokv.client.arguments import ReadFrom, Versions
-from nokv.client.base import AsyncClient
-from nokv.client.cluster import ClusterBackend
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.routing.routes import Route
 from nokv.rpc.tls import Tls
 

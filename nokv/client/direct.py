@@ -18,7 +18,7 @@ from typing import Any
 
 from nokv._ext.cluster.calls import ALONE, Call, Request, Wave, may_share_deadline
 from nokv._ext.cluster.protowire import RegionReply
-from nokv.client.cluster import ClusterBackend
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.loop_thread import LoopThread
 from nokv.client.routing.attempt import error_of, unanswered
 from nokv.client.routing.retry import judge

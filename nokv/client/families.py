@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nokv.client.backend import Backend, Commit, Scan
-from nokv.client.txn.holds import Hold
+from nokv.client.hold import Hold
 from nokv.errors import Conflict, PreconditionFailed, UsageError
 from nokv.keyspace import CATALOG_KEY, PLAIN_NAME, Catalog, Keyspace, decode_catalog, encode_catalog
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, cast
 from nokv.client.address import Address, AddressLike, locate
 
 if TYPE_CHECKING:
+    from nokv.client.aio import AsyncClient
     from nokv.client.arguments import ReadFrom, Versions
-    from nokv.client.base import AsyncClient
 
 __all__ = ["connect_async"]
 
@@ -37,7 +37,7 @@ def connect_async(
         from nokv.client.client import AsyncClusterClient
 
         return AsyncClusterClient(address.hosts, timeout_s=timeout_s, tls_dir=tls_dir, read=read, versions=versions)
-    from nokv.client.base import AsyncClient
+    from nokv.client.aio import AsyncClient
 
     if address.scheme == "tikv":
         from nokv.client.engines.tikv import TikvBackend

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 from nokv.api.types import Buffer, FamilyLike, Isolation
 from nokv.client.absent import AbsentMethods
 from nokv.client.address import parse_address
+from nokv.client.aio import ATTEMPTS_MAX, AsyncClient
 from nokv.client.arguments import ReadFrom, Versions
-from nokv.client.base import ATTEMPTS_MAX, AsyncClient
 from nokv.client.blocking import (
     BlockingWrites,
     ClusterBatch,
@@ -22,7 +22,7 @@ from nokv.client.blocking import (
     ClusterTransaction,
     blocking,
 )
-from nokv.client.cluster import ClusterBackend
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.direct import DirectCalls
 from nokv.client.forks import notice_fork
 from nokv.client.loop_thread import LoopThread

@@ -10,7 +10,7 @@ from nokv.mvcc.requests import CheckStatus, CommitLocks, Step
 from nokv.mvcc.steps import Answer
 
 if TYPE_CHECKING:
-    from nokv.client.cluster import ClusterBackend
+    from nokv.client.cluster_backend import ClusterBackend
     from nokv.keyspace import Catalog
     from nokv.mvcc.locks import Lock
     from nokv.rpc.tls import Tls
@@ -73,7 +73,7 @@ class Unlocker:
 
     def _connected(self) -> ClusterBackend:
         if self._client is None:
-            from nokv.client.cluster import ClusterBackend
+            from nokv.client.cluster_backend import ClusterBackend
 
             self._client = ClusterBackend(self._coordinators, tls_dir=self._tls)
         self._client.sender.control.include(self._coordinators)

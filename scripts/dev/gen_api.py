@@ -361,7 +361,7 @@ FORMS = [
     Form("nokv/aio/db.py", "AsyncDB", "Store", threaded),
     Form("nokv/aio/transaction.py", "AsyncTransaction", "Reader Transaction", threaded_transaction),
     Form("nokv/client/blocking.py", "BlockingReads", "Reader", _of("txn.snapshot:AsyncReads")),
-    Form("nokv/client/blocking.py", "BlockingWrites", "Keyspace", _of("base:AsyncWrites")),
+    Form("nokv/client/blocking.py", "BlockingWrites", "Keyspace", _of("aio:AsyncWrites")),
     Form(
         "nokv/client/blocking.py",
         "ClusterTransaction",
@@ -369,7 +369,7 @@ FORMS = [
         _of("txn.transaction:AsyncClusterTransaction"),
         "count pop popitem setdefault",
     ),
-    Form("nokv/client/sync.py", "ClusterClient", "Store", _of("base:AsyncClient")),
+    Form("nokv/client/sync.py", "ClusterClient", "Store", _of("aio:AsyncClient")),
 ]
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from nokv.client.cluster import ClusterBackend
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.mvcc import steps
 from tests.counts import rest_at_night
 from tests.sim.__main__ import main

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nokv.client.txn.holds import Hold
+from nokv.client.hold import Hold
 from nokv.coordinator import safepoint
 from nokv.errors import FellBehind, PreconditionFailed
 from tests.sim.cluster.stage import play

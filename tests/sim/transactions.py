@@ -22,7 +22,7 @@ from nokv._ext.cluster.command import pack_done, pack_results, unpack_reads, unp
 from nokv._ext.cluster.mvcc import encode_write, split_versioned_key, versioned_key
 from nokv._ext.cluster.transaction import is_step
 from nokv.client import AsyncClusterClient
-from nokv.client.cluster import ClusterBackend
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.routes import Route
 from nokv.errors import (

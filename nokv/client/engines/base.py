@@ -13,9 +13,9 @@ from nokv.api.types import Ttl
 from nokv.client.address import Address
 from nokv.client.arguments import Write
 from nokv.client.backend import Backend, Pair, Scan, warn_not_atomic
+from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.deadlines import Deadlines
-from nokv.client.txn.holds import Hold
 from nokv.errors import NoKVError, NotSupported
 
 if TYPE_CHECKING:

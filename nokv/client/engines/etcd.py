@@ -15,8 +15,8 @@ from nokv.client.arguments import Write
 from nokv.client.backend import RUN_AGAIN, Commit, Pair, Scan
 from nokv.client.engines.base import EngineBackend, Entry, now_ms
 from nokv.client.engines.etcd_members import Members
+from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again
-from nokv.client.txn.holds import Hold
 from nokv.errors import Conflict, NotAllowed, NotFound, NotSupported, PreconditionFailed
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.tls import Tls, load_tls

@@ -23,9 +23,9 @@ from nokv.client.address import Address
 from nokv.client.arguments import Write
 from nokv.client.backend import RUN_AGAIN, Commit, Pair, Scan
 from nokv.client.engines.base import AnswerTooLarge, EngineBackend, Entry
+from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, unanswered
 from nokv.client.txn.finishing import Finishing
-from nokv.client.txn.holds import Hold
 from nokv.errors import Closed, Conflict, Unavailable, UsageError
 
 __all__ = ["TikvBackend"]

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 from nokv.api.derived import run_async_transaction, run_transaction
 from nokv.api.types import Isolation
 from nokv.client.backend import Backend
+from nokv.client.contention import STALL_S, KeyQueues, Signal
 from nokv.client.routing.retry import Backoff
-from nokv.client.txn.contention import STALL_S, KeyQueues, Signal
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.errors import Conflict
 

@@ -20,6 +20,7 @@ from typing import Any
 from nokv._ext.cluster.calls import UNSURE
 from nokv.client.arguments import is_small
 from nokv.client.backend import RUN_AGAIN, Commit, Scan, conflict_on
+from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.routing.attempt import Again, Doubt, Overtaking
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
@@ -27,7 +28,6 @@ from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.ranges import RangeLocks
 from nokv.client.txn.reads import Reader
-from nokv.client.txn.readset import RangeRead, ReadSet
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.client.txn.timestamps import UNREAD_MS
 from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded

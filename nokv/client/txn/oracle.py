@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
+from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS, Hold, Holds
 from nokv.client.routing.sender import Sender
 from nokv.client.transport import FOR_IDS
-from nokv.client.txn.holds import HOLD_MS, SNAPSHOT_HOLD_MS, Hold, Holds
 from nokv.client.txn.timestamps import AHEAD, Timestamps
 from nokv.errors import DeadlineExceeded, NotTrusted, Unavailable
 from nokv.keyspace import KeyRange

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from nokv.client.backend import Backend
-from nokv.client.txn.holds import Hold
+from nokv.client.hold import Hold
 from nokv.errors import NoKVError
 
 __all__ = ["ReadPoint", "fix_read_points"]

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from nokv._ext.cluster.calls import TOGETHER_KEYS_MAX
 from nokv._ext.cluster.command import pack_gets, pack_scan
 from nokv.client.backend import Pair, Scan
+from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Overtaking, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.oracle import Oracle
 from nokv.errors import AmbiguousTimestamp, Corruption
 from nokv.keyspace import AREA_END, AREA_START, in_area

@@ -16,10 +16,10 @@ from nokv.api.arguments import as_bytes
 from nokv.api.buffer import PAUSE
 from nokv.api.types import Buffer, Range, Row
 from nokv.client.backend import Backend, Pair, Scan
+from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, raw_range, resolve
-from nokv.client.txn.holds import Hold
+from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.txn.readpoint import ReadPoint
-from nokv.client.txn.readset import RangeRead, ReadSet
 from nokv.errors import Closed, UsageError
 from nokv.keyspace import RESERVED, Keyspace
 

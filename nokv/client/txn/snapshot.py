@@ -11,8 +11,8 @@ from nokv.api.typed_method import async_typed
 from nokv.api.types import Buffer
 from nokv.client.arguments import ReadFrom, from_follower
 from nokv.client.backend import Backend, Scan
+from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, resolve
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan, Pages, selected
 from nokv.errors import AmbiguousTimestamp, Closed, UsageError

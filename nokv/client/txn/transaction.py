@@ -20,12 +20,12 @@ from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import check_step_sizes, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on
+from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
-from nokv.client.txn.holds import Hold
+from nokv.client.readset import ReadSet
+from nokv.client.routing.pacing import Pacing
 from nokv.client.txn.oracle import IDS_S
-from nokv.client.txn.pacing import Pacing
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
-from nokv.client.txn.readset import ReadSet
 from nokv.client.txn.scans import AsyncClusterScan, Pages, selected
 from nokv.errors import Closed, Conflict, Indeterminate, NotFound, NotSupported, Overloaded, UsageError
 from nokv.keyspace import PLAIN_NAME, KeyRange, Keyspace

@@ -9,10 +9,10 @@ from nokv._ext.base.batch import expiry_after
 from nokv._ext.cluster.command import pack_scan
 from nokv.api.arguments import VERSION_MAX, wrong_version
 from nokv.client.arguments import check_step_sizes
+from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Doubt, Overtaking, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
 from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed

@@ -33,7 +33,7 @@ from nokv.redis.storage import layout, sizes
 from nokv.redis.storage.layout import PRIORITY, Pair, u64
 
 if TYPE_CHECKING:
-    from nokv.client.base import AsyncClient
+    from nokv.client.aio import AsyncClient
     from nokv.client.txn.transaction import AsyncClusterTransaction
 
 _T = TypeVar("_T")

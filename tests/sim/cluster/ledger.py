@@ -27,9 +27,9 @@ from typing import Any
 
 from nokv._ext.cluster.mvcc import decode_write, split_versioned_key, versioned_key
 from nokv.client import AsyncClusterClient
+from nokv.client.readset import RangeRead
 from nokv.client.routing.attempt import Again, unanswered
 from nokv.client.txn import commit
-from nokv.client.txn.readset import RangeRead
 from nokv.errors import Conflict, Indeterminate, NoKVError, PreconditionFailed
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, steps
 from nokv.raftstore.garbage import GarbageCollector

@@ -12,7 +12,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
-from nokv.client.cluster import ClusterBackend
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.txn import versions as versions_module
 from nokv.client.txn.commit import Committer
 from nokv.client.txn.timestamps import UNREAD_MS

@@ -20,7 +20,7 @@ from itertools import groupby, pairwise
 from unittest.mock import patch
 
 import nokv
-from nokv.client.cluster import ClusterBackend
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.txn.feed import RENEW_S, ChangeFeed
 from nokv.client.txn.ordering import ChangeOrder
 from nokv.coordinator import safepoint

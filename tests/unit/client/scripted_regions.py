@@ -5,10 +5,10 @@ from collections import Counter, defaultdict
 from itertools import pairwise
 
 from nokv._ext.cluster.calls import UNSURE
+from nokv.client.hold import Hold
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.steps import Steps
 from nokv.errors import Indeterminate
 from nokv.mvcc.requests import CommitLocks, RollBack, decode_step, encode_answer

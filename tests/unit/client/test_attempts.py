@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from nokv.client.backend import conflict_on
+from nokv.client.contention import STALL_S, KeyQueues
 from nokv.client.txn import attempts
 from nokv.client.txn.attempts import Attempts
-from nokv.client.txn.contention import STALL_S, KeyQueues
 from nokv.errors import Conflict
 from tests.unit.client.test_txn_parts import virtual
 from tests.unit.client.test_txn_requests import Backend

@@ -9,8 +9,8 @@ import pytest
 from nokv._ext.cluster.calls import ALONE, CallKind
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.client.backend import Commit
+from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Doubt
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.steps import BEAR_S, CONTENDED_S
 from nokv.errors import Conflict, KeyLocked, ReadOnly, Unavailable
 from nokv.mvcc.locks import decode_lock, encode_pending

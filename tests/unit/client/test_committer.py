@@ -4,11 +4,11 @@ import asyncio
 from types import SimpleNamespace
 
 from nokv.client.backend import Commit
+from nokv.client.hold import Hold
+from nokv.client.readset import ReadSet
 from nokv.client.txn.commit import TTL_MS, Committer
 from nokv.client.txn.finishing import Finishing
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.ranges import RangeLocks
-from nokv.client.txn.readset import ReadSet
 from nokv.errors import Closed, Conflict, Corruption, Indeterminate, KeyLocked, ReadOnly
 from nokv.mvcc.locks import KIND_PUT, Lock, encode_lock
 from nokv.mvcc.requests import (

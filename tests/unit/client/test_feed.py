@@ -9,6 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from nokv.api.changes import Change
+from nokv.client.hold import Hold
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.feed import (
     FIRST_TIMESTAMP,
@@ -20,7 +21,6 @@ from nokv.client.txn.feed import (
     ChangeFeed,
     FutureSequence,
 )
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.ordering import CHANGE_BYTES
 from nokv.errors import Closed, Corruption, DeadlineExceeded, FellBehind, Forked, NotFound, NotTrusted, Unavailable
 from nokv.keyspace import PLAIN, Catalog

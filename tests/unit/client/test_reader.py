@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from nokv._ext.cluster.command import PackedPairs, pack_results, unpack_reads
 from nokv.client.backend import Scan
-from nokv.client.txn.holds import Hold
+from nokv.client.hold import Hold
 from nokv.client.txn.reads import Reader, Tail
 from nokv.errors import Corruption, KeyLocked
 from nokv.keyspace import AREA_END, Keyspace, in_area

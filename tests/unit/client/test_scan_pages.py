@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from nokv.client.backend import Scan
+from nokv.client.hold import Hold
+from nokv.client.readset import ReadSet
 from nokv.client.routing.deadlines import Deadlines
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.readpoint import ReadPoint
-from nokv.client.txn.readset import ReadSet
 from nokv.client.txn.scans import FIRST_ROWS, FIRST_ROWS_MIN, ITERATOR_STEP_FIRST, STEP_MAX, AsyncClusterScan, Pages
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.errors import Closed, Forked, Unavailable, UsageError

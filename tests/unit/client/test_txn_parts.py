@@ -8,14 +8,14 @@ import pytest
 
 import nokv
 from nokv._ext.cluster.command import WRITE_KEY_MAX
+from nokv.client.contention import STALL_S, KeyQueues
+from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold, Holds
+from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn import timestamps
-from nokv.client.txn.contention import STALL_S, KeyQueues
 from nokv.client.txn.finishing import Finishing
-from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold, Holds
 from nokv.client.txn.locks import scan_locks
 from nokv.client.txn.oracle import IDS_MAX, IDS_MIN, IDS_S, Oracle
-from nokv.client.txn.readset import RangeRead, ReadSet
 from nokv.client.txn.steps import LOCKS_MET_MAX, PASSING_MAX, UNLOCKING_MAX
 from nokv.client.txn.timestamps import AHEAD, Timestamps
 from nokv.client.txn.transaction import AsyncClusterTransaction

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nokv.client.backend import conflict_on
-from nokv.client.txn.holds import Hold
+from nokv.client.hold import Hold
 from nokv.client.txn.oracle import IDS_S
 from nokv.client.txn.transaction import REREAD_BYTES_MAX, REREAD_KEYS_MAX, RESTARTS_MAX, AsyncClusterTransaction
 from nokv.errors import Conflict, NotFound, Unavailable

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from nokv.client.txn.holds import HOLD_MS, SNAPSHOT_HOLD_MS
+from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS
 from nokv.coordinator import holders
 from nokv.coordinator.holders import Holders
 from nokv.coordinator.safepoint import BUCKET_BITS, SafePoint

@@ -18,6 +18,7 @@ from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
 from nokv.client.backend import Backend, Pair
 from nokv.client.bulk import BulkLoad, update_pairs
+from nokv.client.hold import Hold
 from nokv.client.keyspaces import (
     BatchFamily,
     batch_family,
@@ -28,7 +29,6 @@ from nokv.client.keyspaces import (
     unwrap_conflict,
 )
 from nokv.client.txn.attempts import Attempts
-from nokv.client.txn.holds import Hold
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.errors import Conflict, UsageError

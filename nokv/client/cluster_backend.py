@@ -18,13 +18,13 @@ from nokv.api.types import Ttl
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
+from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.routing.waves import Waves
 from nokv.client.transport import Coordinators, StorePool
 from nokv.client.txn.finishing import Finishing
-from nokv.client.txn.holds import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.reads import Reader, Tail
 from nokv.client.txn.timestamps import FOR_LONG
@@ -249,7 +249,7 @@ class ClusterBackend(Backend):
             sender.seen_ts = await self._committer(commit, locks).commit(deadline, first)
 
     def pace_transactions(self) -> None:
-        from nokv.client.txn.pacing import Pacing
+        from nokv.client.routing.pacing import Pacing
 
         if self.pacing is None and not self.deadlines.loop_thread:  # The threads of a blocking client pace themselves.
             self.pacing = next((Pacing(address) for address, write in self.sender.throttles if write), None)
