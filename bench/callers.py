@@ -33,8 +33,8 @@ from nokv.admin.blocking import CoordinatorAdmin
 from nokv.cli.commands.data.bench_cluster import stage_table
 from nokv.cli.commands.data.stages import StageTime, StoreClocks, run_measured
 from nokv.client import AsyncClusterClient
+from nokv.client.blocking import ClusterClient
 from nokv.client.load import ClientTimer, ClusterLoad
-from nokv.client.sync import ClusterClient
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.rpc.tls import load_tls

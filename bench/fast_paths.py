@@ -20,8 +20,8 @@ import nokv
 from bench.delay import KEYS, increment, median_s, two_regions
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.loop_thread import LoopThread
+from nokv.client.routing.coordinators import FOR_WATCH
 from nokv.client.routing.waves import NOT_SENT
-from nokv.client.transport import FOR_WATCH
 from nokv.client.txn.commit import Committer
 
 SUSPENDED_MS = 60_000

@@ -1,8 +1,18 @@
 """The clients of a NoKV cluster, of etcd and of TiKV, for asyncio and for blocking callers.
 
-`base.py` has the API and `sync.py` its blocking form. Both work on a `Backend`: `cluster.py` for NoKV, which is built
-from `routing/` and `txn/`, or one in `engines/`. The client caches routes but never relies on them, because every
-request carries the region's epoch and the store checks it. Importing this package loads neither grpc nor asyncio.
+Read `aio.py` first, which has the API, and then `backend.py`, which is the interface between that API and a kind of
+server. From the top down:
+
+    blocking.py         the API for blocking callers, on loop_thread.py; direct.py lets their threads send small calls
+    aio.py              the API for asyncio; bulk.py has its large loads, and watch.py its watchers
+    cluster_backend.py  the backend of a NoKV cluster; engines/ has those of etcd and TiKV
+    txn/                snapshots, scans, transactions and their commit protocols
+    backend.py          the interface of all backends
+    routing/            finds the leader of a key's region, retries until a deadline, and spares a store that is behind
+    transport.py        the streams to the stores
+
+The client caches routes but never relies on them, because every request carries the region's epoch and the store
+checks it. Importing this package loads neither grpc nor asyncio.
 """
 
 from __future__ import annotations
@@ -14,9 +24,9 @@ from nokv.client.address import Address, AddressLike, locate
 from nokv.client.opening import connect_async
 
 if TYPE_CHECKING:
+    from nokv.client.aio import AsyncClusterClient
     from nokv.client.arguments import ReadFrom, Versions
-    from nokv.client.client import AsyncClusterClient
-    from nokv.client.sync import ClusterClient
+    from nokv.client.blocking import ClusterClient
 
 __all__ = ["AsyncClusterClient", "ClusterClient", "connect", "connect_async"]
 
@@ -49,7 +59,7 @@ def connect(
 
         return cast("ClusterClient", open_db(address, shared=shared))
     try:
-        from nokv.client.sync import ClusterClient
+        from nokv.client.blocking import ClusterClient
     except ModuleNotFoundError as error:
         from nokv.errors import UsageError
 
@@ -60,11 +70,11 @@ def connect(
 
 def __getattr__(name: str) -> Any:
     if name == "AsyncClusterClient":
-        from nokv.client.client import AsyncClusterClient
+        from nokv.client.aio import AsyncClusterClient
 
         return AsyncClusterClient
     if name == "ClusterClient":
-        from nokv.client.sync import ClusterClient
+        from nokv.client.blocking import ClusterClient
 
         return ClusterClient
     raise AttributeError(f"module 'nokv.client' has no attribute {name!r}")

@@ -1,11 +1,13 @@
-"""`AsyncClient` is the asyncio API of a NoKV cluster, of etcd and of TiKV. It belongs to one event loop.
+"""The asyncio client of a NoKV cluster, of etcd and of TiKV. It belongs to one event loop.
 
 It checks arguments and turns the keys of families into raw keys. A `Backend` does the rest.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import os
+import random
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
@@ -18,6 +20,7 @@ from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
 from nokv.client.backend import Backend, Pair
 from nokv.client.bulk import BulkLoad, update_pairs
+from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import (
     BatchFamily,
@@ -28,17 +31,19 @@ from nokv.client.keyspaces import (
     resolve,
     unwrap_conflict,
 )
+from nokv.client.routing.routes import Route
 from nokv.client.txn.attempts import Attempts
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.errors import Conflict, UsageError
 from nokv.keyspace import PLAIN_NAME, Keyspace, check_family_name
+from nokv.rpc.tls import Tls
 
 if TYPE_CHECKING:
     from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
     from nokv.client.watch import AsyncClusterWatcher
 
-__all__ = ["AsyncClient", "AsyncClusterFamily", "AsyncWrites"]
+__all__ = ["AsyncClient", "AsyncClusterClient", "AsyncClusterFamily", "AsyncWrites"]
 
 ATTEMPTS_MAX = 1000
 KIND_DELETE, KIND_PUT, KIND_EXPIRING_PUT, KIND_RANGE_DELETE = range(4)  # docs/internals/formats/wal.md
@@ -488,3 +493,39 @@ class AsyncClient(AsyncWrites, AbsentMethods):
 
     async def __aexit__(self, *_error: object) -> None:
         await self.close()
+
+
+class AsyncClusterClient(AsyncClient):
+    """A client of a NoKV cluster, with the methods of a directory as coroutines. It belongs to one event loop.
+
+    `coordinators` is one "host:port" or several. `timeout_s` bounds each call as a whole. `tls_dir` is a directory with
+    ca.crt, tls.crt and tls.key. With `read="follower"`, followers answer reads by default. With
+    `versions="unique"`, the versions of keys never come back, as in a directory.
+
+    A call raises NotTrusted at once if the TLS handshake fails with every coordinator. If it fails with a store, the
+    call is retried, and the error at the deadline gives the reason."""
+
+    backend: ClusterBackend
+
+    def __init__(
+        self,
+        coordinators: str | Sequence[str],
+        *,
+        timeout_s: float = 5.0,
+        tls_dir: str | os.PathLike[str] | Tls | None = None,
+        read: ReadFrom = "leader",
+        versions: Versions = "counted",
+        randrange: Callable[[int], int] = random.randrange,
+    ) -> None:
+        backend = ClusterBackend(coordinators, timeout_s=timeout_s, tls_dir=tls_dir, randrange=randrange)
+        super().__init__(backend, read, versions)
+        self.tls, self.cluster = backend.tls, backend.cluster
+
+    @property
+    def seen_ts(self) -> int:
+        """The newest timestamp that this client has read or committed at."""
+        return self.backend.sender.seen_ts
+
+    async def known_route(self, key: bytes) -> Route | None:
+        """Return the cached route of `key` without calling a coordinator."""
+        return self.backend.sender.cache.find(key)

@@ -19,15 +19,15 @@ from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_
 from nokv.client.backend import Backend, Commit, Pair, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
 from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
+from nokv.client.routing.coordinators import Coordinators
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.routing.waves import Waves
-from nokv.client.transport import Coordinators, StorePool
+from nokv.client.transport import StorePool
 from nokv.client.txn.finishing import Finishing
-from nokv.client.txn.oracle import Oracle
+from nokv.client.txn.oracle import FOR_LONG, Oracle
 from nokv.client.txn.reads import Reader, Tail
-from nokv.client.txn.timestamps import FOR_LONG
 from nokv.errors import Closed, Conflict, DeadlineExceeded, KeyLocked, NotSupported
 from nokv.keyspace import (
     PLAIN,

@@ -18,6 +18,7 @@ __all__ = ["LAZY_MODULES", "notice_fork", "register"]
 LAZY_MODULES = (
     "encodings.idna",
     "nokv.api.async_typed",
+    "nokv.client.sync",
     "nokv.client.txn.commit",
     "nokv.client.txn.listings",
     "nokv.client.txn.ranges",

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.command import check_writes, unpack_reads
-from nokv.client.client import AsyncClusterClient
+from nokv.client.aio import AsyncClusterClient
 from nokv.env.stopwatch import Instant, Passed, now
 
 if TYPE_CHECKING:

@@ -33,12 +33,10 @@ def connect_async(
 
         return cast("AsyncClient", open_now(address, shared=shared))
     tls_dir = address.tls_dir if tls_dir is None else tls_dir
+    from nokv.client.aio import AsyncClient, AsyncClusterClient
+
     if address.scheme == "nokv":
-        from nokv.client.client import AsyncClusterClient
-
         return AsyncClusterClient(address.hosts, timeout_s=timeout_s, tls_dir=tls_dir, read=read, versions=versions)
-    from nokv.client.aio import AsyncClient
-
     if address.scheme == "tikv":
         from nokv.client.engines.tikv import TikvBackend
 

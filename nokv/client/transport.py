@@ -1,4 +1,4 @@
-"""The streams to stores and the calls to coordinators. They are the client's only contact with gRPC.
+"""The streams on which a client sends its requests to the stores.
 
 Requests that are submitted in one event-loop iteration are sent in one message, and the next message fills while one is
 being written. A large request is sent in pieces, between which other requests can pass. A read times out when its
@@ -10,12 +10,10 @@ on demand. Everything runs on one event loop.
 from __future__ import annotations
 
 import asyncio
-import copy
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
@@ -24,31 +22,16 @@ from grpc_health.v1 import health_pb2
 
 from nokv._ext.cluster.calls import timeout_ms
 from nokv._ext.cluster.protowire import RegionCommands, RegionReply, decode_response, encode_request
-from nokv.client.routing.routes import Route
-from nokv.client.routing.timestamp_stream import TimestampStream
-from nokv.errors import Busy, DeadlineExceeded, NoKVError, NotTrusted, Unavailable, WrongCluster
-from nokv.pb import coordinator_pb2
-from nokv.rpc.client import ClusterDialer, error_from_rpc, trailers
+from nokv.errors import Busy, NoKVError
+from nokv.rpc.client import ClusterDialer, error_from_rpc
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2.status import Connectivity, RpcError, StatusCode
 from nokv.rpc.methods import method
-from nokv.rpc.regions import peer_from_pb, region_from_pb
 from nokv.rpc.threads import in_own_thread
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import Channels, Dialer, short_details
 
-__all__ = [
-    "FOR_IDS",
-    "FOR_WATCH",
-    "Coordinators",
-    "Overdue",
-    "Reply",
-    "Silent",
-    "StorePool",
-    "StoreStream",
-    "StreamBroken",
-    "StreamTracer",
-]
+__all__ = ["Overdue", "Reply", "Silent", "StorePool", "StoreStream", "StreamBroken", "StreamTracer"]
 
 IN_FLIGHT_MAX = 16_384  # requests per stream; beyond it `submit` raises Busy and the caller backs off
 MESSAGE_BYTES = 4 << 20  # no further request is added to a message of this size
@@ -59,13 +42,10 @@ DIRECT_BYTES = 64 << 10
 BATCH_PATH = "/nokv.v1.Kv/Batch"
 LAST_READ = "nokv-last-read"
 CONNECT_TIMEOUT_S = 1.0
-HEDGE_S = 0.25  # after this much silence of a coordinator, the others are asked too
 TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure
 QUEUED_S = 0.01  # after this time in the queue, the timeout that a request tells the store is corrected
 HANGS_S = 0.5  # a store that has answered nothing for this long may have lost its regions to others
 IDLE_S = 20.0  # after this much silence a connection may have been dropped without notice
-
-_FOR_READS, FOR_IDS, FOR_WATCH = coordinator_pb2.TSO_READS, coordinator_pb2.TSO_IDS, coordinator_pb2.TSO_WATCH
 
 Reply = tuple[RegionReply, bytes]
 """A reply, and its results joined from all pieces."""
@@ -509,186 +489,3 @@ class StorePool:
     async def close(self) -> None:
         await asyncio.gather(*(stream.close() for stream in list(self._streams.values())))
         await self._channels.close()
-
-
-class Coordinators:
-    """Calls the coordinators, beginning with the one that answered last.
-
-    A silent coordinator may be frozen, or only far away. So its call stays open while the others are asked, and the
-    first answer counts. Every call is safe to repeat.
-    """
-
-    def __init__(self, addresses: list[str], tls: Tls | None, cluster: ClusterId) -> None:
-        assert addresses
-        self._addresses = list(addresses)
-        self._cluster = cluster
-        self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
-        self._streams: dict[str, TimestampStream] = {}
-        self.watchers_resume = True
-        """If False, the position of a watcher that has ended is not held for the cluster's retention."""
-
-    def include(self, addresses: Sequence[str]) -> None:
-        """Also call the coordinators at these addresses."""
-        self._addresses += [address for address in addresses if address not in self._addresses]
-
-    async def route(self, key: bytes, timeout_s: float) -> Route | None:
-        """Return the route of the key, or None if no region covers it yet."""
-        request = coordinator_pb2.GetRegionByKeyRequest(key=key)
-        answer = await self._call("GetRegionByKey", request, timeout_s)
-        return _route(answer.route) if answer is not None and answer.HasField("route") else None
-
-    async def routes(self, start: bytes, end: bytes, timeout_s: float) -> list[Route]:
-        """Return the routes that overlap [start, end), in key order. A long list may be cut short."""
-        request = coordinator_pb2.ScanRegionsRequest(start_key=start, end_key=end)
-        answer = await self._call("ScanRegions", request, timeout_s)
-        return [_route(route) for route in answer.routes] if answer is not None else []
-
-    async def timestamps(
-        self, count: int, timeout_s: float, hold_ms: int = 0, purpose: coordinator_pb2.TsoPurpose = _FOR_READS
-    ) -> int:
-        """Allocate `count` consecutive timestamps, and return the first.
-
-        The versions that are visible at it are kept for `hold_ms`, or for ten minutes if that is 0.
-        """
-        request = coordinator_pb2.TsoRequest(count=count, hold_ms=hold_ms, purpose=purpose)
-        return await self._first_timestamp(request, timeout_s)
-
-    async def renew(self, timestamp: int, hold_ms: int, timeout_s: float) -> bool:
-        """Keep the versions at `timestamp` and later for another `hold_ms`. Return False if it is too old for that."""
-        request = coordinator_pb2.TsoRequest(count=1, hold_ms=hold_ms, held=timestamp)
-        return await self._first_timestamp(request, timeout_s) == timestamp
-
-    async def hold_for_watcher(
-        self, ranges: Sequence[tuple[bytes, bytes]], hold_ms: int, timeout_s: float, *, count: int = 1, held: int = 0
-    ) -> int:
-        """Keep the changes of these ranges after `held`, or after the first of `count` new timestamps. Return that."""
-        request = coordinator_pb2.TsoRequest(count=count, hold_ms=hold_ms, held=held, purpose=FOR_WATCH)
-        request.never_resumes = not self.watchers_resume
-        request.watched.SetInParent()
-        for low, high in ranges:
-            request.watched.ranges.add(start_key=low, end_key=high)
-        return await self._first_timestamp(request, timeout_s)
-
-    async def _first_timestamp(self, request: coordinator_pb2.TsoRequest, timeout_s: float) -> int:
-        answer = await self._call("GetTimestamp", request, timeout_s)
-        if answer is None:
-            raise Unavailable("no coordinator gives out timestamps")
-        return int(answer.first)
-
-    async def close(self) -> None:
-        await self._channels.close()
-        while self._streams:
-            await self._streams.popitem()[1].close()
-
-    async def _call(self, name: str, request: Any, timeout_s: float) -> Any:
-        """Return the first answer of any coordinator, or None if that answer is NOT_FOUND.
-
-        Each one is asked once. While a call is open, those that have refused are asked again, because a standby may
-        have taken over. After the first one, a standby is asked to relay a request for timestamps, because only this
-        client may be unable to reach the lease holder.
-        """
-        loop = asyncio.get_running_loop()
-        deadline, hedge_s = loop.time() + timeout_s, min(HEDGE_S, timeout_s / (2 * len(self._addresses)))
-        refusals: dict[str, _Refusal] = {}
-        calls: dict[asyncio.Future[Any], str] = {}
-        todo = list(self._addresses)
-        try:
-            while calls or (todo and loop.time() < deadline):
-                ended = []
-                if todo and (left_s := deadline - loop.time()) > 0:
-                    address = todo.pop(0)
-                    if (calls or refusals) and name == "GetTimestamp":
-                        request = copy.copy(request)
-                        request.relay = True
-                    if len(self._addresses) == 1 and not refusals:  # a single coordinator needs no task
-                        ended.append((address, await self._ask(address, name, request, left_s)))
-                    else:
-                        calls[loop.create_task(self._ask(address, name, request, left_s))] = address
-                if calls:
-                    done, _ = await asyncio.wait(calls, timeout=hedge_s, return_when=asyncio.FIRST_COMPLETED)
-                    ended = [(calls.pop(call), call.result()) for call in list(calls) if call in done]
-                    if not (ended or todo):
-                        todo = [address for address in refusals if address not in calls.values()]
-                for address, answer in ended:
-                    if not isinstance(answer, _Refusal):
-                        if self._addresses[0] != address and not getattr(answer, "relayed", False):
-                            self._addresses = [address, *(other for other in self._addresses if other != address)]
-                        return answer
-                    refusals[address] = answer
-                    if answer.leader in self._addresses:
-                        self._addresses = sorted(self._addresses, key=answer.leader.__ne__)
-                    if answer.leader and answer.leader not in (*refusals, *calls.values()):
-                        todo = [answer.leader, *(other for other in todo if other != answer.leader)]
-        finally:
-            for call in calls:
-                if not call.cancel() and not call.cancelled():
-                    call.exception()  # mark it as retrieved
-        if not refusals:
-            raise DeadlineExceeded(f"no coordinator answered within {timeout_s:.3g} s: {', '.join(self._addresses)}")
-        untrusted = [refusal.untrusted for refusal in refusals.values() if refusal.untrusted is not None]
-        if len(untrusted) == len(refusals):
-            raise untrusted[0]
-        reasons = "; ".join(refusal.reason for refusal in refusals.values())
-        raise Unavailable(reasons, hint="is a coordinator running at this address?")
-
-    async def _ask(self, address: str, name: str, request: Any, timeout_s: float) -> Any:
-        """Call one coordinator. Return its answer, None for NOT_FOUND, or a `_Refusal`."""
-        try:
-            if name == "GetTimestamp" and request.purpose == _FOR_READS and not (request.held or request.relay):
-                return await self._new_timestamps(address, request, timeout_s)
-            call = method(self._channels.get(address), coordinator_pb2.DESCRIPTOR, "Coordinator", name)
-            answer = await call(request, timeout=timeout_s)
-        except RpcError as error:
-            if error.code() is StatusCode.NOT_FOUND:
-                return None
-            if (found := await self._channels.refusal(address, error)) is not None:
-                return _Refusal(str(found), untrusted=found)
-            said = short_details(error.details() or "")
-            if error.code() is StatusCode.PERMISSION_DENIED:
-                raise error_from_rpc(error, address) from None
-            if isinstance(error_from_rpc(error), WrongCluster):
-                return _of_another_cluster(f"{address}: {said}")
-            reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {said}"
-            return _Refusal(reason, leader=trailers(error).get("nokv-leader", ""))
-        try:
-            self._cluster.learn(answer.view.cluster_id if hasattr(answer, "view") else "")
-        except WrongCluster as other:
-            return _of_another_cluster(f"{address}: {other}")
-        return answer
-
-    async def _new_timestamps(self, address: str, request: coordinator_pb2.TsoRequest, timeout_s: float) -> Any:
-        """Ask on the coordinator's stream if it has answered lately, and otherwise with a call. Raises RpcError."""
-        loop, channel = asyncio.get_running_loop(), self._channels.get(address)
-        deadline = loop.time() + timeout_s
-        stream = self._streams.get(address)
-        if stream is not None and (answer := await stream.ask(request, timeout_s)) is not None:
-            return answer
-        call = method(channel, coordinator_pb2.DESCRIPTOR, "Coordinator", "GetTimestamp")
-        answer = await call(request, timeout=deadline - loop.time())
-        if (stream := self._streams.get(address)) is not None:
-            if stream.is_usable:
-                return answer
-            stream.end()
-        self._streams[address] = TimestampStream(channel)
-        return answer
-
-
-@dataclass(frozen=True, slots=True)
-class _Refusal:
-    """The reason why a coordinator gave no answer. `leader` is the address of the lease holder, if it named one."""
-
-    reason: str
-    leader: str = ""
-    untrusted: NotTrusted | WrongCluster | None = None
-
-
-def _of_another_cluster(reason: str) -> _Refusal:
-    return _Refusal(reason, untrusted=WrongCluster(reason, hint="check the coordinators' addresses"))
-
-
-def _route(message: coordinator_pb2.Route) -> Route:
-    return Route(
-        region_from_pb(message.region),
-        peer_from_pb(message.leader) if message.HasField("leader") and message.leader.peer_id else None,
-        {store.store_id: store.address for store in message.stores},
-    )

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
-from nokv.client.client import AsyncClusterClient
+from nokv.client.aio import AsyncClusterClient
 from nokv.dashboard.responses import Process, Responses, Route
 from nokv.errors import DeadlineExceeded, NoKVError, Unavailable
 from nokv.keyspace import PREFIX_BYTES, in_area

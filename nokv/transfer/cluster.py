@@ -7,14 +7,14 @@ import copy
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
+from nokv.client.aio import AsyncClusterClient
 from nokv.client.arguments import check_sizes, check_step_sizes, key_range
 from nokv.client.backend import Commit, Scan
-from nokv.client.client import AsyncClusterClient
 from nokv.client.engines.base import EngineBackend
 from nokv.client.hold import Hold
 from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
-from nokv.client.txn.timestamps import FOR_LONG
+from nokv.client.txn.oracle import FOR_LONG
 from nokv.errors import Conflict, NoKVError
 from nokv.keyspace import PLAIN_NAME, Catalog, own_ranges
 from nokv.transfer.bulk import BulkRows, Pair, is_full

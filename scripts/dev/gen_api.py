@@ -369,7 +369,7 @@ FORMS = [
         _of("txn.transaction:AsyncClusterTransaction"),
         "count pop popitem setdefault",
     ),
-    Form("nokv/client/sync.py", "ClusterClient", "Store", _of("aio:AsyncClient")),
+    Form("nokv/client/blocking.py", "ClusterClient", "Store", _of("aio:AsyncClient")),
 ]
 
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 
 from nokv._ext.cluster.routing import Partition
 from nokv.client.arguments import Write
+from nokv.client.routing.coordinators import Coordinators
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.retry import Backoff
 from nokv.client.routing.routes import Route, RouteCache
-from nokv.client.transport import Coordinators
 from nokv.errors import Corruption, DeadlineExceeded, NotTrusted, Unavailable
 
 __all__ = ["Locator"]

@@ -16,6 +16,7 @@ from nokv._ext.cluster.command import pack_writes
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv.client.arguments import Write
 from nokv.client.routing.attempt import Again, Round, error_of, results_of, unanswered
+from nokv.client.routing.coordinators import Coordinators
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.followers import FollowerReads, Replica
 from nokv.client.routing.locator import Locator
@@ -23,7 +24,7 @@ from nokv.client.routing.retry import Action, judge
 from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.routing.succession import READ_DOUBT_S, WRITE_DOUBT_S, Succession
 from nokv.client.routing.throttle import BEHIND_MS, STALLED_S, Throttle, is_exempt, overloaded
-from nokv.client.transport import Coordinators, Overdue, Reply, Silent, StorePool, StreamBroken
+from nokv.client.transport import Overdue, Reply, Silent, StorePool, StreamBroken
 from nokv.errors import AmbiguousTimestamp, Busy, Corruption, DeadlineExceeded, Indeterminate, KeyLocked, Unavailable
 from nokv.pb import kv_pb2
 from nokv.rpc.regions import peer_from_pb, region_from_pb

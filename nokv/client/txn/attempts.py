@@ -29,7 +29,7 @@ class Attempts:
     result of its function then does not count, whatever that has done with the Conflict, and all further attempts
     read a snapshot. So does the last attempt, which leaves none that could make up for it.
 
-    After a conflict the call queues for the key (contention.py). It pauses instead if it is the first in the queue."""
+    After a conflict the call queues for the key (client/contention.py). The first in the queue pauses instead."""
 
     _last: AsyncClusterTransaction | None = None
     _backoff: Backoff | None = None

@@ -25,11 +25,10 @@ from nokv.client.routing.attempt import Again, Doubt, Overtaking
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.finishing import Finishing
-from nokv.client.txn.oracle import Oracle
+from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.client.txn.ranges import RangeLocks
 from nokv.client.txn.reads import Reader
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
-from nokv.client.txn.timestamps import UNREAD_MS
 from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
 from nokv.mvcc.requests import (
     CommitAtOnce,

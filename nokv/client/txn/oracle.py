@@ -1,19 +1,33 @@
-"""The client's side of the timestamp oracle."""
+"""The client's side of the timestamp oracle: it gets new timestamps from the coordinator, and renews the holds on them.
+
+A read at a new timestamp must see every write that had returned before. Leaders date writes from the newest timestamp
+that they have heard, so a write's timestamp may be slightly above it. A request therefore takes `AHEAD` more timestamps
+than it needs, and uses the last ones (docs/internals/execution.md).
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import copy
+import weakref
 from collections.abc import Awaitable, Callable, Iterator
 
-from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS, Hold, Holds
+from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS, Hold
+from nokv.client.routing.coordinators import FOR_IDS, Coordinators
 from nokv.client.routing.sender import Sender
-from nokv.client.transport import FOR_IDS
-from nokv.client.txn.timestamps import AHEAD, Timestamps
-from nokv.errors import DeadlineExceeded, NotTrusted, Unavailable
+from nokv.errors import DeadlineExceeded, NoKVError, NotTrusted, Unavailable
 from nokv.keyspace import KeyRange
 
-__all__ = ["IDS_S", "Oracle"]
+__all__ = ["AHEAD", "FOR_LONG", "IDS_S", "UNREAD_MS", "Oracle"]
 
+AHEAD = 1024
+"""More than the writes that one region can acknowledge within a millisecond of the coordinator's clock."""
+TOGETHER_MAX = 4096
+FOR_LONG = 0
+"""A value of `hold_ms` that means ten minutes, for a timestamp that the program may store and read at later."""
+UNREAD_MS = 1
+"""The value of `hold_ms` for a timestamp that is never read at, so that it does not delay garbage collection."""
 IDS_S = 2.0
 """How long the timestamps of one range serve as ids. It bounds the versions that a store searches for a commit."""
 IDS_MIN, IDS_MAX = 256, 32_768
@@ -109,3 +123,104 @@ class Oracle:
     async def close(self) -> None:
         await self._holds.close()
         await self._timestamps.close()
+
+
+class Timestamps:
+    """Batches the timestamp requests of one client. Callers in the same event-loop iteration share one request."""
+
+    def __init__(self, control: Coordinators) -> None:
+        self._control = control
+        self._open: dict[int, list[tuple[asyncio.Future[int], float]]] = {}  # the waiting callers, by `hold_ms`
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def take(self, timeout_s: float, hold_ms: int) -> int:
+        """Return a new timestamp. The versions that are visible at it are kept for `hold_ms`."""
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        while True:
+            try:
+                return await self._join(deadline, hold_ms)
+            except DeadlineExceeded:
+                if asyncio.get_running_loop().time() >= deadline:
+                    raise
+                # The shared request ran into another caller's earlier deadline, so try again.
+
+    async def _join(self, deadline: float, hold_ms: int) -> int:
+        loop = asyncio.get_running_loop()
+        waiting = self._open.get(hold_ms)
+        if waiting is None or len(waiting) >= TOGETHER_MAX:
+            waiting = self._open[hold_ms] = []
+            loop.call_soon(self._send, hold_ms, waiting)
+        future: asyncio.Future[int] = loop.create_future()
+        waiting.append((future, deadline))
+        return await future
+
+    def _send(self, hold_ms: int, waiting: list[tuple[asyncio.Future[int], float]]) -> None:
+        if self._open.get(hold_ms) is waiting:
+            del self._open[hold_ms]
+        task = asyncio.get_running_loop().create_task(self._ask(hold_ms, waiting))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _ask(self, hold_ms: int, waiting: list[tuple[asyncio.Future[int], float]]) -> None:
+        timeout_s = min(deadline for _, deadline in waiting) - asyncio.get_running_loop().time()
+        try:
+            first = await self._control.timestamps(len(waiting) + AHEAD, timeout_s, hold_ms)
+        except NoKVError as error:
+            for future, _ in waiting:
+                if not future.done():
+                    future.set_exception(copy.copy(error))  # each caller adds a traceback
+            return
+        except BaseException as error:  # the client is closing, or this is a bug; no caller may wait forever
+            for future, _ in waiting:
+                future.cancel()
+            if not isinstance(error, asyncio.CancelledError):
+                raise
+            return
+        for number, (future, _) in enumerate(waiting):
+            if not future.done():
+                future.set_result(first + AHEAD + number)
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+class Holds:
+    """Renews the holds of one client for as long as they are referenced and not released."""
+
+    def __init__(self, control: Coordinators) -> None:
+        self._control = control
+        self._holds: weakref.WeakSet[Hold] = weakref.WeakSet()
+        self._renewing: asyncio.Task[None] | None = None
+
+    def keep(self, hold: Hold) -> None:
+        hold.released = False
+        self._holds.add(hold)
+        if self._renewing is None or self._renewing.done():
+            self._renewing = asyncio.get_running_loop().create_task(self._renew())
+
+    async def _renew(self) -> None:
+        pause_s = HOLD_MS / 3000
+        while True:
+            await asyncio.sleep(pause_s)
+            timestamps = {(hold.timestamp, hold.renew_ms) for hold in self._holds if not hold.released}
+            if not timestamps:
+                return
+            renewed_ms: set[int] = set()
+            refused: set[int] = set()
+            for timestamp, renew_ms in sorted(timestamps):
+                if renew_ms in renewed_ms:
+                    continue  # The hold on an older timestamp keeps these versions too, and for as long.
+                with contextlib.suppress(NoKVError):  # try again later; at worst a store reports it as too old
+                    if await self._control.renew(timestamp, renew_ms, pause_s):
+                        renewed_ms.add(renew_ms)
+                    else:
+                        refused.add(timestamp)
+            # The next lease holder would not know that these have ended or were released, and would accept them.
+            self._holds -= [hold for hold in self._holds if hold.timestamp in refused]
+
+    async def close(self) -> None:
+        if self._renewing is not None:
+            self._renewing.cancel()
+            await asyncio.gather(self._renewing, return_exceptions=True)

@@ -21,8 +21,7 @@ from nokv.client.routing.attempt import Again, Doubt, unanswered
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.routing.waves import Waves
-from nokv.client.txn.oracle import Oracle
-from nokv.client.txn.timestamps import UNREAD_MS
+from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.errors import Corruption, Indeterminate, KeyLocked, ReadOnly, RetryError, Unavailable, UsageError
 from nokv.mvcc.locks import Lock, decode_lock, decode_pending
 from nokv.mvcc.requests import (

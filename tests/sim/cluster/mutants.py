@@ -15,7 +15,7 @@ from typing import Any
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.txn import versions as versions_module
 from nokv.client.txn.commit import Committer
-from nokv.client.txn.timestamps import UNREAD_MS
+from nokv.client.txn.oracle import UNREAD_MS
 from nokv.coordinator.write_leases import WriteLeases
 from nokv.multiraft.host import MultiRaftHost
 from nokv.mvcc import FAMILY_LOCK, TS_MAX, MvccReader

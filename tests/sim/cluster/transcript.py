@@ -16,7 +16,7 @@ from nokv._ext.cluster.command import unpack_reads, unpack_results, unpack_write
 from nokv._ext.cluster.transaction import is_step
 from nokv.client import AsyncClusterClient
 from nokv.client.routing.attempt import Again
-from nokv.client.txn.timestamps import AHEAD
+from nokv.client.txn.oracle import AHEAD
 from nokv.errors import Indeterminate, KeyLocked, NoKVError
 from nokv.mvcc.locks import is_lock, is_outcome
 from nokv.mvcc.requests import (

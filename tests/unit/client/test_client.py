@@ -12,9 +12,9 @@ import pytest
 
 import nokv
 import nokv.errors as errors
-from nokv.client.client import AsyncClusterClient
+from nokv.client.aio import AsyncClusterClient
+from nokv.client.blocking import ClusterClient
 from nokv.client.loop_thread import LoopThread
-from nokv.client.sync import ClusterClient
 from nokv.pb import kv_pb2
 
 

@@ -14,8 +14,8 @@ import pytest
 
 import nokv.errors as errors
 from nokv.client import direct
+from nokv.client.blocking import ClusterClient
 from nokv.client.cluster_backend import TOGETHER_BYTES_MAX
-from nokv.client.sync import ClusterClient
 from nokv.client.txn import steps
 from nokv.pb import kv_pb2
 from tests.support.knobs import knobs

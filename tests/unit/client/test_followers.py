@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.client.client import AsyncClusterClient
+from nokv.client.aio import AsyncClusterClient
+from nokv.client.blocking import ClusterClient
 from nokv.client.routing import followers
-from nokv.client.sync import ClusterClient
 from nokv.errors import UsageError
 from nokv.pb import kv_pb2
 from tests.support.waiting import async_until

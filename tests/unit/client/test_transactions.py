@@ -9,7 +9,7 @@ import pytest
 
 import nokv
 from nokv.client import AsyncClusterClient
-from nokv.client.txn.timestamps import Timestamps
+from nokv.client.txn.oracle import Timestamps
 from nokv.coordinator.tso import TsoAllocator
 from nokv.errors import Closed, Conflict, DeadlineExceeded, Indeterminate, NotSupported, UsageError
 from nokv.keyspace import RESERVED

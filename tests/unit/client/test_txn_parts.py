@@ -9,15 +9,13 @@ import pytest
 import nokv
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.client.contention import STALL_S, KeyQueues
-from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold, Holds
+from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.routing.deadlines import Deadlines
-from nokv.client.txn import timestamps
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.locks import scan_locks
-from nokv.client.txn.oracle import IDS_MAX, IDS_MIN, IDS_S, Oracle
+from nokv.client.txn.oracle import AHEAD, FOR_LONG, IDS_MAX, IDS_MIN, IDS_S, TOGETHER_MAX, Holds, Oracle, Timestamps
 from nokv.client.txn.steps import LOCKS_MET_MAX, PASSING_MAX, UNLOCKING_MAX
-from nokv.client.txn.timestamps import AHEAD, Timestamps
 from nokv.client.txn.transaction import AsyncClusterTransaction
 from nokv.errors import Conflict, DeadlineExceeded, InvariantError, NotTrusted, Unavailable
 from nokv.keyspace import Keyspace
@@ -69,8 +67,8 @@ async def test_concurrent_callers_share_a_request_for_timestamps():
     found = await results(source.take(5, 7), source.take(3, 7), source.take(5, 9))
     assert found == [first, first + 1, first + 2 + AHEAD] and control.calls == [(2, 3, 7), (1, 5, 9)]
     control.calls.clear()
-    assert len(set(await results(*(source.take(5, 7) for _ in range(timestamps.TOGETHER_MAX + 2))))) > 4096
-    assert [count for count, _, _ in control.calls] == [timestamps.TOGETHER_MAX, 2] and not source._tasks
+    assert len(set(await results(*(source.take(5, 7) for _ in range(TOGETHER_MAX + 2))))) > 4096
+    assert [count for count, _, _ in control.calls] == [TOGETHER_MAX, 2] and not source._tasks
 
 
 @virtual
@@ -128,7 +126,7 @@ async def test_only_the_oldest_hold_of_each_length_that_the_coordinator_accepts_
         return timestamp > 1
 
     holds, asked, kept = Holds(SimpleNamespace(renew=renew)), [], [Hold(timestamp) for timestamp in range(1, 9)]
-    kept[5].renew_ms = kept[6].renew_ms = timestamps.FOR_LONG
+    kept[5].renew_ms = kept[6].renew_ms = FOR_LONG
     for hold in kept:
         holds.keep(hold)
     await asyncio.sleep(6)

@@ -11,7 +11,7 @@ import pytest
 
 import nokv.errors as errors
 from nokv._ext.cluster.command import pack_results, unpack_reads
-from nokv.client.client import AsyncClusterClient
+from nokv.client.aio import AsyncClusterClient
 from nokv.mvcc.locks import KIND_PUT, Lock, encode_lock
 from nokv.pb import kv_pb2
 

@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from nokv.admin.coordinator import CoordinatorClient
-from nokv.client.transport import Coordinators
+from nokv.client.routing.coordinators import Coordinators
 from nokv.control import StoreReport
 from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
 from nokv.errors import Indeterminate, NotFound, NotTrusted, PreconditionFailed, Unavailable, UsageError

@@ -30,7 +30,7 @@ def locks(coordinators: list[str], limit: int, output: str) -> None:
 
 
 async def _find(coordinators: list[str], limit: int) -> list[dict[str, Any]]:
-    from nokv.client.client import AsyncClusterClient
+    from nokv.client.aio import AsyncClusterClient
     from nokv.client.txn.locks import scan_locks
     from nokv.timestamps import physical_ms
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nokv.cli.commands.data.stages import StageTime, StoreClocks, run_measured
 from nokv.cli.output import emit, note, table
 from nokv.cli.target import current_tls, current_tls_dir
-from nokv.client.client import AsyncClusterClient
+from nokv.client.aio import AsyncClusterClient
 from nokv.client.load import ClientTimer, ClusterLoad
 from nokv.errors import NoKVError
 
