@@ -49,6 +49,18 @@ NOT_PUBLIC: dict[str, str] = {
     "redis_gateway/test_server.py::test_the_manual_and_the_printed_list_name_every_command": "the text of the manual",
 }
 
+# Private modules and constants that those tests name, mostly as knobs, and their present names.
+MOVED = {
+    "beyond_json.py": "record_state.py",
+    "client.cluster.": "client.cluster_backend.",
+    "client.transport.HEDGE_S": "client.routing.coordinators.HEDGE_S",
+    "client.txn.timestamps.": "client.txn.oracle.",
+    "engine.background.parts.": "engine.parts.",
+    "engine.tree.live_sample.": "engine.live_sample.",
+    "engine.tree.values.": "engine.compaction.values.",
+    "engine.write.bulk_load.": "engine.background.bulk_load.",
+}
+
 # The option --deselect would also drop each test whose name merely begins with a listed one.
 PLUGIN = """
 def pytest_collection_modifyitems(items):
@@ -69,6 +81,10 @@ def test_the_tests_of_the_previous_release_pass(part: str, tmp_path: Path, reque
     for package in ("nokv", "shell"):
         shutil.rmtree(tmp_path / package)
         (tmp_path / package).symlink_to(ROOT / package)
+    for file in (tmp_path / "tests").rglob("*.py"):
+        for former, present in MOVED.items():
+            if former in (text := file.read_text()):
+                file.write_text(text.replace(former, present))
     (tmp_path / "left_out.py").write_text(f"LISTED = {[*corrected.TESTS, *NOT_PUBLIC]!r}\n{PLUGIN}")
 
     plugins = ["asyncio", "timeout", "hypothesispytest", "nokv.local.pytest_plugin", "left_out"]
