@@ -117,7 +117,7 @@ test: build $(VENV)/.test
 	$(PY) $(PYTEST) -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder -m "not long" $(PYTEST_ARGS)
 
 QUICK_ENGINE := db delete_range iterator manifest mapping put_many ranges scan transaction ttl typed wal
-QUICK_TESTS := tests/raft $(QUICK_ENGINE:%=tests/unit/engine/test_%.py) \
+QUICK_TESTS := $(QUICK_ENGINE:%=tests/unit/engine/test_%.py) \
   $(addprefix tests/unit/,aio compat env histories mvcc operator raft raftstore)
 test-quick: build $(VENV)/.test
 	$(PY) $(PYTEST) -n $(JOBS) --dist loadfile -m "not long and not e2e and not counted" --no-processes $(QUICK_TESTS) $(PYTEST_ARGS)
@@ -130,7 +130,7 @@ test-full: build $(VENV)/.test
 
 # Test the same build in an environment with the lowest version of each dependency that pyproject.toml allows.
 LOWEST := build/lowest
-LOWEST_TESTS := tests/e2e/test_bad_input.py tests/e2e/test_main_job.py::test_the_demo_command tests/redis_gateway/test_server.py \
+LOWEST_TESTS := tests/e2e/test_bad_input.py tests/e2e/test_main_job.py::test_the_demo_command tests/e2e/redis_gateway/test_server.py \
   $(addprefix tests/unit/,backup cli client dashboard etcd/test_server.py rpc shell engine/test_table.py)
 test-lowest: DIST := $(LOWEST)-wheel
 test-lowest: wheel
@@ -194,10 +194,10 @@ endif
 ASAN_LEAKS ?= 1
 # The recorded syncs test decisions that Python code makes, with hundreds of processes.
 ASAN_TESTS ?= tests/model tests/crash tests/fuzz $(addprefix tests/unit/,engine mvcc raftstore/test_command.py) \
-  --ignore=tests/crash/syncs/test_syncs.py
+  --ignore=tests/crash/syncs/test_syncs.py --ignore=tests/unit/engine/shared
 # These tests run without leak detection, because they fork or load grpc, OpenSSL or LevelDB, which leak. The tests that
 # use curl are left out, because they hang when ASan is preloaded.
-ASAN_TESTS_BESIDE ?= tests/redis_gateway tests/shared $(addprefix tests/unit/,compat raftstore multiraft rpc)
+ASAN_TESTS_BESIDE ?= tests/e2e/redis_gateway $(addprefix tests/unit/,redis engine/shared compat raftstore multiraft rpc)
 ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)/scripts/dev/lsan.txt:print_suppressions=0" \
   PYTHONMALLOC=malloc PYTHONPATH="$(CURDIR)/build/asan:$(CURDIR)/build/asan/shell" \
   LD_PRELOAD="$$($${CC:-gcc} -print-file-name=libasan.so) $$($${CC:-gcc} -print-file-name=libubsan.so)"

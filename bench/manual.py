@@ -5,7 +5,7 @@
 
 Every figure is stored once, in the appendix docs/reference/benchmarks.md, between `<!-- bench: NAME -->` and `<!--
 /bench -->`. The tables and charts of README.md and the other PAGES are derived from it, between `<!-- excerpt: NAME
--->` and `<!-- /excerpt -->`. `tests/test_docs.py` checks that they are up to date.
+-->` and `<!-- /excerpt -->`. `tests/project/test_docs.py` checks that they are up to date.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ LEFT_OUT = {
     "costs": "it has a stage of its own",
     "eviction": "it has a stage of its own",
     "load": "its exit status depends on its figures",
-    "manual": "it rewrites the manual, and tests/test_docs.py covers it",
+    "manual": "it rewrites the manual, and tests/project/test_docs.py covers it",
     "overload": "it needs root",
     "pauses": "it needs root",
     "pysyncobj_peer": "it is a process that test_pysyncobj.py starts",

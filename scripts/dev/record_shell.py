@@ -17,7 +17,7 @@ from pathlib import Path
 import nokv
 from nokv.local.cluster import LocalCluster
 from scripts.dev.record_shop import record_shop, shop_cluster
-from tests.terminal import PROMPT, ROOT, Terminal
+from tests.support.terminal import PROMPT, ROOT, Terminal
 
 PAGE = ROOT / "docs/guide/shell.md"
 BLOCK = re.compile(r"(?<=```console\n).*?(?=\n```)", re.DOTALL)

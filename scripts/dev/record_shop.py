@@ -15,7 +15,7 @@ import nokv
 from examples.shop.shop import Order, Shop
 from nokv.local.cluster import LocalCluster
 from tests.e2e.commands import ok
-from tests.terminal import Terminal
+from tests.support.terminal import Terminal
 
 COLUMNS = 110
 REPORT = """

@@ -19,7 +19,7 @@ import nokv
 from nokv.engine.options import EngineOptions
 from tests.counts import count
 from tests.crash.stress import FAMILIES, Plan, State, apply, command, contents, draw_options, operation
-from tests.sanitizer import without_leaks
+from tests.support.sanitizer import without_leaks
 
 ROUNDS = count(8, 8, 8)
 SECONDS = count(0, 120, 3600)  # minimum duration; at least ROUNDS rounds run

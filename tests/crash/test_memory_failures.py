@@ -14,7 +14,7 @@ import pytest
 from nokv._platform import LINUX
 from tests.counts import count, sampled
 from tests.crash.memory_failures import OPERATIONS
-from tests.sanitizer import without_leaks
+from tests.support.sanitizer import without_leaks
 
 HERE = Path(__file__).parent
 

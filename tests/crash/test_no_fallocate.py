@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from nokv._platform import LINUX
-from tests.sanitizer import without_leaks
+from tests.support.sanitizer import without_leaks
 
 LIBRARY = "#include <errno.h>\n" + "".join(
     f"int {name}(int fd, long at, long size) {{ return EOPNOTSUPP; }}\n"

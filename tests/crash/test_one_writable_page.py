@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sanitizer import without_leaks
+from tests.support.sanitizer import without_leaks
 
 PROGRAM = """
 import ctypes, random, nokv

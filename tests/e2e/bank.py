@@ -36,7 +36,7 @@ from nokv.operator.split import split_region
 from tests.e2e import isolated
 from tests.e2e.appends import judged
 from tests.e2e.changes import RegionChanges
-from tests.machine_time import MachineTime
+from tests.support.machine_time import MachineTime
 from tests.support.waiting import until
 
 OPENING = 100

@@ -6,8 +6,8 @@ Each round sends SIGKILL or SIGSTOP to the lease holder or the meta-root leader,
 or publication is acknowledged. Then the process is restarted or resumed. Ids and timestamps must only increase, and
 every acknowledged store must be in the log at the end.
 
-Times exclude stalls of the machine (see tests/machine_time.py). A stall makes leases expire and calls time out, so an
-outage is measured from the end of the stall.
+Times exclude stalls of the machine (see tests/support/machine_time.py). A stall makes leases expire and calls time out,
+so an outage is measured from the end of the stall.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from nokv.local.first_start import first_start
 from nokv.metaroot.audit import audit
 from nokv.metaroot.client import RootClient
 from nokv.region import Store
-from tests.machine_time import MachineTime
+from tests.support.machine_time import MachineTime
 
 BACK_S = 3.0
 """Service must resume within this many seconds of a fault."""

@@ -6,7 +6,8 @@ The seed determines the faults and the operations, but not the scheduling of the
 several runs to reproduce. `--small` gives the stores tiny write buffers and short logs, so that flushes, log
 compactions, snapshots and kills interleave. At the end every store is killed, and must restart with the same digest.
 
-Time limits exclude stalls of the machine (see tests/machine_time.py), so a run survives being stopped for a minute.
+Time limits exclude stalls of the machine (see tests/support/machine_time.py), so a run survives being stopped for a
+minute.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from nokv.migrate.remove_peer import remove_peer
 from nokv.migrate.rollout import Target
 from nokv.operator.leader import Waiter
 from nokv.testing.history import History
-from tests.machine_time import MachineTime
+from tests.support.machine_time import MachineTime
 
 REGION = 1
 CLIENT_TIMEOUT_S = 3.0

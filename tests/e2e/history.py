@@ -38,9 +38,9 @@ from nokv.operator.leader import Waiter
 from nokv.operator.split import split_region
 from nokv.server.partition import HEAL_SIGNAL, PARTITION_SIGNAL
 from tests.e2e.changes import RegionChanges
-from tests.machine_time import MachineTime
 from tests.sim.cluster.ordered import KEYS, NOT_NOW, OrderedLoad, as_json
 from tests.sim.cluster.watching import replayed
+from tests.support.machine_time import MachineTime
 
 CLIENTS = 6
 TIMEOUT_S = 3.0

@@ -6,7 +6,7 @@ Each round writes data, does one of these things to a random store, kills anothe
 as a supervisor would. The cluster must then recover without help: every acknowledged write is present, no process exits
 again, and the region has three full replicas.
 
-Time limits exclude stalls of the machine (see tests/machine_time.py).
+Time limits exclude stalls of the machine (see tests/support/machine_time.py).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, free_ports
 from nokv.local.first_start import first_start
 from nokv.region import PeerRole
-from tests.machine_time import MachineTime
+from tests.support.machine_time import MachineTime
 from tests.support.waiting import until
 
 HEALED_S = 60.0

@@ -20,8 +20,8 @@ from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError, StatusCode
 from tests.counts import count
 from tests.e2e.etcd_members import clients_of, started
-from tests.etcd_history import Workload
-from tests.machine_time import MachineTime
+from tests.support.etcd_history import Workload
+from tests.support.machine_time import MachineTime
 from tests.support.waiting import async_until
 
 pytestmark = pytest.mark.e2e

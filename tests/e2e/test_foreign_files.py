@@ -31,9 +31,9 @@ from nokv.redis.server.database import DirectoryDatabase
 from nokv.redis.server.listener import RedisServer
 from nokv.redis.server.sweeper import Sweeper
 from tests.e2e.commands import call
-from tests.redis_gateway.wire import Wire
 from tests.support.addresses import free_addresses
 from tests.support.waiting import until
+from tests.unit.redis.wire import Wire
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 

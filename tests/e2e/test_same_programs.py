@@ -26,10 +26,10 @@ from tests.counts import count
 from tests.e2e import differences
 from tests.e2e.commands import ROOT, ok
 from tests.model import programs
+from tests.project.typing.shop import async_shop, shop
 from tests.support.knobs import draw, knobs
 from tests.support.knobs.table import CLIENT, ENGINE
 from tests.support.waiting import until
-from tests.typing.shop import async_shop, shop
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 PLACES = ["directory", "cluster"]

@@ -100,7 +100,7 @@ ENGINE = [f"tests/unit/engine/test_{name}.py" for name in ("db", "scan", "transa
     "tests",
     [
         pytest.param(ENGINE[:1], marks=pytest.mark.long(ci=True)),
-        pytest.param([*ENGINE[1:], "tests/model", "tests/shared/test_methods.py"], marks=pytest.mark.long),
+        pytest.param([*ENGINE[1:], "tests/model", "tests/unit/engine/shared/test_methods.py"], marks=pytest.mark.long),
     ],
     ids=["few", "many"],
 )

@@ -13,7 +13,7 @@ import nokv
 from nokv.local.cluster import LocalCluster
 from scripts.dev.record_shell import BLOCK, PAGE, record, shell_on_data
 from tests.e2e.commands import ok
-from tests.terminal import PROMPT, Terminal
+from tests.support.terminal import PROMPT, Terminal
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

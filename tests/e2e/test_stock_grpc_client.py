@@ -1,7 +1,7 @@
 """A stock grpcio client, generated from `proto/`, can call every service over our own HTTP/2 server.
 
 The etcd services are served under etcd's method paths, and are tested with etcd's clients instead. The service of
-`nokv grpc` is tested in tests/grpc_api.
+`nokv grpc` is tested in tests/e2e/grpc_api.
 """
 
 from __future__ import annotations

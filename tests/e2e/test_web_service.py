@@ -23,8 +23,8 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.operator.leader import Waiter, leader_soon
 from tests.e2e.commands import ROOT, call, ok
-from tests.shared.processes import ENVIRONMENT
 from tests.support.waiting import until
+from tests.unit.engine.shared.processes import ENVIRONMENT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True), pytest.mark.timeout(600)]
 

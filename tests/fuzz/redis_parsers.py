@@ -11,7 +11,7 @@ from nokv.redis.storage import layout
 from nokv.redis.storage.positions import Position, decode_positions
 from tests.fuzz.references import Refused
 from tests.fuzz.target import Target
-from tests.redis_gateway.wire import request
+from tests.unit.redis.wire import request
 
 
 def parse_requests(data: Any, piece: int = 1 << 20) -> list[list[bytes]]:

@@ -20,7 +20,7 @@ from nokv._platform import LINUX
 from tests.counts import SIZE, SIZES, sampled
 from tests.fuzz.cluster_parsers import CLUSTER
 from tests.fuzz.engine_parsers import ENGINE
-from tests.sanitizer import own_allocator, without_leaks
+from tests.support.sanitizer import own_allocator, without_leaks
 
 HERE = Path(__file__).parent
 TARGETS = {**ENGINE, **CLUSTER}

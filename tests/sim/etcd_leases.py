@@ -19,7 +19,7 @@ from typing import Any
 
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
-from tests.etcd_history import Workload
+from tests.support.etcd_history import Workload
 
 TTLS_S = (2, 2, 3, 6, 6)
 """There is one holder for each. Only a long lease outlasts an election, and only a short one ends behind a backlog."""

@@ -20,9 +20,9 @@ from typing import Any
 
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
-from tests.etcd_history import Workload
 from tests.sim.etcd_world import Faults, World
 from tests.sim.outsiders import strike
+from tests.support.etcd_history import Workload
 
 FIRE_S = 3.0
 RECOVERY_S = 5.0

@@ -26,13 +26,13 @@ from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
 from nokv.testing.network import SimEndpoint, SimNetwork
-from tests.etcd_history import Workload
 from tests.sim.control.disks import copied, is_outdated
 from tests.sim.control.host import Life, SimClock, VirtualLoop, discard, unwind
 from tests.sim.control.node import Process
 from tests.sim.control.transport import Links, RaftPort, RpcNetwork, WorldScheduler
 from tests.sim.control.world import watched_log
 from tests.sim.etcd_leases import LeaseHolders
+from tests.support.etcd_history import Workload
 
 ANONYMOUS = Caller()
 _GUARD = {"key": b"k", "range_end": b"l", "target": "VERSION", "result": "GREATER", "version": -1}

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from nokv.local.etcd import EtcdThread
-from tests.etcd_peer import real_etcd
+from tests.support.etcd_peer import real_etcd
 
 
 @pytest.fixture(scope="module")

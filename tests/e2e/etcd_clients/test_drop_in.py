@@ -24,7 +24,7 @@ from nokv.rpc.certificates import init_ca, issue
 from tests.e2e.commands import call
 from tests.e2e.etcd_clients.kubernetes import Kubernetes, until, work_with_objects
 from tests.e2e.etcd_clients.programs import ask
-from tests.etcd_peer import connected
+from tests.support.etcd_peer import connected
 
 pytestmark = pytest.mark.e2e
 

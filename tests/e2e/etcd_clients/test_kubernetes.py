@@ -31,7 +31,7 @@ from nokv.rpc.etcd import EtcdStub
 from nokv.rpc.roles import Role
 from tests.e2e.etcd_clients.kubernetes import MAPS, Kubernetes, run_a_deployment, running, until, work_with_objects
 from tests.e2e.etcd_clients.programs import comparable
-from tests.etcd_peer import connected
+from tests.support.etcd_peer import connected
 
 pytestmark = pytest.mark.e2e
 needs_kubernetes = pytest.mark.skipif(not shutil.which("kube-apiserver"), reason="kube-apiserver is not installed")

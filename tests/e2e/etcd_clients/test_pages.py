@@ -28,7 +28,7 @@ from nokv.rpc.roles import Role
 from nokv.rpc.tls import Tls
 from tests.e2e.etcd_clients.programs import ask
 from tests.e2e.etcd_clients.test_json import wait_for_contenders
-from tests.etcd_peer import OPTIONS, connected
+from tests.support.etcd_peer import OPTIONS, connected
 
 pytestmark = pytest.mark.e2e
 

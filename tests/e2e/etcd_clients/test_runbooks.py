@@ -21,7 +21,7 @@ from tests.e2e.commands import call
 from tests.e2e.etcd_clients.programs import ask, etcdctl
 from tests.e2e.etcd_clients.test_drop_in import member
 from tests.e2e.test_deployment import EXAMPLES, needs
-from tests.etcd_peer import connected, real_etcd
+from tests.support.etcd_peer import connected, real_etcd
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e

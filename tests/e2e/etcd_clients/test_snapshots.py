@@ -14,7 +14,7 @@ import pytest
 from nokv.local.etcd import EtcdThread
 from nokv.pb import etcd_pb2 as pb
 from tests.e2e.etcd_clients.programs import etcdctl
-from tests.etcd_peer import connected, real_etcd
+from tests.support.etcd_peer import connected, real_etcd
 
 pytestmark = pytest.mark.e2e
 

@@ -74,7 +74,7 @@ def knobs(values: Mapping[str, float]) -> Iterator[None]:
 
     Raise ValueError for a constant whose new value would not take effect everywhere.
     """
-    for name in values.keys() - KNOBS.keys():  # tests/test_knobs.py checks those of the table
+    for name in values.keys() - KNOBS.keys():  # tests/project/test_knobs.py checks those of the table
         if found := obstacles(name):
             raise ValueError(f"{name} cannot be set: {'; '.join(found)}")
     with ExitStack() as stack:

@@ -20,7 +20,7 @@ import pytest
 import nokv
 import nokv.aio
 from nokv.api.arguments import as_bytes
-from tests.typing.shop import Order, async_shop, shop
+from tests.project.typing.shop import Order, async_shop, shop
 
 
 @pytest.fixture

@@ -35,7 +35,7 @@ from nokv.env.files import OsFiles
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles
-from tests.sanitizer import without_leaks
+from tests.support.sanitizer import without_leaks
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -16,7 +16,7 @@ import pytest
 import nokv
 from nokv._platform import LINUX
 from tests.counts import count
-from tests.sanitizer import without_leaks
+from tests.support.sanitizer import without_leaks
 from tests.support.waiting import until
 
 FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))

@@ -17,7 +17,7 @@ from nokv._ext.base.batch import WriteBatch, decode_batch
 from nokv._ext.cluster import command, mvcc
 from nokv._ext.wal.segment import SegmentReader, SegmentWriter
 from nokv.errors import BytesRequired, Corruption, UsageError
-from tests.sanitizer import without_leaks
+from tests.support.sanitizer import without_leaks
 from tests.unit.engine.lifetime_cells import CELLS
 
 STATES = [

@@ -14,7 +14,7 @@ from nokv._ext.base.arena import ARENA_CHUNK_BYTES, ArenaPool
 from nokv._ext.memtable.memtable import MemTable
 from nokv._platform import LINUX
 from nokv.errors import InvariantError
-from tests.sanitizer import own_allocator
+from tests.support.sanitizer import own_allocator
 
 DELETE, PUT = 0, 1
 KEYS = st.one_of(st.binary(max_size=4), st.integers(0, 40).map(lambda n: b"key%02d" % n))

@@ -16,7 +16,7 @@ import pytest
 import nokv
 from nokv._platform import LINUX
 from tests.counts import count
-from tests.sanitizer import own_allocator
+from tests.support.sanitizer import own_allocator
 
 pytestmark = pytest.mark.skipif(not LINUX, reason="reads /proc")
 

@@ -19,7 +19,7 @@ from nokv._platform import LINUX
 from nokv.engine.wal import Wal
 from nokv.env.files import OsFiles
 from nokv.testing.files import CrashFiles
-from tests.sanitizer import own_allocator
+from tests.support.sanitizer import own_allocator
 from tests.support.waiting import until
 
 linux_only = pytest.mark.skipif(not LINUX, reason="there is no such thread elsewhere")

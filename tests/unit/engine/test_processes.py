@@ -10,7 +10,7 @@ import pytest
 
 import nokv
 from nokv.testing.executor import StepExecutor
-from tests.sanitizer import without_leaks
+from tests.support.sanitizer import without_leaks
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -18,8 +18,8 @@ from nokv._ext.base.arena import ARENA_CHUNK_BYTES
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch
 from nokv._ext.wal.segment import TYPE_BATCH
 from nokv.engine.write.syncer import sync_action
-from tests.sanitizer import own_allocator
 from tests.support.knobs import knobs
+from tests.support.sanitizer import own_allocator
 
 PAIRS = st.lists(st.tuples(st.binary(max_size=12), st.binary(max_size=300)), max_size=60)
 Pairs = list[tuple[bytes, bytes]]

@@ -16,7 +16,7 @@ from nokv.local.etcd import EtcdThread
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.etcd import METHODS, EtcdStub
 from tests.counts import count
-from tests.etcd_peer import connected, real_etcd
+from tests.support.etcd_peer import connected, real_etcd
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ETCD
 

@@ -31,7 +31,7 @@ from nokv.rpc.tls import load_tls
 from nokv.rpc.transport import open_channel
 from nokv.transfer.directory import require_readable
 from tests.e2e.commands import call
-from tests.etcd_peer import connected
+from tests.support.etcd_peer import connected
 
 PUT, GET = pb.PutRequest(key=b"k", value=b"v"), pb.RangeRequest(key=b"k")
 IMPORTED = Dump(9, 0, [Change(5, 0, b"k", False, b"v", 5, 1)])

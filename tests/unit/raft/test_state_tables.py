@@ -8,14 +8,14 @@ import pytest
 
 from nokv.errors import InvariantError
 from nokv.raft.progress import Inflights, Progress
-from tests.raft.state_tables import with_tables
+from tests.unit.raft.state_tables import with_tables
 
 PAGE = Path(__file__).parents[3] / "docs/internals/raft.md"
 
 
 def test_the_page_is_fresh() -> None:
     page = PAGE.read_text(encoding="utf-8")
-    assert with_tables(page) == page, "run: python -m tests.raft.state_tables docs/internals/raft.md"
+    assert with_tables(page) == page, "run: python -m tests.unit.raft.state_tables docs/internals/raft.md"
 
 
 def test_a_transition_that_is_not_in_the_table_is_refused() -> None:

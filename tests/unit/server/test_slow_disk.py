@@ -35,12 +35,12 @@ from nokv.redis.server.database import DirectoryDatabase
 from nokv.redis.server.listener import RedisServer
 from nokv.redis.server.sweeper import Sweeper
 from nokv.server import cold_reads
-from tests.etcd_peer import connected
-from tests.redis_gateway.wire import Wire
+from tests.support.etcd_peer import connected
 from tests.support.knobs import knobs
 from tests.support.waiting import async_until
 from tests.unit.etcd import test_core
 from tests.unit.raftstore import test_node, test_queue
+from tests.unit.redis.wire import Wire
 
 LARGE = Random(1).randbytes(100_000)  # it goes to a value file
 cluster = test_node.cluster

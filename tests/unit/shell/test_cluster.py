@@ -35,7 +35,7 @@ from nokv_shell.opening import open_target
 from nokv_shell.script import run_lines
 from nokv_shell.session import Session
 from nokv_shell.terminal import history_path, make_prompt
-from tests.terminal import Terminal
+from tests.support.terminal import Terminal
 
 ROOT = Path(__file__).resolve().parents[3]
 

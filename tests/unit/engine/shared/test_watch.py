@@ -1,0 +1,102 @@
+"""`db.watch`, on a directory of one process and on a shared one."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import nokv
+from tests.unit.engine.shared.processes import SMALL
+
+
+@pytest.fixture(params=["alone", "shared"])
+def handles(request, join, path, monkeypatch):
+    monkeypatch.setattr("nokv.engine.watch.WAIT_S", 600)  # only a wake-up ends a wait
+    if request.param == "shared":
+        yield join(**SMALL), join(**SMALL)
+    else:
+        with nokv.open(path, **SMALL) as db:
+            yield db, db
+
+
+@pytest.mark.sample(1)
+def test_changes_come_in_order_over_flushes(handles):
+    writer, db = handles
+    writer.put(b"a:before", b"")
+    with db.watch(prefix=b"a:") as watcher, ThreadPoolExecutor() as pool:
+        for n in range(12):
+            waiting = pool.submit(next, watcher)
+            writer.put_many({b"other": bytes(40_000), b"a:%d" % n: b"1"})
+            writer.flush()
+            assert waiting.result().key == b"a:%d" % n
+        writer.put(b"a:ttl", b"2", ttl=1000)
+        writer.delete(b"a:1")
+        writer.delete_range(prefix=b"b")
+        writer.clear()
+        found = [(c.kind, c.key, c.value, c.end) for c in iter(watcher.poll, None)]
+        assert found == [
+            ("put", b"a:ttl", b"2", None),
+            ("delete", b"a:1", None, None),
+            ("delete_range", b"a:", None, b"a;"),
+        ]
+        waiting = pool.submit(list, watcher)
+        watcher.close()
+        assert waiting.result() == []
+
+
+@pytest.mark.sample(1)
+def test_a_watcher_may_lag_up_to_the_bound(handles):
+    writer, db = handles
+
+    def write(count):
+        for _ in range(count):
+            writer.put(b"a", bytes(1000))
+        writer.flush()
+
+    with db.watch() as watcher:
+        write(220)
+        assert len(list(iter(watcher.poll, None))) == 220
+        write(1000)
+        with pytest.raises(nokv.FellBehind):
+            list(iter(watcher.poll, None))
+
+
+async def test_asyncio_loses_nothing_to_a_cancelled_wait(path):
+    async with nokv.aio.open(path) as db, db.watch() as watcher:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(watcher), 0.01)
+        await db.put_many([(b"a", b"1"), (b"b", b"2")])
+        assert [(await anext(watcher)).key for _ in range(2)] == [b"a", b"b"]
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("lags", [False, True])
+@pytest.mark.parametrize("named", [lambda family: family, lambda family: family.name, lambda family: family.id])
+def test_a_watcher_ends_with_its_family_and_sees_nothing_of_the_next_one(handles, named, lags):
+    writer, db = handles
+    writer._make_families(f"filler {number}" for number in range(239))  # so that the next family gets the same id
+    old = writer.family("old", create=True)
+    number = old.id
+    with db.watch(prefix=b"k", family=named(db.family("old"))) as watcher:
+        old.put(b"k", b"old")
+        writer.drop_family("old")
+        found = [] if lags else [next(watcher), next(watcher)]
+        new = writer.family("new", create=True)
+        new.put(b"k", b"new")
+        with pytest.raises(nokv.NotFound, match="'old' was dropped"):
+            found.extend(iter(watcher.poll, None))
+        assert new.id == number and [(c.kind, c.value) for c in found] == [("put", b"old"), ("delete_range", None)]
+        with pytest.raises(nokv.NotFound):
+            watcher.poll()
+
+
+def test_a_drop_wakes_a_waiting_watcher(handles):
+    writer, db = handles
+    writer.family("jobs", create=True)
+    with db.watch(family="jobs") as watcher, ThreadPoolExecutor() as pool:
+        waiting = pool.submit(list, watcher)
+        writer.drop_family("jobs")
+        with pytest.raises(nokv.NotFound):
+            waiting.result()
