@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shlex
-import socket
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -23,6 +22,7 @@ from nokv.dashboard.service import DashboardService
 from nokv.dashboard.tokens import Token
 from nokv.errors import NoKVError, Unavailable, UsageError
 from nokv.local.cluster import LocalCluster
+from nokv.rpc.listeners import open_listeners
 from nokv.rpc.tls import CERTIFICATE_FILE, KEY_FILE, Tls, split_address
 
 if TYPE_CHECKING:
@@ -80,17 +80,16 @@ class DashboardServer:
 
     async def start(self) -> None:
         address = self._config.address
-        host, port = split_address(address)
         try:
-            listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+            listeners = open_listeners(*split_address(address))
         except OSError as error:
             raise Unavailable(f"cannot listen on {address}", hint="choose another port with --addr") from error
         scheme = "https" if self._config.https_dir else "http"
-        self.url = f"{scheme}://{address.rpartition(':')[0]}:{listener.getsockname()[1]}"
+        self.url = f"{scheme}://{address.rpartition(':')[0]}:{listeners[0].getsockname()[1]}"
         self._loops = [asyncio.create_task(self._watcher.run()), asyncio.create_task(self._update())]
         if self._config.backups:
             self._loops.append(asyncio.create_task(self._watch_backups(self._config.backups)))
-        self._serving = [asyncio.create_task(self._http.serve([listener]))]
+        self._serving = [asyncio.create_task(self._http.serve(listeners))]
         for task in (*self._loops, *self._serving):
             task.add_done_callback(lambda _: self.failed.set())
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from prometheus_client import PROCESS_COLLECTOR, Metric
 
-from nokv.errors import Unavailable, UsageError
+from nokv.errors import UsageError
 from nokv.etcd.config import EtcdConfig, Listener, Urls
 from nokv.etcd.core.members import Roster
 from nokv.etcd.front.site import Pages, serve_clients
@@ -32,7 +31,7 @@ from nokv.rpc.http2.server import Server
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.http2.web import Site
 from nokv.rpc.limits import Limits
-from nokv.rpc.tls import Tls, split_address
+from nokv.rpc.tls import split_address
 from nokv.rpc.transport import bind
 from nokv.server.descriptors import room_for_monitors
 
@@ -196,11 +195,14 @@ class EtcdServer:
         return server, peer_server, urls.peer_address, urls.client_urls[0].partition("://")[2]
 
     def _bind_all(self, server: Server, listeners: list[Listener]) -> str:
-        """Bind `listeners` and return the first address. A wildcard replaces others with the same port and TLS."""
+        """Bind `listeners` and return the first address.
+
+        As in etcd, either wildcard means IPv4 and IPv6, and replaces other addresses with the same port and TLS.
+        """
         self._parts.push_async_callback(server.stop, GRACE_S)
         places = [(*split_address(one.address), one.tls) for one in listeners]
         wide = dict.fromkeys((port, tls) for host, port, tls in places if host in WILDCARDS)
-        addresses = [_bind_everywhere(server, port, tls) for port, tls in wide]
+        addresses = [bind(server, f"*:{port}", tls, f"0.0.0.0:{port}") for port, tls in wide]
         for one in dict.fromkeys(listeners):
             if (split_address(one.address)[1], one.tls) not in wide:
                 addresses.append(bind(server, one.address, one.tls))
@@ -238,14 +240,3 @@ class EtcdServer:
 
     def stats(self) -> ServerStats:
         return {"node_id": self.config.node_id, **self.node.stats(), "raft": self.node.host.stats()}
-
-
-def _bind_everywhere(server: Server, port: int, tls: Tls | None) -> str:
-    """Listen on all addresses of IPv4 and, if this machine has it, of IPv6. Either wildcard means that in etcd."""
-    address = bind(server, f"0.0.0.0:{port}", tls)
-    try:
-        bind(server, f"[::]:{split_address(address)[1]}", tls)
-    except Unavailable as error:
-        if getattr(error.__cause__, "errno", 0) not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-            raise
-    return address

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import itertools
 import logging
 import socket
 from collections.abc import Iterable
@@ -71,9 +72,9 @@ def advertised_address(listen: str, advertise: str | None, peers: Iterable[str] 
     if not is_wildcard(listen):
         return listen
     host, port = split_address(listen)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    families = (socket.AF_INET6, socket.AF_INET) if ":" in host else (socket.AF_INET,)
     targets = [*(split_address(peer) for peer in peers), (socket.gethostname(), 1), ("localhost", 1)]
-    for target in targets:
+    for target, family in itertools.product(targets, families):
         with contextlib.suppress(OSError, UnicodeError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(target)  # This only selects a route, and sends nothing.
             host = probe.getsockname()[0]

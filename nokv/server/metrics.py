@@ -16,7 +16,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from http.server import BaseHTTPRequestHandler
-from socketserver import ThreadingTCPServer
+from socketserver import BaseServer, ThreadingTCPServer
 from typing import Any
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -24,6 +24,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from nokv.errors import NoKVError, UsageError
+from nokv.rpc.listeners import open_listeners
 from nokv.rpc.tls import split_address
 from nokv.server.catalog import COUNTER, GAUGE, counter_name, describe
 
@@ -100,15 +101,13 @@ class _Listener(ThreadingTCPServer):
 
     It is not an `http.server.HTTPServer`, which looks up the name of its own address. That can take half a minute."""
 
-    allow_reuse_address = True
     daemon_threads = True
-    request_queue_size = 128
 
-    def __init__(self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler]) -> None:
-        self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+    def __init__(self, listener: socket.socket, handler: type[BaseHTTPRequestHandler]) -> None:
+        BaseServer.__init__(self, listener.getsockname(), handler)  # `TCPServer` would create another socket.
+        self.socket = listener
         self._open: dict[socket.socket, None] = {}
         self._lock = threading.Lock()
-        super().__init__(address, handler)
 
     def process_request(self, request: Any, client_address: Any) -> None:
         with self._lock:
@@ -185,16 +184,16 @@ class MetricsServer:
                 return  # Do not log the frequent scrapes.
 
         try:
-            self._server = _Listener((host, port), Handler)
+            listeners = open_listeners(host, port)
         except OSError as error:
             raise UsageError(f"--metrics-addr {address}: {error.strerror}", hint="choose another port") from None
-        self._server.daemon_threads = True
         shown = f"[{host}]" if ":" in host else host
-        self.address = f"{shown}:{self._server.server_address[1]}"
-        self._thread = threading.Thread(target=self._server.serve_forever, name="nokv-metrics", daemon=True)
-        self._thread.start()
+        self.address = f"{shown}:{listeners[0].getsockname()[1]}"
+        self._servers = [_Listener(listener, Handler) for listener in listeners]
+        for server in self._servers:
+            threading.Thread(target=server.serve_forever, name="nokv-metrics", daemon=True).start()
 
     def close(self) -> None:
-        self._server.shutdown()
-        self._server.server_close()
-        self._thread.join()
+        for server in self._servers:
+            server.shutdown()  # This waits for the end of `serve_forever`.
+            server.server_close()

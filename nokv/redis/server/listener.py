@@ -18,6 +18,7 @@ from nokv.redis.server.gateway import Gateway
 from nokv.redis.server.info import sections
 from nokv.redis.server.position_saver import PositionSaver
 from nokv.redis.server.sweeper import Sweeper, repeat
+from nokv.rpc.listeners import open_listeners
 from nokv.rpc.tls import Tls, server_context, split_address
 
 logger = logging.getLogger("nokv.redis")
@@ -39,7 +40,7 @@ class RedisServer(Gateway):
         self.state.describe = partial(sections, self)
         self._position_saver = PositionSaver(database)
         self._tls = tls
-        self._listener: asyncio.Server | None = None
+        self._listeners: list[asyncio.Server] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._gateways: dict[bytes, tuple[str, int]] = {}  # as `_announce_changes` has seen them last
         self._was_cut_off = False
@@ -53,14 +54,14 @@ class RedisServer(Gateway):
         if self.quota is not None:
             await self.database.run(self._share_limit)
         try:
-            self._listener = await self.loop.create_server(
-                lambda: Connection(self), host, port, ssl=self._tls, backlog=511, start_serving=False
-            )
-            host, self.settings.port = self._listener.sockets[0].getsockname()[:2]
+            serve = partial(self.loop.create_server, lambda: Connection(self), ssl=self._tls, start_serving=False)
+            self._listeners = [await serve(sock=sock, backlog=511) for sock in open_listeners(host, port)]
+            host, self.settings.port = self._listeners[0].sockets[0].getsockname()[:2]
             if self.peers is not None:
                 number = await self.peers.start(host, self.settings.port)
                 self.last_client_id = (number % GATEWAY_NUMBERS + 1) * IDS_PER_GATEWAY
-            await self._listener.start_serving()
+            for listener in self._listeners:
+                await listener.start_serving()
         except OSError as error:
             raise UsageError(f"--addr {self.address}: {error.strerror}", hint="choose another address") from None
         self.address = f"{self.address.rpartition(':')[0]}:{self.settings.port}"
@@ -89,8 +90,8 @@ class RedisServer(Gateway):
 
     async def stop(self) -> None:
         """Finish and answer the commands that are under way, except slow scripts, which are undone."""
-        if self._listener is not None:
-            self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         self._send_clients_away()
         for script in list(self.state.scripts.running):
             script.killed = True

@@ -25,6 +25,7 @@ from nokv.rpc.http2.metadata import ACCEPT_ENCODING, WINDOW_BITS, Metadata, from
 from nokv.rpc.http2.secure import TlsTransport, wait_for_handshake
 from nokv.rpc.http2.status import UNPROCESSED, StatusCode
 from nokv.rpc.limits import RESERVED_CONNECTIONS, Limits
+from nokv.rpc.listeners import open_listeners
 
 if TYPE_CHECKING:
     from nokv.rpc.http2.web import Site
@@ -46,12 +47,9 @@ A client may open its window for the whole response, and copying all of it at on
 HANDSHAKE_S = 10.0
 NOTICE_S = 0.5
 """A draining server accepts calls for this long, because they may have been sent before its notice arrived."""
-BACKLOG = 4096
 ACCEPTS_IN_A_ROW = 64
 WARN_S = 10.0
 """The minimum interval between log messages about limits."""
-PORTS_TRIED = 10
-"""Maximum attempts to find a port that is free on all of a name's addresses, when any port is allowed."""
 PAUSE_S = 0.1
 """The delay before accepting again when the process is out of file descriptors."""
 
@@ -148,7 +146,7 @@ class Server:
 
         `context()` is called for each TLS handshake.
         """
-        listeners = _bind(*address)
+        listeners = open_listeners(*address)
         self._listeners += [(listener, context) for listener in listeners]
         return int(listeners[0].getsockname()[1])
 
@@ -381,44 +379,3 @@ class Server:
 async def _wait_closed(conns: Iterable[Connection], timeout_s: float) -> None:
     if closings := [conn.gone for conn in conns]:
         await asyncio.wait(closings, timeout=timeout_s)
-
-
-def _bind(host: str, port: int) -> list[socket.socket]:
-    """Return a listening socket for each address of `host`, all on the same port."""
-    sockaddrs = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    for attempt in range(PORTS_TRIED):
-        bound: list[socket.socket] = []
-        missing: OSError | None = None
-        try:
-            for family, kind, protocol, _, sockaddr in sockaddrs:
-                number = bound[0].getsockname()[1] if bound and not port else port
-                try:
-                    bound.append(_listener(family, kind, protocol, (sockaddr[0], number, *sockaddr[2:])))
-                except OSError as error:
-                    if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                        raise
-                    missing = error  # This machine lacks the address, for example because it has no IPv6.
-            if bound:
-                return bound
-            raise missing or OSError(errno.EADDRNOTAVAIL, "the name has no address")
-        except OSError as error:
-            for listener in bound:
-                listener.close()
-            if port or error.errno != errno.EADDRINUSE or attempt == PORTS_TRIED - 1:
-                raise
-    raise AssertionError
-
-
-def _listener(family: int, kind: int, protocol: int, sockaddr: tuple[Any, ...]) -> socket.socket:
-    listener = socket.socket(family, kind, protocol)
-    try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if family == socket.AF_INET6:
-            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        listener.bind(sockaddr)
-        listener.listen(BACKLOG)
-        listener.setblocking(False)
-    except OSError:
-        listener.close()
-        raise
-    return listener

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import errno
 import importlib
 import resource
 import time
@@ -134,18 +133,15 @@ def test_a_metrics_port_leaves_descriptors_for_the_engine(files: int, monkeypatc
     assert 100 < room_for_monitors() <= max(OWN_FILES, files // 8) // 4
 
 
-@pytest.mark.parametrize("has_ipv6", [True, False])
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]", ""])
-def test_a_wildcard_stands_for_both_address_families(parse: Parse, wildcard: str, has_ipv6: bool) -> None:
+def test_a_wildcard_stands_for_both_address_families(parse: Parse, wildcard: str) -> None:
     def listen(address, _context):
-        if address[0] == "::" and not has_ipv6:
-            raise OSError(errno.EAFNOSUPPORT, "no IPv6")
         bound.append(address)
         return address[1]
 
     config, bound = parse(f"--listen-client-urls=http://[::1]:7,http://{wildcard}:7,http://127.0.0.1:8")[0], []
     EtcdServer(config)._bind_all(SimpleNamespace(listen=listen, stop=None), config.urls.clients)
-    assert bound == [("0.0.0.0", 7), *[("::", 7)] * has_ipv6, ("127.0.0.1", 8)]
+    assert bound == [("*", 7), ("127.0.0.1", 8)]
 
 
 def test_web_tokens(parse: Parse, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

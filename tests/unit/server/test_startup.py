@@ -72,6 +72,7 @@ def test_every_server_takes_the_shared_certificate_files_and_log_level(command: 
 
 def test_a_wildcard_is_never_advertised() -> None:
     assert advertised_address("0.0.0.0:7", None, ["127.0.0.1:1"]) == "127.0.0.1:7"
+    assert advertised_address("[::]:7", None, ["127.0.0.1:1"]) == "127.0.0.1:7"
     assert advertised_address("0.0.0.0:7", "db.test:8") == "db.test:8"
     with pytest.raises(UsageError, match="no other machine"):
         advertised_address("127.0.0.1:7", "[::]:7")
