@@ -175,15 +175,12 @@ wheel: build $(VENV)/.wheel
 	else mkdir -p $(DIST); cp build/wheel/*.whl $(DIST)/; fi
 
 # Each part is a module of bench/. Choose some with, for example, `make bench PARTS="real_data steady"`.
-PARTS ?= report real_data steady space cold_reads cluster rpc watch delay fast_paths startup shared cache stopped redis_gateway
-ARGS_report := $(ARTIFACTS)/bench.json
-ARGS_redis_gateway := peers bullmq
+PARTS ?= real_data steady space cold_reads hot_paths startup shared \
+  cache cluster rpc watch delay fast_paths redis_gateway
+ARGS_redis_gateway := peers
 bench: build $(VENV)/.bench
 	mkdir -p $(ARTIFACTS)
 	: > $(ARTIFACTS)/bench.md
-ifneq ($(filter report,$(PARTS)),)
-	$(PY) -m pytest bench -p no:cacheprovider --benchmark-only --benchmark-autosave --benchmark-json $(ARTIFACTS)/bench.json --timeout 900 $(BENCH_ARGS)
-endif
 	$(foreach part,$(PARTS),$(PY) -m bench.$(part) $(ARGS_$(part)) | tee -a $(ARTIFACTS)/bench.md;)
 
 # Build a copy of the tree with the sanitizers, so that the ordinary build is unchanged. Every process, including the

@@ -31,9 +31,9 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from bench.callers import local_cluster
 from bench.etcd import EtcdCluster, find_leader
 from bench.manual import machine
+from bench.nokv_cluster import local_cluster
 from bench.processor import process_seconds
 from bench.shapes import ALL_NUMBERS, INCREMENTS, INITIAL, SLOTS, VALUE, Client, EtcdClient, NoKVClient, check
 from nokv.local.cluster import LocalCluster

@@ -1,4 +1,4 @@
-"""A three-member etcd cluster on loopback and a load for it, which the cluster's benchmarks compare NoKV with.
+"""A three-member etcd cluster on loopback, which the cluster's benchmarks compare NoKV with.
 
 It is left out of the run if no `etcd` program is installed.
 """
@@ -7,11 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 import shutil
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 
@@ -84,68 +81,6 @@ async def find_leader(cluster: EtcdCluster) -> int:
                     if _answers_as_leader(await call_once(connection, "/etcdserverpb.Maintenance/Status", b"") or b""):
                         return index
             await asyncio.sleep(0.1)  # a poll with a deadline, outside of anything measured
-
-
-class EtcdLoad:
-    """Puts and linearizable gets on the leader. Each caller's next operation starts in the callback of its last."""
-
-    def __init__(self, connection: Connection, processes: dict[str, int], keys: list[bytes], value: bytes) -> None:
-        self.processes = processes
-        self._connection = connection
-        self._messages = {
-            "put": [pb.PutRequest(key=key, value=value).SerializeToString() for key in keys],
-            "get": [pb.RangeRequest(key=key).SerializeToString() for key in keys],
-        }
-        self._value = value
-
-    @classmethod
-    async def start(cls, cluster: EtcdCluster, keys: list[bytes], value: bytes) -> EtcdLoad:
-        """Wait until the members have a leader, and connect to it."""
-        index = await find_leader(cluster)
-        pids = [process.pid for process in cluster.processes]
-        processes = {"leader" if n == index else f"member-{n}": pid for n, pid in enumerate(pids)}
-        return cls(await connect(cluster.addresses[index]), processes, keys, value)
-
-    async def fill(self) -> None:
-        puts = self._messages["put"]
-        for at in range(0, len(puts), 100):
-            if None in await asyncio.gather(*(call_once(self._connection, PUT, put) for put in puts[at : at + 100])):
-                raise RuntimeError("etcd refuses a put")
-
-    async def run(self, verb: str, callers: int, seconds: float) -> list[float]:
-        """Return the duration of each operation in seconds. Raise if an operation fails."""
-        messages, path = self._messages[verb], PUT if verb == "put" else RANGE
-        took: list[float] = []
-        wrong: list[bytes | None] = []
-        left, done = callers, asyncio.get_running_loop().create_future()
-        call, clock, value = self._connection.call, time.perf_counter, self._value
-        end = clock() + seconds
-
-        def start(choice: Callable[[], float], began: float) -> None:
-            def answered(answer: bytes | None) -> None:
-                nonlocal left
-                now = clock()
-                took.append(now - began)
-                if answer is None or (verb == "get" and value not in answer):
-                    wrong.append(answer)
-                if now < end and not wrong:
-                    start(choice, now)
-                else:
-                    left -= 1
-                    if not left:
-                        done.set_result(None)
-
-            call(path, messages[int(choice() * len(messages))], answered)
-
-        for number in range(callers):
-            start(random.Random(number).random, clock())
-        await done
-        if wrong:
-            raise RuntimeError(f"etcd gave a wrong answer: {wrong[0]!r}")
-        return took
-
-    async def close(self) -> None:
-        self._connection.close()
 
 
 async def call_once(connection: Connection, path: str, message: bytes) -> bytes | None:

@@ -1,4 +1,4 @@
-"""Runs the small store of test_embedded.py on several interpreters, each of which has NoKV and lmdb installed.
+"""Runs the workloads of small_store.py on several interpreters, each of which has NoKV and lmdb installed.
 
     python -m bench.interpreters .venv/bin/python /path/to/python3.15 /path/to/python3.14t
 
@@ -19,6 +19,7 @@ import time
 from pathlib import Path
 
 from bench import measures
+from bench.engines import ENGINES
 from bench.manual import ROOT, markdown
 from bench.report import human
 
@@ -38,7 +39,6 @@ ROWS = {
     "reopen": "reopen",
     "half_get_half_put": "half get, half put",
 }
-ENGINES = ("nokv", "lmdb")
 WORKER = "import sys; sys.path.append(sys.argv[1]); from bench.interpreters import serve; serve(sys.argv[2])"
 
 

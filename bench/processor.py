@@ -1,4 +1,4 @@
-"""Processor time of other processes, thread by thread, from Linux's /proc."""
+"""Processor time of other processes, thread by thread, and counters of this one, from Linux's /proc."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 
-__all__ = ["process_seconds", "processor_ns", "total_ns"]
+__all__ = ["process_counter", "process_seconds", "processor_ns", "total_ns"]
 
 
 def processor_ns(pid: int) -> Counter[str]:
@@ -27,3 +27,10 @@ def total_ns(pid: int) -> int:
 def process_seconds(pids: Iterable[int]) -> float:
     """Return the processor time of these processes together, including their threads that have ended."""
     return sum(time.clock_gettime((~pid << 3) | 2) for pid in pids)  # Linux's id of a process's CPU clock
+
+
+def process_counter(file: str, name: str) -> int:
+    """Return a counter from /proc/self, or 0 on a system that has none."""
+    path = Path("/proc/self", file)
+    lines = path.read_text().splitlines() if path.exists() else []
+    return next((int(line.split()[1]) for line in lines if line.startswith(f"{name}:")), 0)

@@ -25,7 +25,7 @@ import rocksdict
 
 import nokv
 from bench.manual import machine, markdown, publish
-from bench.measures import process_counter
+from bench.processor import process_counter
 
 VALUE_BYTES, BATCH = 1000, 1000
 WRITES_PER_S = 100

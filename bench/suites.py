@@ -207,9 +207,7 @@ def redis_server(folder: Path) -> Workloads:
     """The server is stopped between its turns, so that its compactions count against its own time."""
 
     def run(title: str, pipeline: int, requests: int) -> float:
-        rate, _ = redis_gateway.measure(
-            server, redis_gateway.COMMANDS[title], pipeline, requests, redis_gateway.KEYS, 64
-        )
+        rate, _ = redis_gateway.measure(server, redis_gateway.COMMANDS[title], pipeline, requests)
         return rate
 
     def turn(title: str, pipeline: int, requests: int) -> Figures:

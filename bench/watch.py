@@ -21,9 +21,8 @@ from typing import Any
 
 import grpc
 
-from bench.callers import local_cluster
 from bench.etcd import PUT, EtcdCluster, find_leader
-from bench.resume import split_at
+from bench.nokv_cluster import local_cluster, split_at
 from bench.shapes import VALUE
 from nokv.api.arguments import successor
 from nokv.client import AsyncClusterClient

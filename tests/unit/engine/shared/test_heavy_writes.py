@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import nokv
-from bench import takeover
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.options import EngineOptions
 from nokv.engine.shared.folder import Word
@@ -20,6 +19,7 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.engine.tree.versions import VersionSet
 from tests.support.machine_time import MachineTime
 from tests.support.waiting import until
+from tests.unit.engine.shared import takeover
 from tests.unit.engine.shared.processes import SMALL
 
 MIB = 1 << 20

@@ -1,4 +1,4 @@
-"""Measure how long writers wait when a shared directory's holder keeps exiting: python -m bench.takeover
+"""A load that shows how long writers wait when a shared directory's holder keeps exiting.
 
 Each process puts random keys as fast as it can. At fixed intervals the oldest one closes, or is killed together with
 the helper, and a new process joins. At the end, the directory must hold every acknowledged write.
@@ -6,14 +6,12 @@ the helper, and a new process joins. At the end, the directory must hold every a
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import mmap
 import multiprocessing
 import os
 import random
 import signal
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -36,12 +34,10 @@ class Load:
     rounds: int = 50
     processes: int = 4
     value_bytes: int = 100
-    reads: bool = False  # each put is followed by a get
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    writes: int
     whole: bool  # the directory holds exactly the keys that were written
     ended: int  # the number of holders that were ended
     pauses_s: list[float]  # for each round, the longest time in which a process finished no write
@@ -59,8 +55,6 @@ def write(path: Path, load: Load, me: int, words: memoryview) -> None:
         for count, key in enumerate(keys(me), 1):
             db.put(key, values[count & 1023])
             words[0] = count
-            if load.reads and db.get(key) is None:
-                raise SystemExit(f"process {me} does not see its write {count}")
             if words[1]:
                 return
 
@@ -139,27 +133,4 @@ def run(path: Path, load: Load, clock: Callable[[], float] = time.monotonic) -> 
     counts = list(writers.words[: len(writers.all) * STRIDE : STRIDE])
     with nokv.open(path) as db:
         db.check()
-        return Result(sum(counts), is_whole(db, counts), len(counts) - load.processes, pauses)
-
-
-def main() -> None:
-    parser, usual = argparse.ArgumentParser(description=__doc__), Load()
-    parser.add_argument("ending", nargs="?", choices=["kill", "close", "none"], default=usual.ending)
-    parser.add_argument("--every-s", type=float, default=usual.every_s)
-    parser.add_argument("--rounds", type=int, default=usual.rounds)
-    parser.add_argument("--processes", type=int, default=usual.processes)
-    parser.add_argument("--value-bytes", type=int, default=usual.value_bytes)
-    parser.add_argument("--reads", action="store_true", help="each put is followed by a get")
-    load = Load(**vars(parser.parse_args()))
-    with tempfile.TemporaryDirectory() as folder:
-        result = run(Path(folder, "data"), load)
-    print("longest pause of each round, in s:", *(f"{pause:.2f}" for pause in result.pauses_s))
-    rate = result.writes / (load.rounds * load.every_s)
-    print(f"{result.ended} holders ended; {result.writes:,} writes, {rate:,.0f} a second;", end=" ")
-    print(f"longest pause {max(result.pauses_s):.2f} s")
-    if not result.whole:
-        raise SystemExit("the directory does not hold the keys that were written")
-
-
-if __name__ == "__main__":
-    main()
+        return Result(is_whole(db, counts), len(counts) - load.processes, pauses)
