@@ -174,10 +174,10 @@ wheel: build $(VENV)/.wheel
 	  PATH="$(abspath $(VENV))/bin:$$PATH" auditwheel repair --wheel-dir $(DIST) build/wheel/*.whl; \
 	else mkdir -p $(DIST); cp build/wheel/*.whl $(DIST)/; fi
 
-# Each part is a module of bench/. Choose some with, for example, `make bench PARTS="real_data steady"`.
-PARTS ?= real_data steady space cold_reads hot_paths startup shared \
-  cache cluster rpc watch delay fast_paths redis_gateway
-ARGS_redis_gateway := peers
+# Each part is a module of bench/. Choose some with, for example, `make bench PARTS="engine.real_data cluster.throughput"`.
+PARTS ?= $(addprefix engine.,real_data steady space cold_reads hot_paths startup shared cache) \
+  $(addprefix cluster.,throughput rpc watch delay fast_paths) gateways.redis_gateway
+ARGS_gateways.redis_gateway := peers
 bench: build $(VENV)/.bench
 	mkdir -p $(ARTIFACTS)
 	: > $(ARTIFACTS)/bench.md

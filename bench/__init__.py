@@ -1,1 +1,5 @@
-"""Benchmarks that run NoKV and its peers in one run and report ratios. `make bench` prints the table."""
+"""Benchmarks that run NoKV and its peers in one run and report ratios. docs/reference/benchmarks.md has their tables.
+
+`engine`, `cluster` and `gateways` hold the benchmarks, and `harness` what they share. The two commands here compare
+builds of NoKV across all three subjects: `compare` with the workloads in `suites`, and `costs` with `cost_programs`.
+"""

@@ -31,9 +31,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from bench.instructions import VALGRIND
-from bench.manual import ROOT, markdown
-from bench.report import shown
+from bench.harness.figures import shown
+from bench.harness.instructions import VALGRIND
+from bench.harness.manual import ROOT, markdown
 
 SUITES = {"small": 6, "real": 6, "steady": 100, "threads": 25, "shared": 14, "cache": 16, "cluster": 7, "redis": 6}
 """The seconds after which a timed workload of each suite is no longer repeated."""

@@ -20,7 +20,7 @@ from random import Random
 from typing import Any
 
 import nokv
-from bench.instructions import InstructionClock, counting
+from bench.harness.instructions import InstructionClock, counting
 
 LIBRARY = "SYNC_LIBRARY"  # the preloaded library that reports syncs; without it, the process runs under valgrind
 RESULT = "costs.json"

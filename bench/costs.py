@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from bench.cost_programs import LIBRARY, PROGRAMS, RESULT
-from bench.instructions import VALGRIND
+from bench.harness.instructions import VALGRIND
 from tests.support.releases import PREVIOUS, ROOT, environment_of
 
 GROWTH_MAX = 1.5

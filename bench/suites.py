@@ -26,9 +26,11 @@ from pathlib import Path
 from unittest.mock import patch
 
 import nokv
-from bench import cache, cluster, interpreters, measures, real_data, redis_gateway, shared, steady
-from bench.instructions import InstructionClock, counting
-from bench.redis_servers import Gateway
+from bench.cluster import throughput
+from bench.engine import cache, interpreters, real_data, shared, small_store, steady
+from bench.gateways import redis_gateway
+from bench.harness.instructions import InstructionClock, counting
+from bench.harness.redis_servers import Gateway
 
 Figures = dict[str, float]
 Workloads = Generator[Callable[[], Figures], None, None]
@@ -37,12 +39,12 @@ STEADY_RECORDS = 300_000
 TURN_S = 0.15
 
 
-def small_store(folder: Path) -> Workloads:
+def generated_store(folder: Path) -> Workloads:
     def turn(method: str) -> Figures:
         result = getattr(store, method)()
         return {f"{interpreters.ROWS[method]} (ops/s)": (result.operations or 1) / result.seconds}
 
-    with contextlib.closing(measures.SmallStore("nokv", folder)) as store:
+    with contextlib.closing(small_store.SmallStore("nokv", folder)) as store:
         store.PUT_SECONDS_MAX = math.inf  # Both builds must do the same work, even under valgrind.
         for method in interpreters.ROWS:
             yield partial(turn, method)
@@ -190,17 +192,17 @@ def three_stores(folder: Path) -> Workloads:
         return {f"{work}, {callers}, regions: {regions} (ops/s)": system.measure(work, callers, TURN_S, regions).per_s}
 
     with contextlib.ExitStack() as stack:
-        workers = stack.enter_context(contextlib.closing(cluster.Workers(16)))
-        servers, system = cluster.start_nokv(stack, folder / "cluster", workers)
-        for before, regions in itertools.pairwise([1, *cluster.ROWS]):
-            cluster.divide(servers, before, regions)
+        workers = stack.enter_context(contextlib.closing(throughput.Workers(16)))
+        servers, system = throughput.start_nokv(stack, folder / "cluster", workers)
+        for before, regions in itertools.pairwise([1, *throughput.ROWS]):
+            throughput.divide(servers, before, regions)
             system.learn_routes()
-            for work, callers in cluster.ROWS[regions]:
-                if work not in cluster.BULK:
-                    system.measure(work, callers, cluster.WARM_UP_S, regions)
+            for work, callers in throughput.ROWS[regions]:
+                if work not in throughput.BULK:
+                    system.measure(work, callers, throughput.WARM_UP_S, regions)
                     yield partial(turn, work, callers, regions)
-        for work in cluster.BULK:
-            yield partial(turn, work, cluster.ONE, max(cluster.ROWS))
+        for work in throughput.BULK:
+            yield partial(turn, work, throughput.ONE, max(throughput.ROWS))
 
 
 def redis_server(folder: Path) -> Workloads:
@@ -225,7 +227,7 @@ def redis_server(folder: Path) -> Workloads:
 
 
 SUITES: dict[str, Callable[[Path], Workloads]] = {
-    "small": small_store,
+    "small": generated_store,
     "real": real_sets,
     "steady": steady_state,
     "threads": threads,
@@ -247,7 +249,7 @@ def count_instructions(workload: Callable[[], Figures], clock: InstructionClock)
     """Run a turn with `clock`, and return its figures with the instructions of one operation in place of each rate."""
     workload()  # The first calls import modules, and the interpreter specializes its code during them.
     gc.collect()  # A full collection should not fall into the turn of only one build.
-    with patch.object(measures, "clock", clock), patch.object(real_data, "clock", clock), counting():
+    with patch.object(small_store, "clock", clock), patch.object(real_data, "clock", clock), counting():
         figures = workload()
     counts = {}
     for name, figure in figures.items():
@@ -262,7 +264,7 @@ def main() -> None:
     """Answer each line of the standard input with one line of JSON.
 
     "next" prepares the next workload, and answers whether there is one. "turn" runs it, and answers with its figures.
-    "count" does the same in instructions, if the process runs under `bench.instructions.VALGRIND`.
+    "count" does the same in instructions, if the process runs under `bench.harness.instructions.VALGRIND`.
     """
     suite, build = sys.argv[1:]
     if Path(nokv.__path__[0]).parent != Path(build):

@@ -7,7 +7,11 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-COMMANDS = {path.stem for path in ROOT.glob("bench/*.py") if '\nif __name__ == "__main__":' in path.read_text()}
+COMMANDS = {
+    path.stem: ".".join(path.relative_to(ROOT).with_suffix("").parts)
+    for path in ROOT.glob("bench/**/*.py")
+    if '\nif __name__ == "__main__":' in path.read_text()
+}
 LEFT_OUT = {
     "compare": "its exit status depends on its figures",
     "large_cluster": "it has a stage of its own",
@@ -23,7 +27,6 @@ LEFT_OUT = {
 # A command that is not listed here runs with its defaults.
 ARGUMENTS = {
     "cache": "--seconds 0.1 --processes 2",
-    "cluster": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread",
     "cold_reads": "--rounds 1 --directory {scratch}",
     "grpc_data": "--seconds 0.1 --rounds 1",
     "hot_paths": "--entries=1000",
@@ -38,16 +41,17 @@ ARGUMENTS = {
     "space": "--mb 20 --stores NoKV",
     "startup": "--runs 1",
     "steady": "--scale 0.01",
+    "throughput": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread",
     "watch": "--rounds 1 --puts 3",
     "zstd_cache": "--only counters --rounds 1",
 }
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", sorted(COMMANDS - LEFT_OUT.keys()))
+@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - LEFT_OUT.keys()))
 def test_the_command_runs(name, tmp_path):
     arguments = [word.format(scratch=tmp_path, python=sys.executable) for word in ARGUMENTS.get(name, "").split()]
-    command = [sys.executable, "-m", f"bench.{name}", *arguments]
+    command = [sys.executable, "-m", COMMANDS[name], *arguments]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     print(done.stdout)
     assert done.returncode == 0, done.stderr

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from bench import cluster, manual
+from bench.cluster import throughput
+from bench.harness import manual
 from tests.test_layers import ROWS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -85,7 +86,7 @@ def test_each_table_has_one_header_and_rows_of_its_width(page: Path) -> None:
 
 def test_the_excerpts_and_charts_are_those_of_the_appendix() -> None:
     for path, content in manual.derived((ROOT / manual.APPENDIX).read_text()).items():
-        assert (ROOT / path).read_text() == content, "run: python -m bench.manual"
+        assert (ROOT / path).read_text() == content, "run: python -m bench.harness.manual"
 
 
 def test_calculated_figures_are_not_called_measured() -> None:
@@ -129,8 +130,8 @@ def test_each_ratio_follows_from_the_rates_beside_it(part: str, rate_columns: li
 
 def test_the_cluster_benchmark_divides_the_rates_that_it_prints() -> None:
     rates = [(300, 200), (400, 100), (500, 600)]  # The median of these three ratios is 1.5.
-    runs = [[cluster.Result(rate, cpu_us=1, p99_ms=1) for rate in pair] for pair in rates]
-    ratio, cells = cluster.summarize(runs)
+    runs = [[throughput.Result(rate, cpu_us=1, p99_ms=1) for rate in pair] for pair in rates]
+    ratio, cells = throughput.summarize(runs)
     assert (ratio, cells[:2]) == (2.0, ["400 / 200", "2.00"])
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from bench.redis_servers import RealRedis
+from bench.harness.redis_servers import RealRedis
 from tests.unit.redis.wire import Wire
 
 LATER_MS = 4_000_000_000_123

@@ -20,7 +20,7 @@ import redis
 from redis.cache import CacheConfig
 
 import nokv
-from bench.redis_servers import Gateway, RealRedis
+from bench.harness.redis_servers import Gateway, RealRedis
 from nokv._ext.redis.keyspace import SPACES, Space
 from nokv.cli.main import run
 from nokv.histories import list_append, read_records

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from bench.redis_servers import Gateway, RealRedis
+from bench.harness.redis_servers import Gateway, RealRedis
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from tests.counts import count

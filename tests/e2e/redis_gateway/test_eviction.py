@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
-from bench.redis_servers import Gateway
+from bench.harness.redis_servers import Gateway
 from nokv._ext.redis.keyspace import UseTable
 from nokv._ext.redis.replies import CommandError
 from nokv.cli.main import run

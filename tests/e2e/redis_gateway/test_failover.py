@@ -17,7 +17,7 @@ import pytest
 from redis.sentinel import Sentinel
 
 import nokv
-from bench.redis_servers import Gateway
+from bench.harness.redis_servers import Gateway
 from nokv.admin.blocking import AdminClient
 from nokv.cli.main import run
 from nokv.errors import MemberRefused

@@ -20,7 +20,7 @@ from random import Random
 import pytest
 from celery import chord
 
-from bench.redis_servers import Gateway
+from bench.harness.redis_servers import Gateway
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from tests.e2e.redis_gateway.celery_app import make_app

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench.redis_servers import Gateway, RealRedis
+from bench.harness.redis_servers import Gateway, RealRedis
 from nokv._ext.redis.packed import read_listpack
 from nokv.cli.main import run
 from nokv.errors import NoKVError

@@ -15,7 +15,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import nokv
-from bench.redis_servers import Gateway
+from bench.harness.redis_servers import Gateway
 from nokv._platform import LINUX
 from nokv.cli.commands.servers.redis import _target
 from nokv.cli.main import run

@@ -1,6 +1,6 @@
 """`nokv bench`: measure the engine on this machine, or a cluster (`bench_cluster.py`).
 
-`bench/test_embedded.py` in the repository compares NoKV with other engines.
+The benchmarks in the repository's `bench/` compare NoKV with other engines.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Benchmarks of a cluster, most of them beside etcd. Start with `throughput.py`."""

@@ -1,0 +1,89 @@
+"""A three-member etcd cluster on loopback, which the cluster's benchmarks compare NoKV with.
+
+It is left out of the run if no `etcd` program is installed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import subprocess
+from pathlib import Path
+from types import TracebackType
+
+from bench.harness.http2 import Connection, connect
+from nokv.local.cluster import free_ports
+from nokv.pb import etcd_pb2 as pb
+
+PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
+
+
+class EtcdCluster:
+    """A context manager that runs three members in `directory`, and stops them on exit."""
+
+    available = shutil.which("etcd") is not None
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        ports = free_ports(6)
+        self.client_ports, self.peer_ports = ports[:3], ports[3:]
+        self.processes: list[subprocess.Popen[bytes]] = []
+
+    def command(self, index: int) -> list[str]:
+        initial = ",".join(f"m{i}=http://127.0.0.1:{port}" for i, port in enumerate(self.peer_ports))
+        return [
+            "etcd",
+            f"--name=m{index}",
+            f"--data-dir={self.directory / f'etcd-{index}'}",
+            f"--listen-client-urls=http://127.0.0.1:{self.client_ports[index]}",
+            f"--advertise-client-urls=http://127.0.0.1:{self.client_ports[index]}",
+            f"--listen-peer-urls=http://127.0.0.1:{self.peer_ports[index]}",
+            f"--initial-advertise-peer-urls=http://127.0.0.1:{self.peer_ports[index]}",
+            f"--initial-cluster={initial}",
+        ]
+
+    def __enter__(self) -> EtcdCluster:
+        for index in range(3):
+            with open(self.directory / f"etcd-{index}.log", "wb") as log:
+                self.processes.append(subprocess.Popen(self.command(index), stdout=log, stderr=log))
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        for process in self.processes:
+            process.kill()
+            process.wait()
+
+    def check_running(self) -> None:
+        for index, process in enumerate(self.processes):
+            if process.poll() is not None:
+                raise RuntimeError(f"a member has ended: {(self.directory / f'etcd-{index}.log').read_text()[-1000:]}")
+
+    @property
+    def addresses(self) -> list[str]:
+        return [f"127.0.0.1:{port}" for port in self.client_ports]
+
+
+def _answers_as_leader(answer: bytes) -> bool:
+    status = pb.StatusResponse.FromString(answer)
+    return status.leader != 0 and status.leader == status.header.member_id
+
+
+async def find_leader(cluster: EtcdCluster) -> int:
+    """Wait until the members have a leader, and return its index."""
+    async with asyncio.timeout(30):
+        while True:
+            cluster.check_running()
+            for index, address in enumerate(cluster.addresses):
+                with contextlib.suppress(OSError), contextlib.closing(await connect(address)) as connection:
+                    if _answers_as_leader(await call_once(connection, "/etcdserverpb.Maintenance/Status", b"") or b""):
+                        return index
+            await asyncio.sleep(0.1)  # a poll with a deadline, outside of anything measured
+
+
+async def call_once(connection: Connection, path: str, message: bytes) -> bytes | None:
+    answer: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+    connection.call(path, message, answer.set_result)
+    return await answer

@@ -1,0 +1,238 @@
+"""Puts measured tables into the manual.
+
+    python -m bench.engine.shared | python -m bench.harness.manual shared    # replace one part of the appendix
+    python -m bench.harness.manual                                           # only derive the excerpts and charts again
+
+Every figure is stored once, in the appendix docs/reference/benchmarks.md, between `<!-- bench: NAME -->` and `<!--
+/bench -->`. The tables and charts of README.md and the other PAGES are derived from it, between `<!-- excerpt: NAME
+-->` and `<!-- /excerpt -->`. `tests/project/test_docs.py` checks that they are up to date.
+"""
+
+from __future__ import annotations
+
+import argparse
+import datetime
+import html
+import math
+import os
+import platform
+import re
+import sys
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+import nokv
+
+ROOT = Path(__file__).resolve().parents[2]
+APPENDIX = "docs/reference/benchmarks.md"
+PAGES = ("README.md", "docs/reference/performance.md", "docs/guide/sizing.md")
+RULE = re.compile(r"(\|\s*:?-+:?\s*)+\|")
+
+Rows = list[list[str]]
+"""A table, beginning with its header."""
+
+
+@dataclass(frozen=True)
+class Excerpt:
+    """Some rows and columns of the first table of a part whose header matches `table`. All three are patterns."""
+
+    part: str
+    rows: str = ""  # matched against the start of the row, with " | " between its cells
+    columns: str = ".*"  # the first column is always kept
+    table: str = ""
+    calculated: bool = False  # the figures follow from measurements, but were not measured themselves
+
+
+@dataclass(frozen=True)
+class Chart:
+    """The ratios in the last column of an excerpt, as bars. The other columns label them."""
+
+    title: str
+    label: str  # a format string that takes the cells of a row
+    excerpt: Excerpt
+
+
+EXCERPTS = {
+    "real": Excerpt("real", columns=r"(?!both).*"),
+    "steady": Excerpt("steady", r"put p99|longest put|scans of|values of"),
+    "cold": Excerpt("cold"),
+    "shared": Excerpt("shared", r"(get|put|put, synced|read and write.*) \| 16 ", r"(?!processes).*"),
+    "cache": Excerpt("cache", r".* \| 4 ", r"nokv.Cache|diskcache|ratio"),
+    "cluster": Excerpt(
+        "cluster",
+        r"1 \| (put|get|txn) \| (1 caller|32 tasks)|1 \| put \| 16 processes|8 \| txn2|64 \| put \| 32",
+        r"work|callers|per second|nokv / etcd",
+    ),
+    "scale-out": Excerpt("scale-out"),
+    "ceiling": Excerpt("scale-out", table="by calculation", calculated=True),
+    "growth": Excerpt("growth", columns=r"regions|stores with replicas|puts per second|ratio"),
+    "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
+    "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis"),
+    "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
+}
+HEADLINES = {
+    "the library's gets, beside RocksDB with all data in its cache": Excerpt("real", "geo", "gets / RocksDB, 128 MiB"),
+    "the library's gets, beside LMDB": Excerpt("real", "geo", "gets / LMDB"),
+    "the library's loads, beside RocksDB": Excerpt("real", "geo", "load / RocksDB"),
+    "a cluster's gets from 32 tasks, beside etcd": Excerpt("cluster", r"1 \| get \| 32", "nokv / etcd"),
+    "a cluster's puts from 32 tasks, beside etcd": Excerpt("cluster", r"1 \| put \| 32", "nokv / etcd"),
+    "the same puts over 64 regions instead of one": Excerpt("cluster", r"64 \| put \| 32", "nokv / etcd"),
+}
+"""The rows of the excerpt `headlines`, by their labels. Each selects one ratio."""
+CHARTS = {
+    "docs/images/gets-beside-lmdb.svg": Chart(
+        "Random gets per second on real data, as a multiple of LMDB's",
+        "{0}",
+        Excerpt("real", r"(?!geometric)", r"gets / LMDB"),
+    ),
+    "docs/images/cluster-beside-etcd.svg": Chart(
+        "Operations per second with 32 tasks, as a multiple of etcd's",
+        "{1}, regions: {0}",
+        Excerpt("cluster", r"\d+ \| \w+ \| 32 tasks", r"work|nokv / etcd"),
+    ),
+    "docs/images/redis-beside-redis.svg": Chart(
+        "Requests per second at pipeline 16, as a multiple of Redis's",
+        "{0}",
+        Excerpt("redis", r"[^|]* \| 16 ", r"of Redis"),
+    ),
+}
+
+
+def markdown(header: list[str], rows: Iterable[list[str]]) -> str:
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, *rows)]
+    return "\n".join([lines[0], "|---|" + "--:|" * (len(header) - 1), *lines[1:]])
+
+
+def machine() -> str:
+    """Return the line below a table that says when and where it was measured."""
+    info = Path("/proc/cpuinfo")
+    model = re.search(r"(?m)^model name\s*: (.+)", info.read_text()) if info.exists() else None
+    return (
+        f"Measured with NoKV {nokv.__version__} on {datetime.date.today()}: "
+        f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}."
+    )
+
+
+def tables_in(text: str) -> list[Rows]:
+    """Return the tables of Markdown text. Raise ValueError if one runs into the next, or has a row of another width."""
+    tables = []
+    for block in re.findall(r"(?m)(?:^\|.*\n?)+", text):
+        lines = block.splitlines()
+        if [number for number, line in enumerate(lines) if RULE.fullmatch(line)] != [1]:
+            raise ValueError(f"a table must have exactly one header, and an empty line after it: {lines[0]}")
+        rows = [[cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in lines]
+        for row, line in zip(rows, lines, strict=True):
+            if len(row) != len(rows[0]):
+                raise ValueError(f"a row has {len(row)} cells, and its header {len(rows[0])}: {line}")
+        tables.append([rows[0], *rows[2:]])
+    return tables
+
+
+def _block(kind: str, name: str) -> re.Pattern[str]:
+    return re.compile(rf"(<!-- {kind}: {re.escape(name)} -->\n)(.*?)(<!-- /{kind} -->)", re.DOTALL)
+
+
+def _replaced(page: str, kind: str, name: str, text: str) -> str:
+    body = f"\n{text}\n\n" if text else ""
+    return _block(kind, name).sub(lambda found: found[1] + body + found[3], page)
+
+
+def select(appendix: str, excerpt: Excerpt) -> Rows:
+    """Return the rows of an excerpt, or none if its part has not been measured."""
+    part = _block("bench", excerpt.part).search(appendix)
+    for header, *rows in tables_in(part[2] if part else ""):
+        if re.match(excerpt.table, header[0]):
+            kept = [0, *(n for n in range(1, len(header)) if re.fullmatch(excerpt.columns, header[n]))]
+            rows = [row for row in rows if re.match(excerpt.rows, " | ".join(row))]
+            if not rows:
+                raise ValueError(f"no row of the part {excerpt.part!r} matches {excerpt.rows!r}: see EXCERPTS")
+            return [[row[n] for n in kept] for row in (header, *rows)]
+    return []
+
+
+def _captions(appendix: str, excerpt: Excerpt) -> list[str]:
+    """Return the lines of an excerpt's part that name the machine."""
+    part = _block("bench", excerpt.part).search(appendix)
+    origin = "Calculated from a run" if excerpt.calculated else "Measured"
+    return [f"{origin} {rest}" for rest in re.findall(r"(?m)^Measured (.*)", part[2] if part else "")]
+
+
+def quote(appendix: str, excerpt: Excerpt) -> str:
+    """Return the table of an excerpt, followed by the line of its part that names the machine."""
+    rows = select(appendix, excerpt)
+    return "\n\n".join([markdown(rows[0], rows[1:]), *_captions(appendix, excerpt)]) if rows else ""
+
+
+def headlines(appendix: str) -> str:
+    """Return the table of HEADLINES, followed by the machines on which they were measured."""
+    rows = [[label, row[-1]] for label, excerpt in HEADLINES.items() for row in select(appendix, excerpt)[1:]]
+    captions = dict.fromkeys(line for excerpt in HEADLINES.values() for line in _captions(appendix, excerpt))
+    return "\n\n".join([markdown(["work", "ratio"], rows), *captions])
+
+
+def draw(chart: Chart, rows: Rows) -> str:
+    """Return an SVG image with a bar for each row. The bars start at the ratio 1, on a logarithmic scale."""
+    ratios = [float(row[-1].rstrip("x")) for row in rows]
+    low, high = math.log(min(1, *ratios) / 1.25), math.log(max(1, *ratios) * 1.25)
+
+    def x(ratio: float) -> int:
+        return 170 + round(450 * (math.log(ratio) - low) / (high - low))
+
+    height = 44 + 22 * len(rows)
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="640" height="{height}" viewBox="0 0 640 {height}" '
+        'font-family="sans-serif" font-size="13">',
+        f'<rect width="640" height="{height}" fill="white"/>',
+        f'<text x="320" y="20" text-anchor="middle" font-weight="bold">{html.escape(chart.title)}</text>',
+    ]
+    for number, (row, ratio) in enumerate(zip(rows, ratios, strict=True)):
+        y, (left, right) = 34 + 22 * number, sorted((x(1), x(ratio)))
+        colour, at, anchor = ("#1f77b4", right + 5, "start") if ratio >= 1 else ("#d95f02", left - 5, "end")
+        label = chart.label.format(row[0].partition(",")[0], *row[1:])
+        parts += [
+            f'<text x="160" y="{y + 13}" text-anchor="end">{html.escape(label)}</text>',
+            f'<rect x="{left}" y="{y}" width="{right - left}" height="16" fill="{colour}"/>',
+            f'<text x="{at}" y="{y + 13}" text-anchor="{anchor}">{ratio:.2f}</text>',
+        ]
+    return "\n".join([*parts, f'<path d="M{x(1)} 30V{height - 10}" stroke="black"/>', "</svg>", ""])
+
+
+def derived(appendix: str, root: Path = ROOT) -> dict[str, str]:
+    """Return the content that the pages and charts must have for this appendix, by their paths."""
+    files = {name: (root / name).read_text("utf-8") for name in PAGES}
+    texts = {name: quote(appendix, excerpt) for name, excerpt in EXCERPTS.items()} | {"headlines": headlines(appendix)}
+    for name, text in texts.items():
+        for page in PAGES:
+            files[page] = _replaced(files[page], "excerpt", name, text)
+    for path, chart in CHARTS.items():
+        if rows := select(appendix, chart.excerpt):
+            files[path] = draw(chart, rows[1:])
+    return files
+
+
+def publish(name: str | None = None, text: str = "", root: Path = ROOT) -> None:
+    """Replace the part `name` of the appendix, and derive the excerpts. Nothing is written if a table is malformed."""
+    appendix = (root / APPENDIX).read_text("utf-8")
+    if name is not None:
+        if not _block("bench", name).search(appendix):
+            raise ValueError(f"{APPENDIX} has no comment <!-- bench: {name} -->")
+        if not tables_in(text):
+            raise ValueError(f"the text for {name!r} has no table")
+        appendix = _replaced(appendix, "bench", name, text.strip())
+    for path, content in (derived(appendix, root) | {APPENDIX: appendix}).items():
+        (root / path).write_text(content, "utf-8")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("part", nargs="?", help="the part of the appendix that standard input replaces")
+    part = parser.parse_args().part
+    try:
+        publish(part, sys.stdin.read() if part else "")
+    except ValueError as error:
+        raise SystemExit(str(error)) from None
+
+
+if __name__ == "__main__":
+    main()
