@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import nokv
-from nokv.client.address import directory_of, parse_address
+from nokv.client.address import parse_address
 from nokv.engine.directory.checks import directory_name
 from nokv.env.whole import make_private_directory
-from nokv.errors import NotFound, UsageError
+from nokv.errors import NotFound
 from nokv.transfer.bulk import BulkRows
 from nokv.transfer.cluster import ClusterRows
 from nokv.transfer.directory import DirectoryRows, is_private, open_directory, require_readable
@@ -20,7 +20,7 @@ from nokv.transfer.directory import DirectoryRows, is_private, open_directory, r
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["DirectoryEndpoint", "Endpoint", "ResumeMarker", "ServerEndpoint", "endpoint_of"]
+__all__ = ["DirectoryEndpoint", "Endpoint", "ResumeMarker", "ServerEndpoint"]
 
 
 class DirectoryEndpoint:
@@ -108,16 +108,6 @@ class ServerEndpoint:
 
 
 Endpoint = DirectoryEndpoint | ServerEndpoint
-
-
-def endpoint_of(text: str, *, family: str | None, tls_dir: str | None, timeout_s: float) -> Endpoint:
-    """Return the server that a URL names, or else the directory at this path."""
-    path = directory_of(text)
-    if path is None and "://" in text:
-        return ServerEndpoint(text, tls_dir, timeout_s)
-    if path is None and ":" in text and text.rpartition(":")[2].isdigit() and "/" not in text:
-        raise UsageError(f"{text} looks like an address", hint=f"nokv://{text}, etcd://{text}, or ./{text}")
-    return DirectoryEndpoint(path or text, family)
 
 
 class ResumeMarker:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from nokv.errors import NotFound, UsageError
+from nokv.errors import NoKVError, NotFound, UsageError
 
-__all__ = ["Connection", "connection_of", "connections_path"]
+__all__ = ["Connection", "connection_names", "connection_of", "connections_path", "is_connection_name"]
 
 _EXAMPLE = 'a connection has the lines [NAME], address = "HOST:PORT" and perhaps tls_dir = "FOLDER"'
 
@@ -23,22 +23,27 @@ def connections_path() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "nokv", "connections.toml")
 
 
-def connection_of(target: str) -> Connection | None:
-    """Return the connection that `@NAME` stands for. Return None if it is a path, or if the user has no connections.
+def is_connection_name(target: str) -> bool:
+    """Return True for `@NAME`. `./@NAME` and `@NAME/data` are paths."""
+    return target.startswith("@") and "/" not in target.rstrip("/")
 
-    Raise NotFound for an unknown name, and UsageError for a mistake in the file.
-    """
-    if not target.startswith("@") or "/" in target or os.path.isdir(target) or not connections_path().exists():
-        return None
-    import tomllib
 
-    from nokv.env.text import decode_text
+def connection_names() -> list[str]:
+    """Return `@NAME` for each connection, for completion. Using a connection reports a mistake in the file."""
+    try:
+        return [f"@{name}" for name in _read_tables(connections_path()) if name.isprintable()]
+    except (NoKVError, OSError):
+        return []
 
+
+def connection_of(target: str) -> Connection:
+    """Return the connection `@NAME`. Raise NotFound if there is none, and UsageError for a mistake in the file."""
     path, name = connections_path(), target[1:]
     try:
-        tables = tomllib.loads(decode_text(path.read_bytes(), str(path)))
-    except (ValueError, RecursionError) as error:
-        raise UsageError(f"{path} is not TOML: {error}", hint=_EXAMPLE) from None
+        tables = _read_tables(path)
+    except FileNotFoundError:
+        hint = f"check HOME and XDG_CONFIG_HOME, which sudo and cron change; write ./{target} for a folder of this name"
+        raise NotFound(f"no connection {target}, because {path} does not exist", hint=hint) from None
     if name not in tables:
         raise NotFound(f"{path} has no connection {name}", hint=f"it has {', '.join(tables) or 'none'}")
     fields = tables[name]
@@ -50,9 +55,20 @@ def connection_of(target: str) -> Connection | None:
         raise UsageError(f"{path}: the connection {name} is malformed", hint=_EXAMPLE)
 
     def located(folder: str) -> str:
-        return str(path.parent / os.path.expanduser(folder))
+        return str(path.parent.absolute() / os.path.expanduser(folder))
 
     address = fields["address"]
     if "://" not in address:
         address = f"nokv://{address}" if re.fullmatch(r"[^/]+:\d+", address) else located(address)
     return Connection(address, located(fields["tls_dir"]) if "tls_dir" in fields else None)
+
+
+def _read_tables(path: Path) -> dict[str, Any]:
+    import tomllib
+
+    from nokv.env.text import decode_text
+
+    try:
+        return tomllib.loads(decode_text(path.read_bytes(), str(path)))
+    except (ValueError, RecursionError) as error:
+        raise UsageError(f"{path} is not TOML: {error}", hint=_EXAMPLE) from None

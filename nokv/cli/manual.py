@@ -51,7 +51,7 @@ def help_(words: tuple[str, ...]) -> None:
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print a script that completes commands, options and paths in your shell.
+    """Print a script that completes commands, options, paths and named connections in your shell.
 
     \b
     In ~/.bashrc, or with zsh in ~/.zshrc after compinit:
@@ -62,6 +62,9 @@ def completion(shell: str) -> None:
     kind = get_completion_class(shell)
     assert kind is not None
     click.echo(kind(cli, {}, "nokv", "_NOKV_COMPLETE").source())
+    if shell == "bash":
+        click.echo("# Otherwise bash takes @NAME for a host, and splits it. The package bash-completion does the same.")
+        click.echo("shopt -u hostcomplete")
 
 
 @click.command()

@@ -1,34 +1,74 @@
-"""Expands `~` in every path of a command. A shell leaves it alone in `--dir=~/x`, in quotes and in variables."""
+"""The types of the parameters that are paths or targets.
+
+They expand `~`, which a shell leaves alone in `--dir=~/x`, in quotes and in variables. They also keep an address or
+`@NAME` from becoming a new folder, and complete `@NAME`.
+"""
 
 from __future__ import annotations
 
 import os
-from typing import Any
+import re
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from nokv.cli.connections import connection_names, is_connection_name
 from nokv.env.paths import expand_home, local_path
+from nokv.errors import UsageError
 
-__all__ = ["interpret_paths"]
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
-DATA_DIRECTORIES = ("workdir", "directory", "seed")  # an address in these parameters would become a new folder
+__all__ = ["TargetPath", "complete_connections", "interpret_paths"]
+
+DATA_DIRECTORIES = ("workdir", "directory", "seed")
 
 
-class _UserPath(click.Path):
-    def __init__(self, plain: click.Path) -> None:
-        vars(self).update(vars(plain))
+def complete_connections(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+    """Return the named connections that begin with `incomplete`, once the user has typed the `@`."""
+    from click.shell_completion import CompletionItem
+
+    names = connection_names() if incomplete.startswith("@") else []
+    return [CompletionItem(name) for name in names if name.startswith(incomplete)]
+
+
+class TargetPath(click.Path):
+    """A target of any kind. The command passes it to `resolve_target`."""
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        return complete_connections(ctx, param, incomplete) or super().shell_complete(ctx, param, incomplete)
+
+
+class _DataDirectory(TargetPath):
+    """The directory of a database, a server or a local cluster. `@NAME` must stand for a directory that exists."""
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and value:
-            is_data = param is not None and param.name in DATA_DIRECTORIES
-            value = local_path(value) if is_data else expand_home(value)
-        return super().convert(value, param, ctx)
+        if isinstance(value, str) and is_connection_name(value) and ctx is not None and not ctx.resilient_parsing:
+            from nokv.cli.locations import use_target
+
+            location = use_target(value)
+            if location.kind == "coordinator":
+                raise UsageError(f"{value} is an address, and a local path is needed here", hint="--db takes both")
+            value = location.address
+        return super().convert(local_path(value) if isinstance(value, str) and value else value, param, ctx)
+
+
+class _OtherPath(click.Path):
+    """A path that is not a target, such as a file or a backup repository."""
+
+    def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and re.fullmatch(r"@[\w-]+/*", value) and not os.path.lexists(value):
+            hint = f"the target is named with --db; write ./{value} for a file or folder of this name"
+            raise UsageError(f"{value} looks like a named connection, and a path is needed here", hint=hint)
+        return super().convert(expand_home(value) if isinstance(value, str) else value, param, ctx)
 
 
 def interpret_paths(command: click.Command) -> None:
     """Change the type of each `click.Path` parameter of `command` and of its subcommands."""
     for param in command.params:
         if type(param.type) is click.Path:
-            param.type = _UserPath(param.type)
+            typed = _DataDirectory() if param.name in DATA_DIRECTORIES else _OtherPath()
+            vars(typed).update(vars(param.type))
+            param.type = typed
     for subcommand in getattr(command, "commands", {}).values():
         interpret_paths(subcommand)

@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 import nokv
+from nokv.cli.paths import TargetPath
 from nokv.cli.theme import THEMES
 
 __all__ = ["shell", "shell_command"]
@@ -31,8 +32,8 @@ def shell_command(callback: Callable[..., int] | None, kind: type[click.Command]
     option, file = click.Option, click.Path(exists=True, dir_okay=False)
     formats = click.Choice(["table", "json", "jsonl"])
     parameters = [
-        click.Argument(["target"], required=False),
-        option(["--db", "--workdir", "--dir", "--coordinator", "db"], envvar="NOKV_DB", hidden=True),
+        click.Argument(["target"], type=TargetPath(), required=False),
+        option(["--db", "--workdir", "--dir", "--coordinator", "db"], type=TargetPath(), envvar="NOKV_DB", hidden=True),
         option(["-c", "--execute", "commands"], multiple=True, help="Run this command and exit (repeatable)."),
         option(["-f", "--file", "script"], type=file, help="Run the commands in this file and exit."),
         option(["--output"], type=formats, default="table", show_default=True, help="Output format."),

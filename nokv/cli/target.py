@@ -1,7 +1,7 @@
 """The options that name a command's target, and the syntax of keys and values on the command line.
 
-A target is a database directory, a local cluster or the address of a coordinator. `--db` accepts all three and detects
-the kind. `--workdir`, `--dir` and `--coordinator` are hidden aliases that each accept one kind.
+A target is a database directory, a local cluster or the address of a coordinator. `--db` accepts all three, and
+`locations.py` detects the kind. `--workdir`, `--dir` and `--coordinator` are hidden aliases that each accept one kind.
 
 A key or value is plain text (UTF-8), `hex:6b6579`, `0x6b6579`, `b64:a2V5`, `@file` (the file's contents) or, for values
 only, `-` (standard input). After the prefix `text:`, the rest is taken literally.
@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
-from nokv.cli.connections import connection_of
-from nokv.env.paths import expand_home
+from nokv.cli.connections import is_connection_name
+from nokv.cli.locations import NAMED_TLS_DIR, use_target
+from nokv.cli.paths import TargetPath, complete_connections
 from nokv.errors import UsageError
 from nokv.literal import parse_literal
 
@@ -37,6 +38,8 @@ __all__ = [
     "Target",
     "at_option",
     "cluster_options",
+    "cluster_tls_option",
+    "coordinators_at",
     "coordinators_of",
     "current_coordinators",
     "current_processes",
@@ -59,6 +62,7 @@ __all__ = [
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _TLS_DIR = "nokv.cli.tls_dir"
+_TLS_PARAMETER = "nokv.cli.tls_parameter"
 _COORDINATORS = "nokv.cli.coordinators"
 _LOCAL_CLUSTER = "nokv.cli.local_cluster"
 
@@ -91,33 +95,43 @@ class Target:
         self.family = family
 
 
-def tls_option(function: _F) -> _F:
-    """Add `--tls-dir` to a command that connects to a cluster. The command reads it with `current_tls()`."""
+def _tls_option(flag: str, text: str) -> Callable[[_F], _F]:
+    """Return an option that names the certificate for the cluster. The command reads it with `current_tls()`."""
 
-    def remember(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
+    def remember(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
         if value is not None:
             ctx.meta[_TLS_DIR] = value.rstrip("\r\n")  # an environment file may have Windows line endings
+            ctx.meta[_TLS_PARAMETER] = param.name
 
     return click.option(
-        "--tls-dir",
-        type=click.Path(),
-        envvar="NOKV_TLS_DIR",
-        expose_value=False,
-        callback=remember,
-        help="Connect with the certificate in this directory.  [env: NOKV_TLS_DIR]",
-    )(function)
+        flag, type=click.Path(), envvar="NOKV_TLS_DIR", expose_value=False, callback=remember, help=text
+    )
+
+
+def tls_option(function: _F) -> _F:
+    """Add `--tls-dir` to a command that connects to a cluster."""
+    return _tls_option("--tls-dir", "Connect with the certificate in this directory.  [env: NOKV_TLS_DIR]")(function)
+
+
+def cluster_tls_option(function: _F) -> _F:
+    """Add `--cluster-tls-dir` to a gateway, whose `--tls-dir` is for its own clients."""
+    return _tls_option("--cluster-tls-dir", "Connect to the cluster with the certificates in this directory.")(function)
 
 
 def current_tls_dir() -> str | None:
-    """Return `--tls-dir` of the running command, or else the client certificate of its local cluster, or None."""
+    """Return the folder of the running command's certificate, or None.
+
+    The order is `--tls-dir`, the named connection, NOKV_TLS_DIR, and the client certificate of the local cluster."""
     ctx = click.get_current_context(silent=True)
-    return None if ctx is None else ctx.meta.get(_TLS_DIR)
+    return None if ctx is None else given_tls_dir() or ctx.meta.get(NAMED_TLS_DIR) or ctx.meta.get(_TLS_DIR)
 
 
 def given_tls_dir() -> str | None:
-    """Return `--tls-dir` if it is on the command line. Unlike NOKV_TLS_DIR, that overrides a named connection."""
-    source = click.get_current_context().get_parameter_source("tls_dir")
-    return current_tls_dir() if source is click.core.ParameterSource.COMMANDLINE else None
+    """Return `--tls-dir`, unless it is the value of NOKV_TLS_DIR, which does not override a named connection."""
+    ctx = click.get_current_context()
+    source = ctx.get_parameter_source(ctx.meta.get(_TLS_PARAMETER, ""))
+    is_inherited = source is click.core.ParameterSource.ENVIRONMENT and "NOKV_TLS_DIR" in os.environ
+    return None if source is None or is_inherited else ctx.meta[_TLS_DIR]
 
 
 def current_tls() -> Tls | None:
@@ -189,7 +203,9 @@ def db_option(
             if db is None and env and not named and not any(given[name] for name in unless):
                 db = os.environ.get("NOKV_DB") or None
             if db is not None:
-                kind, value = _classify(db, kinds)
+                kind, value, _ = use_target(db)
+                if kind == "workdir" and kind not in kinds:
+                    kind = "directory"  # A command for clusters reports the missing cluster.json itself, or creates it.
                 if kind not in kinds:
                     raise UsageError(f"this command needs {wanted}, and was given {_KINDS[kind][0]}")
                 given[kind] = (value,) if kind == "coordinator" else value
@@ -200,40 +216,18 @@ def db_option(
 
         command: Any = resolve
         for kind in kinds:
-            many = kind == "coordinator"
-            option = click.option(
-                *_KINDS[kind][1], kind, type=None if many else click.Path(), multiple=many, hidden=True
-            )
-            command = option(command)
+            settings: dict[str, Any] = {"type": click.Path()}
+            if kind == "coordinator":
+                settings = {"multiple": True, "shell_complete": complete_connections}
+            command = click.option(*_KINDS[kind][1], kind, hidden=True, **settings)(command)
         help_text = text.strip() + "  [env: NOKV_DB]" * env
-        return cast(_F, click.option("--db", metavar="TARGET", type=click.Path(), help=help_text)(command))
+        return cast(_F, click.option("--db", metavar="TARGET", type=TargetPath(), help=help_text)(command))
 
     return decorate
 
 
 def _listed(words: list[str]) -> str:
     return " or ".join(filter(None, [", ".join(words[:-1]), words[-1]]))
-
-
-def _classify(text: str, accepted: tuple[str, ...]) -> tuple[str, str]:
-    """Return the kind of target that `text` names, and the value for that kind's parameter."""
-    if (connection := connection_of(text)) is not None:
-        text = connection.address
-        if connection.tls_dir is not None:
-            click.get_current_context().meta[_TLS_DIR] = given_tls_dir() or connection.tls_dir
-    if "://" in text:
-        return "coordinator", text.removeprefix("nokv://").rstrip("/")
-    if text.startswith("file:") and not os.path.lexists(text):
-        from nokv.client.address import directory_of
-
-        text = directory_of(text) or text
-    text = expand_home(text)
-    if os.path.isfile(os.path.join(text, "cluster.json")):
-        return "directory", text
-    if re.fullmatch(r"[^/]+:\d+", text) and not os.path.exists(text):
-        return "coordinator", text
-    # A command for clusters reports the missing cluster.json itself, or creates it.
-    return ("workdir" if "workdir" in accepted else "directory"), text
 
 
 workdir_option = db_option("workdir", required=True)
@@ -313,9 +307,19 @@ def coordinators_of(coordinators: tuple[str, ...], directory: str | None = None)
     if directory is not None:
         return load_cluster(directory).coordinator_addresses
     texts = coordinators or tuple(filter(None, [os.environ.get("NOKV_COORDINATOR", "")]))
+    if len(texts) == 1 and is_connection_name(texts[0]):
+        return coordinators_at(texts[0])
     found = [part.strip() for text in texts for part in text.split(",") if part.strip()]
     _remember_coordinators(found)
     return found
+
+
+def coordinators_at(text: str) -> list[str]:
+    """Return the coordinators of the cluster that `text` names, in any form that `--db` takes."""
+    kind, address, _ = use_target(text)
+    if kind == "workdir":
+        raise UsageError(f"{text} is not a cluster", hint="give a coordinator's HOST:PORT")
+    return coordinators_of((address,), address if kind == "directory" else None)
 
 
 def open_target(

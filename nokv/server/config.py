@@ -101,12 +101,18 @@ def _value(path: Path, key: str, option: click.Option, value: Any) -> Any:
     if any(not isinstance(item, str | int | float) or isinstance(item, bool) != option.is_flag for item in items):
         wanted = "true or false" if option.is_flag else "a string or a number"
         raise UsageError(f"{path}: {key} must be {wanted}{', or a list of them' if option.multiple else ''}")
-    texts = [str(path.parent / expand_home(text)) if _is_path(key, option, text) else text for text in map(str, items)]
+    texts = [_located(path.parent, text) if _is_path(key, option, text) else text for text in map(str, items)]
     try:
         checked = [option.type.convert(text, None, None) for text in texts]
     except click.BadParameter as error:
         raise UsageError(f"{path}: {key}: {error.message}") from None
     return checked if option.multiple else checked[0]
+
+
+def _located(folder: Path, text: str) -> str:
+    """Return a path relative to `folder`. `@NAME` stays a named connection, unless it exists there."""
+    located = folder / expand_home(text)
+    return text if re.fullmatch(r"@[^/]*/*", text) and not located.exists() else str(located)
 
 
 def _is_path(key: str, option: click.Option, text: str) -> bool:

@@ -9,6 +9,7 @@ import click
 
 from nokv.cli.main import cli
 from nokv.cli.output import output_option
+from nokv.cli.paths import TargetPath
 from nokv.cli.tree import summaries
 
 __all__ = ["ALIASES", "DATA", "IN_FAMILY", "OWN", "QUICK", "WRITES", "all_commands", "is_read_only"]
@@ -94,7 +95,7 @@ OWN = dict(
         _own(
             "\\connect nokv://10.0.0.1:2379",
             "Switch to another target.",
-            click.Argument(["name"], metavar="TARGET", type=click.Path()),
+            click.Argument(["name"], metavar="TARGET", type=TargetPath()),
         ),
         _own(
             "root-log 127.0.0.1:2380 --limit 5",

@@ -52,8 +52,13 @@ class ShellCompleter(Completer):
             command = command.inner or command
             word, expected = typing.text, command.expected
             is_path = expected is not None and isinstance(expected.type, click.Path | click.File)
+            if word.startswith("@") and expected is not None and not takes_bytes(expected):
+                items = expected.shell_complete(click.Context(command.definition), word)
+                if names := [Completion(item.value, -len(word)) for item in items if item.type == "plain"]:
+                    return names
             if word.startswith("@") or (is_path and not word.startswith("-")):
-                return PathCompleter(expanduser=True).get_completions(Document(word.removeprefix("@")), complete_event)
+                path = word if is_path else word.removeprefix("@")
+                return PathCompleter(expanduser=True).get_completions(Document(path), complete_event)
             offers = {} if typing.kind == "onward" else self._offers(command, typing)
         except (UsageError, ImportError):
             return []  # running the command will report the mistake

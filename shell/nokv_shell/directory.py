@@ -7,7 +7,6 @@ import threading
 
 import nokv
 from nokv.api import Store, Transaction
-from nokv.cli.connections import connections_path
 from nokv.cli.output import note
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import read_mode
@@ -27,8 +26,6 @@ class DirectoryTarget:
     def __init__(self, path: str) -> None:
         if not os.path.exists(path):
             hint = "nokv.open and nokv import make a database; nokv cluster up --db DIR --detach starts a cluster"
-            if path.startswith("@"):
-                hint = f"named connections are read from {connections_path()}"
             raise NotFound(f"no directory {path}", hint=hint)
         require_directory(OsFiles(), path)
         self.name = self.label = path

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from nokv.cli.connections import connection_of
-from nokv.client.address import directory_of
+from nokv.cli.locations import resolve_target
 
 if TYPE_CHECKING:
     from nokv.api import Store, Transaction
@@ -79,9 +78,7 @@ def target_options(command: Command) -> set[str]:
 def named_target(command: Command) -> str:
     """Return the path or the address that a command names as its target."""
     name = next(filter(None, map(command.option, ["--db", *target_options(command)])), "")
-    if (connection := connection_of(name)) is not None:
-        return connection.address
-    return directory_of(name) or name
+    return resolve_target(name).address
 
 
 def names_target(command: Command) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 from contextlib import suppress
 from functools import cache
@@ -21,6 +20,7 @@ from prompt_toolkit.lexers import PygmentsLexer
 from prompt_toolkit.styles import DynamicStyle, Style
 
 import nokv
+from nokv.cli.connections import is_connection_name
 from nokv.cli.layout import columns, cut, width_of
 from nokv.cli.output import counted, note
 from nokv.cli.theme import THEMES, paint
@@ -123,7 +123,7 @@ def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
         family = "" if session.family is None else f":{cut(printable(session.family), 30)}"
         sign = "*#" if session.transaction is not None else "#" if session.writable else ">"
         label = session.target.label
-        connection = cut(printable(label), 30) if label.startswith("@") and not os.path.isdir(label) else ""
+        connection = cut(printable(label), 30) if is_connection_name(label) else ""
         text = f"nokv{connection}{family}{sign} "
         return [("class:writes" if session.writable else "class:reads", text)]
 

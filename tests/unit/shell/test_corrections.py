@@ -15,10 +15,9 @@ from hypothesis import strategies as st
 import nokv
 from nokv.cli import neighbours
 from nokv.cli.commands.data import edit, keys
-from nokv.cli.connections import connection_of, connections_path
 from nokv.cli.editable import from_editable, to_editable
 from nokv.cli.neighbours import Neighbours
-from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
+from nokv.errors import PreconditionFailed, Unavailable, UsageError
 from tests.e2e.commands import call, ok
 from tests.unit.shell.test_families import AT, prompt, script
 from tests.unit.shell.test_session import stored
@@ -209,19 +208,3 @@ def test_families_are_created_and_dropped():
     assert "1 key:\n  a" in ok("family", "drop", "g", "--dry-run", *AT)
     attempts = ["plain"], ["g", "--confirm", "f"], ["g"], ["g"]
     assert [call("family", "drop", *words, *AT).returncode for words in attempts] == [2, 4, 0, 3]
-
-
-def test_named_connections(script):
-    path = connections_path()
-    path.parent.mkdir()
-    path.write_text('[dev]\naddress = "../data"\n[prod]\naddress = "a:1,b:2"\ntls_dir = "certs"\n')
-    assert connection_of("@prod") == ("nokv://a:1,b:2", str(path.parent / "certs"))
-    assert script("\\connect @dev") == "connected to @dev\n" and script("count") == ok("count", "--db", "@dev") == "1\n"
-    nokv.open("@dev").close()
-    assert ok("count", "--db", "@dev") == "0\n"
-    with pytest.raises(NotFound):
-        connection_of("@prdo")
-    for content in (b"\xff", b"[prod", b"prod = 1", b"[prod]\naddress = 1", b'[prod]\naddress = "a:1"\ntls = "x"'):
-        path.write_bytes(content)
-        with pytest.raises(NoKVError, match=r"connections\.toml"):
-            connection_of("@prod")

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import click
 from click.core import ParameterSource
 
+from nokv.cli.locations import use_target
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound, emit, note, output_option, quoted, table
+from nokv.cli.paths import TargetPath
 from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
 from nokv.errors import UsageError
 from nokv.local.cluster import DASHBOARD, LocalCluster
@@ -337,7 +339,7 @@ def status_text(payload: ClusterStatus) -> str:
 
 
 @click.command()
-@click.argument("path", metavar="[DIR]", required=False, type=click.Path())
+@click.argument("path", metavar="[DIR]", required=False, type=TargetPath())
 @db_option("directory", "coordinator", unless=("path",), note="The default is the current directory.")
 @tls_option
 @output_option
@@ -350,6 +352,9 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
     from nokv.local.status import cluster_status
     from nokv.operator import views
 
+    if path is not None and directory is None and not coordinator:
+        kind, path, _ = use_target(path)
+        coordinator = (path,) if kind == "coordinator" else ()
     if coordinator:
         payload = as_status(views.cluster(coordinators_of(coordinator), current_tls()))
     elif directory is None and path is None and not Path(DESCRIPTION).exists() and coordinators_of(()):

@@ -11,6 +11,7 @@ from nokv.cli.confirm import ask_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.notation import typed_option
 from nokv.cli.output import bound, counted, emit, note, output_option
+from nokv.cli.paths import complete_connections
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import locate
 from nokv.cli.target import (
@@ -280,6 +281,7 @@ def _show_text(one: RegionRow) -> str:
     "--coordinator-addr",
     "addresses",
     multiple=True,
+    shell_complete=complete_connections,
     metavar="HOST:PORT",
     help="A coordinator (repeatable).  [default: those with which the store last ran]",
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
@@ -10,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from nokv.cli.confirm import ask_name, confirm_option
-from nokv.cli.connections import connection_of
+from nokv.cli.locations import resolve_target
 from nokv.cli.notation import key_text, key_word, typed_option
 from nokv.cli.output import counted, emit, note, output_option, table
+from nokv.cli.paths import TargetPath
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, common_prefix, every_family
 from nokv.cli.target import POSITIVE, current_tls_dir, given_tls_dir, tls_option
@@ -38,8 +38,8 @@ class _Options:
 
 
 @click.command()
-@click.argument("source", metavar="FROM", type=click.Path())
-@click.argument("target", metavar="TO", type=click.Path())
+@click.argument("source", metavar="FROM", type=TargetPath())
+@click.argument("target", metavar="TO", type=TargetPath())
 @click.option("--prefix", help="Copy and compare only the keys that start with this prefix.")
 @click.option("--family", help="Copy only this family of a directory, or between two clusters.  [default: all]")
 @click.option("--at", type=POSITIVE, help="Read FROM as of this timestamp, or this revision of etcd.  [default: now]")
@@ -74,8 +74,8 @@ def copy(
 ) -> None:
     """Copy a consistent snapshot of FROM into TO, read it back, and print its digest.
 
-    Each side is a directory, the directory of a local cluster, nokv://HOST:PORT, etcd://HOST:PORT or tikv://HOST:PORT.
-    FROM may be in use. After an interrupt, the same command resumes. No data in TO is lost without --replace.
+    Each side is a directory, the directory of a local cluster, nokv://HOST:PORT, etcd://HOST:PORT, tikv://HOST:PORT
+    or @NAME. FROM may be in use. After an interrupt, the same command resumes. No data in TO is lost without --replace.
 
     \b
     Example:
@@ -112,19 +112,23 @@ def _prefix(text: str, endpoints: tuple[Endpoint, Endpoint], family: str | None,
 
 
 def _endpoint(text: str, family: str | None, tls_dir: str | None, timeout_s: float) -> Endpoint:
-    from nokv.backup.endpoints import endpoint_of
+    from nokv.backup.endpoints import DirectoryEndpoint, ServerEndpoint
 
-    if (connection := connection_of(text)) is not None:
-        text, tls_dir = connection.address, tls_dir or given_tls_dir() or connection.tls_dir
-    if os.path.isfile(os.path.join(text, "cluster.json")):
+    kind, address, named_tls_dir = resolve_target(text)
+    if kind == "workdir":
+        return DirectoryEndpoint(address, family)
+    tls_dir = tls_dir or (named_tls_dir and (given_tls_dir() or named_tls_dir))
+    if kind == "directory":
         from nokv.local.cluster import LocalCluster
 
-        local = LocalCluster.load(text)
-        text = f"nokv://{','.join(local.coordinator_addresses)}"
+        local = LocalCluster.load(address)
+        address = f"nokv://{','.join(local.coordinator_addresses)}"
         tls_dir = tls_dir or (local.client_tls_dir and (current_tls_dir() or local.client_tls_dir))
-    elif text.startswith("nokv://"):
+    elif address.startswith("nokv://"):
         tls_dir = tls_dir or current_tls_dir()
-    return endpoint_of(text, family=family, tls_dir=tls_dir, timeout_s=timeout_s)
+    elif "://" not in address:
+        raise UsageError(f"{text} looks like an address", hint=f"nokv://{text}, etcd://{text}, or ./{text}")
+    return ServerEndpoint(address, tls_dir, timeout_s)
 
 
 def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, Any]:

@@ -13,10 +13,10 @@ from click.core import ParameterSource
 from nokv.cli.commands.cluster.local import wait_for_signal
 from nokv.cli.commands.directory.migrate import failpoints, leave_option
 from nokv.cli.output import counted, emit, note, output_option, quoted
+from nokv.cli.paths import TargetPath
 from nokv.cli.progress import ProgressLine
 from nokv.cli.summary import KIND, artifacts_option, check_artifacts, summary_text, write_summary
-from nokv.cli.target import current_tls_dir, load_cluster, tls_option, workdir_option
-from nokv.client.description import is_local_cluster
+from nokv.cli.target import coordinators_at, current_tls_dir, tls_option, workdir_option
 from nokv.errors import UsageError
 from nokv.literal import printable
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
@@ -35,7 +35,10 @@ WITHOUT_TO = ("meta_roots", "foreground")
 @click.command()
 @workdir_option
 @click.option(
-    "--to", metavar="HOST:PORT", help="Join the running cluster of these coordinators, which must have no data yet."
+    "--to",
+    metavar="HOST:PORT",
+    type=TargetPath(),
+    help="Join the running cluster of these coordinators, which must have no data yet.",
 )
 @click.option("--leave", is_flag=True, help="With --to: remove this machine's store after the verification.")
 @click.option(
@@ -123,9 +126,8 @@ def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
         if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise UsageError(f"--{name.replace('_', '-')} {'needs' if to is None else 'cannot be combined with'} --to")
     if to is not None:
-        listed = [part.strip() for part in to.removeprefix("nokv://").split(",")]
         destination = Destination(
-            coordinators=load_cluster(to).coordinator_addresses if to and is_local_cluster(to) else listed,
+            coordinators=coordinators_at(to),
             tls_dir=current_tls_dir(),
             address=options["addr"],
             advertise_address=options["advertise_addr"],

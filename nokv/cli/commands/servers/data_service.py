@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 import click
 
 from nokv.cli.commands.servers.planes import certificate_options, limit_options
-from nokv.cli.target import coordinators_of, current_tls_dir, db_option
+from nokv.cli.target import cluster_tls_option, coordinators_of, current_tls_dir, db_option
 from nokv.errors import UsageError
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
@@ -37,12 +37,7 @@ SCAN_BYTES_MAX = 2 << 20
     "--tls-dir", type=click.Path(), help="Require mutual TLS, with ca.crt, tls.crt and tls.key from this directory."
 )
 @certificate_options
-@click.option(
-    "--cluster-tls-dir",
-    type=click.Path(),
-    envvar="NOKV_TLS_DIR",
-    help="Connect to the cluster with the certificates in this directory.",
-)
+@cluster_tls_option
 @click.option("--insecure-listen", is_flag=True, help="Allow listening without TLS on an address other than loopback.")
 @limit_options
 @click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address.")
@@ -58,7 +53,6 @@ def grpc(
     directory: str | None,
     coordinator: tuple[str, ...],
     print_proto: bool,
-    cluster_tls_dir: str | None,
     **common: Any,
 ) -> None:
     """Serve a directory or a cluster to gRPC clients in any language.
@@ -84,7 +78,7 @@ def grpc(
     options = DaemonOptions.settle(addr, tls=tls_of(*files), workdir=workdir, **common)
 
     async def serve() -> None:
-        store = open_store(workdir, coordinators, cluster_tls_dir or current_tls_dir())
+        store = open_store(workdir, coordinators, current_tls_dir())
         try:
             server = DataServer(store, addr, options.tls, options.limits)
             pages = {"/readyz": server.readiness}

@@ -21,6 +21,7 @@ import click
 
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound
+from nokv.cli.paths import complete_connections
 from nokv.cli.target import POSITIVE, coordinators_of, parse_peers
 from nokv.errors import UsageError
 from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX
@@ -415,6 +416,7 @@ async def _coordinator(
     multiple=True,
     metavar="HOST:PORT",
     envvar="NOKV_COORDINATOR",
+    shell_complete=complete_connections,
     help="A coordinator's address (repeatable).  [env: NOKV_COORDINATOR]",
 )
 @click.option(

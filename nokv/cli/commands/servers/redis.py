@@ -12,7 +12,7 @@ import click
 from nokv.cli.commands.servers.planes import certificate_options
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
-from nokv.cli.target import Target, coordinators_of, current_tls_dir, db_option
+from nokv.cli.target import Target, cluster_tls_option, coordinators_of, current_tls_dir, db_option
 from nokv.errors import UsageError
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
@@ -122,12 +122,7 @@ SUBCOMMANDS = {
 @click.option("--tls-dir", type=click.Path(), help="Require TLS, with ca.crt, tls.crt and tls.key from this directory.")
 @certificate_options
 @click.option("--no-client-certificates", is_flag=True, help="Accept TLS clients that have no certificate.")
-@click.option(
-    "--cluster-tls-dir",
-    type=click.Path(),
-    envvar="NOKV_TLS_DIR",
-    help="Connect to the cluster with the certificates in this directory.",
-)
+@cluster_tls_option
 @click.option("--insecure-listen", is_flag=True, help="Allow listening without TLS on an address other than loopback.")
 @click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address.")
 @click.option(
@@ -153,7 +148,6 @@ def redis(
     sentinel_name: str,
     announce_addr: str | None,
     no_client_certificates: bool,
-    cluster_tls_dir: str | None,
     **common: Any,
 ) -> None:
     """Serve a directory or a cluster to clients of Redis.
@@ -189,7 +183,7 @@ def redis(
 
     async def serve() -> None:
         with private_directory(target.workdir):
-            database = open_database(target, tls_dir=cluster_tls_dir, cache_mib=cache_mib)
+            database = open_database(target, cache_mib=cache_mib)
         server = RedisServer(database, addr, settings, tls)
         await run_daemon(
             server, lambda: f"redis addr={server.address}", options, server.unready_reason, server.shutdown
@@ -219,7 +213,7 @@ def commands(output: str) -> None:
     emit("redis_commands", {"supported": groups, "refused": refused}, output, lambda _: text)
 
 
-def open_database(target: Target, *, tls_dir: str | None = None, cache_mib: int = 128) -> Database:
+def open_database(target: Target, *, cache_mib: int = 128) -> Database:
     """Open the Redis data of a directory or a cluster. It is always stored in the plain family."""
     import nokv
     from nokv.redis.server.cluster import ClusterDatabase
@@ -230,7 +224,7 @@ def open_database(target: Target, *, tls_dir: str | None = None, cache_mib: int 
     if target.workdir is None:
         from nokv.client import connect_async
 
-        tls_dir = tls_dir or current_tls_dir()
+        tls_dir = current_tls_dir()
         return ClusterDatabase(connect_async(target.coordinators, timeout_s=CLUSTER_TIMEOUT_S, tls_dir=tls_dir))
     from nokv.transfer.directory import require_readable
 

@@ -1,0 +1,71 @@
+"""Decides what the name of a target stands for. Every command, `copy` and the shell use `resolve_target`."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Literal, NamedTuple
+
+import click
+
+from nokv.cli.connections import connection_of, is_connection_name
+from nokv.env.paths import expand_home
+from nokv.errors import NotFound
+from nokv.literal import printable
+
+__all__ = ["NAMED_TLS_DIR", "Location", "resolve_target", "use_target"]
+
+NAMED_TLS_DIR = "nokv.cli.named_tls_dir"
+"""The key under which `use_target` leaves the certificate in the context of the running command."""
+
+
+class Location(NamedTuple):
+    """A database directory ("workdir"), the directory of a local cluster ("directory"), or servers ("coordinator")."""
+
+    kind: Literal["workdir", "directory", "coordinator"]
+    address: str  # a path, a URL, or a list of HOST:PORT
+    tls_dir: str | None = None  # the certificate that belongs to the name
+
+
+def resolve_target(text: str) -> Location:
+    """Return the location that `text` names. A path that does not exist counts as a database directory.
+
+    `@NAME` never yields such a path, so no command can create it. Raise NotFound if it leads nowhere."""
+    if is_connection_name(text):
+        return _resolve_name(text.rstrip("/"))
+    if text.startswith("file:") and not os.path.lexists(text):
+        from nokv.client.address import directory_of
+
+        if (path := directory_of(text)) is not None:
+            return _folder(path)
+    if "://" in text or (re.fullmatch(r"[^/]+:\d+", text) and not os.path.exists(text)):
+        return Location("coordinator", text)
+    return _folder(text)
+
+
+def use_target(text: str) -> Location:
+    """Resolve the running command's target, and adopt its certificate. The address of coordinators has no nokv://."""
+    location = resolve_target(text)
+    if location.tls_dir is not None:
+        click.get_current_context().meta[NAMED_TLS_DIR] = location.tls_dir
+    if location.kind == "coordinator":
+        return location._replace(address=location.address.removeprefix("nokv://").rstrip("/"))
+    return location
+
+
+def _resolve_name(name: str) -> Location:
+    if os.path.isdir(name):
+        warning = f"warning  using the folder {name}, not a named connection; write ./{name} if you mean the folder"
+        click.echo(printable(warning), err=True)
+        return _folder(f"./{name}")
+    connection = connection_of(name)
+    found = resolve_target(connection.address)
+    if found.kind == "workdir" and not os.path.exists(found.address):
+        hint = "correct its address in connections.toml, or create the database by its path"
+        raise NotFound(f"{name} stands for the folder {found.address}, which does not exist", hint=hint)
+    return found._replace(tls_dir=connection.tls_dir or found.tls_dir)
+
+
+def _folder(path: str) -> Location:
+    path = expand_home(path)
+    return Location("directory" if os.path.isfile(os.path.join(path, "cluster.json")) else "workdir", path)
