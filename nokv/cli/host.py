@@ -36,9 +36,6 @@ class Host(Protocol):
     interactive: bool
     """True if the user has typed the command at a prompt."""
 
-    checks_puts: bool
-    """False if a put need not be compared with its neighbours, because it is one of very many."""
-
     def show(self, kind: str, payload: Mapping[str, object], output: str) -> bool:
         """Print one result and return True, or return False to let the command print it."""
         ...

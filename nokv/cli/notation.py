@@ -24,12 +24,14 @@ from nokv.literal import format_literal, parse_literal
 
 __all__ = [
     "Word",
+    "any_shape_option",
     "key_fields",
     "key_formatter",
     "key_text",
     "key_word",
     "typed_choice",
     "typed_option",
+    "typed_reading",
     "value_text",
     "value_word",
 ]
@@ -51,9 +53,13 @@ def typed_option(function: _F) -> _F:
         default=None,
         expose_value=False,
         callback=remember,
-        help='Always, or never, read and print keys as values such as ("ada", 450). --no-typed also allows '
-        "words whose shape differs from the stored data.",
+        help='Always, or never, read and print keys as values such as ("ada", 450).',
     )(function)
+
+
+any_shape_option = click.option(
+    "--any-shape", is_flag=True, help="Store the value even if its shape differs from that of the stored data."
+)
 
 
 def typed_choice() -> bool | None:
@@ -115,10 +121,17 @@ def key_word(text: str, family: str | None, what: str = "key") -> Word:
     choice = typed_choice()
     if choice is False and not at_prompt():
         return Word(_word(text, what, choice).plain)
-    # At the prompt, --no-typed is added to a refused put, whose key must still name the same row.
+    # At the prompt, the stored keys decide even after --no-typed, so that a line names the row that it shows.
     if is_uuid(text) and (family not in (None, PLAIN_NAME) or choice):
         return Word(text.encode(), parse_typed(f"({text},)"), is_certain=bool(choice))
     return _word(text, what, choice)
+
+
+def typed_reading(text: str, family: str | None) -> bytes | None:
+    """Return the typed key that this text may stand for, whatever the options say, or None."""
+    if is_uuid(text):
+        return None if family in (None, PLAIN_NAME) else parse_typed(f"({text},)")
+    return _word(text, "key", None).typed if typed_end(text) == len(text) else None
 
 
 def value_word(text: str) -> Word:

@@ -5,18 +5,19 @@ Every command gets its keys, ranges and values from a `Selection`, so the same w
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import filterfalse, islice
 from typing import Any, TypeVar
 
 from nokv.api.arguments import successor
 from nokv.cli.host import at_prompt, current_host
-from nokv.cli.neighbours import Neighbours, refuse_or_warn
-from nokv.cli.notation import Word, key_text, key_word, typed_choice
+from nokv.cli.neighbours import Neighbours
+from nokv.cli.notation import Word, key_text, key_word, typed_choice, typed_reading
 from nokv.cli.output import counted, note
-from nokv.cli.shapes import INT, shared_shape, value_shape
+from nokv.cli.shapes import INT, value_shape
 from nokv.cli.target import Target, open_data
 from nokv.errors import Corruption, NoKVError, NotFound, NotSupported, PreconditionFailed, UsageError
 from nokv.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
@@ -74,10 +75,10 @@ def _writable(word: Word, key: bytes) -> bytes:
     if (owner := owner_of(key)) is not None:
         name, tool = owner
         problem = f"{format_key(key, limit=80)} belongs to {name}, whose data a direct write damages"
-        if key == word.typed:
+        if key == word.typed or (at_prompt() and typed_choice() is not False):
             raise PreconditionFailed(problem, hint=f"use {tool}")
         if typed_choice() is not False:
-            refuse_or_warn(problem, f"use {tool}")
+            note(f"warning  {problem}; use {tool}")
     return key
 
 
@@ -142,10 +143,27 @@ class Selection:
             raise UsageError("a prefix and --start/--end exclude each other")
         return {"prefix": self.prefix(prefix)}
 
-    def written_key(self, text: str, *, is_prefix: bool = False) -> bytes:
-        """Like `key` or `prefix`, for a write. Raise PreconditionFailed for a row of the Redis server or a cache."""
-        word = key_word(text, self.family, "prefix" if is_prefix else "key")
-        return _writable(word, common_prefix([self], word, deletes=True) if is_prefix else self.meaning(word))
+    def written_key(self, text: str) -> bytes:
+        """Like `key`, for a write. Raise PreconditionFailed for a row of the Redis server or a cache."""
+        word = key_word(text, self.family)
+        return _writable(word, self.meaning(word))
+
+    def deleted_bounds(self, prefix: str | None, start: str | None, end: str | None) -> dict[str, bytes]:
+        """Like `bounds`, for a deletion. Raise UsageError if one is empty, or is text that selects typed keys."""
+        if prefix is not None and (start, end) != (None, None):
+            raise UsageError("a prefix and --start/--end exclude each other")
+        given = {"prefix": prefix, "start": start, "end": end}
+        words = {name: key_word(text, self.family, name) for name, text in given.items() if text is not None}
+        bounds = {}
+        for name, word in words.items():
+            if not word.plain:  # usually an unset shell variable
+                raise UsageError(f"--{name} is empty, which could delete every key", hint="give at least one byte")
+            key = common_prefix([self], word, deletes=True) if name == "prefix" else self.meaning(word)
+            bounds[name] = _writable(word, key)
+        has_text = any(word.is_text or (word.typed and word.plain == bounds[name]) for name, word in words.items())
+        if prefix is None and has_text and typed_choice() is not False:
+            self._check_text_range(bounds)
+        return bounds
 
     def value(self, key: bytes, word: Word) -> bytes:
         """Return the typed reading of a value for `key` if the old value or its neighbours have that shape."""
@@ -153,45 +171,81 @@ class Selection:
             return word.plain
         if word.is_certain:
             return word.typed
-        shapes = list(map(value_shape, self._neighbours(key).models()))
-        if shared_shape(shapes) == value_shape(word.typed):
+        neighbours = self._neighbours(key)
+        if neighbours.expects(value_shape(word.typed)):
             return word.typed
+        shapes = list(map(value_shape, neighbours.values))
         if value_shape(word.typed) == INT and (not shapes or INT in shapes):
             note(f"warning  {word.plain.decode()} is taken as text: --typed makes it a number")
         return word.plain
 
-    def row(self, text: str, value: Word, *, checked: bool) -> tuple[bytes, bytes]:
-        """Return the key and the value of a put. If it is `checked`, they are compared with the stored rows."""
+    def row(self, text: str, value: Word) -> tuple[bytes, bytes]:
+        """Return the key and the value of a put."""
         word = key_word(text, self.family)
         key = _writable(word, self.meaning(word))
-        content = self.value(key, value)
-        if typed_choice() is False:
-            return key, content
-        if word.typed not in (None, key) and not is_uuid(text):
+        if typed_choice() is not False and word.typed not in (None, key) and not is_uuid(text):
             note(f"warning  {text[:80]} is stored as text, because no key here has such a type: --typed changes that")
-        if checked:
-            options = {} if hasattr(self.store, "path") else {"timeout_s": CHECK_TIMEOUT_S}
-            try:
-                mismatches = self._neighbours(key, **options).mismatches(content)
-            except NoKVError as error:  # Damaged, forbidden or unavailable rows must not prevent the put.
-                mismatches = []
-                if at_prompt():
-                    note(f"warning  the shape was not checked: {error}")
-            for mismatch in mismatches:
-                refuse_or_warn(*mismatch)
-        return key, content
+        return key, self.value(key, value)
+
+    def check_shape(self, key: bytes, value: bytes) -> bool:
+        """Compare a put with the stored rows, and print what differs. Return True if the user should be asked.
+
+        Only the prompt compares shapes. --no-typed turns that off, but a text key among typed ones still gets a
+        warning, in scripts too."""
+        options = {} if hasattr(self.store, "path") else {"timeout_s": CHECK_TIMEOUT_S}
+        doubts: list[str] = []
+        try:
+            if typed_choice() is False:
+                self._warn_of_text_key(key, options)
+            elif at_prompt():
+                doubts = self._neighbours(key, **options).doubts(value)
+        except NoKVError as error:  # Damaged, forbidden or unavailable rows must not prevent the put.
+            if at_prompt():
+                note(f"warning  the shape was not checked: {error}")
+        for doubt in doubts:
+            note(f"warning  {doubt}")
+        return bool(doubts)
+
+    def _warn_of_text_key(self, key: bytes, options: dict[str, float]) -> None:
+        """Warn if `key` is text, and the keys around it, or around its typed reading, are mostly typed."""
+        if not is_text(key):
+            return
+        keys = self._neighbours(typed_reading(key.decode(), self.family) or key, **options).keys
+        if 2 * len(typed := list(filter(typed_text, keys))) > len(keys):
+            note(
+                f"warning  --no-typed stores the key {key.decode()[:80]} as text, among typed keys such as "
+                f"{format_key(typed[0], limit=60)}; to allow any value, use --any-shape instead"
+            )
 
     def check_text_prefix(self, prefix: bytes, *, deletes: bool) -> None:
         """Raise UsageError if the keys under this prefix that are not text are mostly typed."""
-        found = self._committed.scan(prefix=prefix, limit=None if deletes else PREFIX_KEYS_MAX, values=False)
-        binary = list(islice(filterfalse(is_text, found), PREFIX_KEYS_MAX))
-        typed = list(filter(typed_text, binary))
-        if 2 * len(typed) > len(binary):
+        if (typed := self._typed_key_in({"prefix": prefix}, None if deletes else PREFIX_KEYS_MAX)) is not None:
             text = quote_text(prefix.decode("utf-8", "replace"))
             raise UsageError(
-                f"the bytes of the prefix {text} also begin typed keys such as {format_key(typed[0], limit=60)}",
+                f"the bytes of the prefix {text} also begin typed keys such as {format_key(typed, limit=60)}",
                 hint=f"({text},) means the keys with this first part; --no-typed means these bytes",
             )
+
+    def _check_text_range(self, bounds: dict[str, bytes]) -> None:
+        """Raise UsageError if a range with a text bound has typed keys, as every int key follows the text 100."""
+        shared = os.path.commonprefix([bounds.get("start", b""), bounds.get("end", b"")])  # noqa: RUF071 - no paths
+        if shared and not Word(shared, is_text=True).may_match_a_tag:
+            return
+        if (typed := self._typed_key_in(bounds, None)) is not None:
+            raise UsageError(
+                f"a bound is text, but the range has typed keys such as {format_key(typed, limit=60)}",
+                hint="write the bounds like this key; --no-typed means their bytes",
+            )
+
+    def _typed_key_in(self, bounds: dict[str, bytes], limit: int | None) -> bytes | None:
+        """Return the first typed key within `bounds`, if the keys there that are not text are mostly typed."""
+        try:
+            found = self._committed.scan(**bounds, limit=limit, values=False)
+            binary = list(islice(filterfalse(is_text, found), PREFIX_KEYS_MAX))
+        except Corruption:  # A read reports that itself, and damaged keys can still be deleted.
+            return None
+        typed: list[bytes] = list(filter(typed_text, binary))
+        return typed[0] if 2 * len(typed) > len(binary) else None
 
     def _neighbours(self, key: bytes, **options: float) -> Neighbours:
         backwards = self.store.mode != "etcd"  # etcd reads a whole range to return its last keys.
@@ -212,9 +266,9 @@ class Selection:
             for key in keys:
                 (self.within(batch) if needs_batch else self.data).delete(key)
 
-    def preview(self, prefix: bytes) -> str:
-        """Return the number of keys with a prefix, and a line for each of the first few. Return "" if there is none."""
-        keys = iter(self.data.scan(prefix=prefix, limit=COUNTED_MAX + 1, values=False))
+    def preview(self, **bounds: bytes) -> str:
+        """Return the number of keys within `bounds`, and a line for each of the first few, or "" if there is none."""
+        keys = iter(self.data.scan(**bounds, limit=COUNTED_MAX + 1, values=False))
         lines = [format_key(key, limit=80) for key in islice(keys, PREVIEWED)]
         found = len(lines) + sum(1 for _ in keys)
         if found > PREVIEWED:
@@ -257,8 +311,7 @@ def common_prefix(selections: Sequence[Selection], word: Word, *, deletes: bool 
         return word.typed
     if word.may_match_a_tag:
         for selection in selections:
-            with suppress(Corruption):  # A read reports that itself, and damaged keys can still be deleted.
-                selection.check_text_prefix(word.plain, deletes=deletes)
+            selection.check_text_prefix(word.plain, deletes=deletes)
     return word.plain
 
 

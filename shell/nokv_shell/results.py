@@ -34,12 +34,10 @@ class Results:
         *,
         released: bool,
         interactive: bool,
-        checks_puts: bool,
     ) -> None:
         self.store = store
         self.transaction = transaction
         self.interactive = interactive
-        self.checks_puts = checks_puts
         self._sink = sink
         self._target = target
         self._released = released

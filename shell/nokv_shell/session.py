@@ -13,12 +13,12 @@ import click
 from nokv.api import Transaction
 from nokv.cli.host import Data
 from nokv.cli.main import explained
-from nokv.cli.neighbours import is_checked
 from nokv.cli.output import counted, fitted, note
 from nokv.cli.selection import Selection
 from nokv.cli.theme import THEMES, current_theme
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv.keyspace import PLAIN_NAME
+from nokv.keytext import owner_of
 from nokv.literal import format_literal
 from nokv_shell.commands import DATA, IN_FAMILY, OWN, QUICK, WRITES, is_read_only
 from nokv_shell.grammar import Command, intended_command, parse, takes_bytes
@@ -61,7 +61,6 @@ class Session:
         self.failure: Failure | None = None
         self.just_failed = False
         self._spoiled = False  # a line of a script's transaction has failed
-        self._puts = 0
         self._write = write
         self._own: dict[str, Callable[..., str]] = {
             "use": self._use,
@@ -125,7 +124,7 @@ class Session:
         helps = "--help" in command.given or only_groups
         here = helps or command.name in QUICK or command.name in OWN
         changes = not helps and self._admit(command.inner or command)
-        asks = command.name == "edit" or (self.interactive and command.name == "del" and "--prefix" in command.given)
+        asks = command.name == "edit" or (self.interactive and _may_ask(command))
         sink, succeeded = self._sink(command, paged=here and not asks), False
         try:
             if helps:
@@ -235,8 +234,6 @@ class Session:
         elif writes:
             self.target.release()
         released = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
-        checks_puts = command.name == "put" and (self.interactive or is_checked(self._puts))
-        self._puts += command.name == "put"
         host = Results(
             sink,
             None if names_target(command) else self.target,
@@ -244,12 +241,13 @@ class Session:
             self.transaction,
             released=released,
             interactive=self.interactive,
-            checks_puts=checks_puts,
         )
-        plain_script = self.family is None and not (self.interactive or sink.terminal or checks_puts)
-        if store is not None and plain_script and _is_point(command) and self.settings["output"] != "jsonl":
+        plain_script = self.family is None and not (self.interactive or sink.terminal)
+        is_direct = store is not None and plain_script and _is_point(command) and self.settings["output"] != "jsonl"
+        row = [token.value(forms=self.forms) for token, _ in command.parts] if is_direct else []
+        if store is not None and row and not (writes and owner_of(row[0])):  # `nokv` warns of another tool's row
             data = store if self.transaction is None else self.transaction
-            _point(command.name, data, host, *(token.value(forms=self.forms) for token, _ in command.parts))
+            _point(command.name, data, host, *row)
         else:
             defaults = {"limit": 0 if sink.whole else SCAN_LIMIT} if command.name in ("scan", "keys") else None
             words = self._words(command)
@@ -355,6 +353,12 @@ class Session:
         self.family = None
         before.close()
         return f"connected to {target.label}"
+
+
+def _may_ask(command: Command) -> bool:
+    """Return True for a put, and for a deletion of a range, which may ask a question at the prompt."""
+    has_range = bool(command.given.keys() & {"--prefix", "--start", "--end"})
+    return command.name == "put" or (command.name == "del" and has_range)
 
 
 def _is_point(command: Command) -> bool:

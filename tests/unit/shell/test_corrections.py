@@ -7,6 +7,8 @@ import shlex
 import tempfile
 from datetime import date
 from pathlib import Path
+from unittest import mock
+from uuid import UUID
 
 import pytest
 from hypothesis import given
@@ -16,14 +18,17 @@ import nokv
 from nokv.cli import neighbours
 from nokv.cli.commands.data import edit, keys
 from nokv.cli.editable import from_editable, to_editable
+from nokv.cli.host import PROMPT_VARIABLE
 from nokv.cli.neighbours import Neighbours
 from nokv.errors import PreconditionFailed, Unavailable, UsageError
+from nokv.keytext import parse_typed
 from tests.e2e.commands import call, ok
-from tests.unit.shell.test_families import AT, prompt, script
+from tests.unit.shell.test_families import AT, NUMBER, prompt, script
 from tests.unit.shell.test_session import stored
 
 __all__ = ["prompt", "script"]
 
+ADA = [("ada", number) for number in (1, 2, 3)]
 ORDER = b'{"name":"\\u00e9, {a}","price":1.10,"tags":[]}'
 
 
@@ -42,58 +47,111 @@ def family_of(shell):
     return shell.session.target.data().family("f")
 
 
+def answer(monkeypatch, text):
+    monkeypatch.setattr("sys.stdin", io.StringIO(text))
+
+
 @pytest.mark.parametrize(
-    ("kinds", "row", "line", "wrong", "right"),
+    ("kinds", "keys", "value", "line", "wrong", "right"),
     [
-        ((str, int), ("tea", 1), "put tea {}", "450", "int(450)"),
-        ((str, int), ("tea", 2**62), "put new {}", "450", "int(450)"),
-        ((str, str), ("tea", "hot"), "put tea {}", "int(450)", '"int(450)"'),
-        ((str, json), ("tea", "hot"), "put tea {}", '"cold"', r'"\"cold\""'),
-        ((int, str), (1, "a"), "put {} b", "7", "int(7)"),
-        ((date, str), (date(2026, 3, 1), "a"), "put {} b", "2026-03-07", 'date("2026-03-07")'),
-        (((str, int), json), (("ada", 7), {}), 'put ("ada", 7) {}', "{cents:450}", '{"cents":450}'),
-        (((str, int), str), (("ada", 7), ""), "put {} b", '("ada", "7")', '("ada", 7)'),
+        ((str, int), "abc", 1, "put a {}", "450", "int(450)"),
+        ((str, int), "abc", 2**62, "put new {}", "450", "int(450)"),
+        ((str, str), "abc", "hot", "put c {}", "int(450)", '"int(450)"'),
+        ((str, json), "abc", "hot", "put b {}", '"cold"', r'"\"cold\""'),
+        ((int, str), [1, 2, 3], "a", "put {} b", "7", "int(7)"),
+        ((date, str), [date(2026, 3, n) for n in (1, 2, 3)], "a", "put {} b", "2026-03-07", 'date("2026-03-07")'),
+        (((str, int), json), ADA, {}, 'put ("ada", 2) {}', "{cents:450}", '{"cents":450}'),
+        (((str, int), str), ADA, "", "put {} b", '("ada", "7")', '("ada", 7)'),
     ],
 )
-def test_a_wrong_shape_is_refused_at_the_prompt_and_warned_of_in_a_script(
-    prompt, capsys, kinds, row, line, wrong, right
+def test_the_prompt_asks_before_it_stores_another_shape(
+    prompt, monkeypatch, capsys, kinds, keys, value, line, wrong, right
 ):
     view = family_of(prompt).typed(key=kinds[0], value=kinds[1])
-    view.put(*row)
+    view.put_many(rows := [(key, value) for key in keys])
     prompt("use f")
-    with pytest.raises(PreconditionFailed) as refused:
+    answer(monkeypatch, "\ny\n")
+    with pytest.raises(PreconditionFailed, match="not confirmed"):
         prompt(line.format(wrong))
-    assert right in refused.value.hint and list(view.scan()) == [row]
+    assert (
+        re.search(f"write {re.escape(right)}|write it like \\(", capsys.readouterr().err) and list(view.scan()) == rows
+    )
     prompt(line.format(right))
-    assert list(view.scan()) != [row] and not capsys.readouterr().err
-    prompt.session.interactive = False
+    assert list(view.scan()) != rows and not capsys.readouterr().err
+    before = dict(family_of(prompt).scan())
     assert prompt(line.format(wrong)) == "ok\n"
-    assert ("warning" in capsys.readouterr().err) == (kinds != (str, str))
+    assert dict(family_of(prompt).scan()) != before
 
 
-def test_no_typed_overrides_the_check_and_names_the_same_row(prompt, capsys):
-    family_of(prompt).typed(key=int, value=json)[7] = {}
-    prompt("put int(7) broken --no-typed --family f")
-    assert list(family_of(prompt).typed(key=int, value=str).scan()) == [(7, "broken")]
+def test_a_transaction_asks_once(monkeypatch):
+    with nokv.open("data") as db:
+        db.typed(key=str, value=int).put_many(dict.fromkeys("abc", 0))
+    monkeypatch.setenv(PROMPT_VARIABLE, "1")
+    answer(monkeypatch, "n\n")
+    refused = call("txn", "put a 1", "put b 1", *AT)
+    assert (refused.returncode, refused.stderr.count("warning"), refused.stderr.count("[y/N]")) == (4, 2, 1)
+    assert not call("txn", "put a 1", "--any-shape", *AT).stderr and stored()[b"a"] == b"1"
+
+
+@pytest.mark.parametrize("flag", ["--any-shape", "--no-typed", "--dry-run"])
+def test_these_flags_ask_nothing_at_the_prompt_and_name_the_same_row(prompt, flag):
+    family_of(prompt).typed(key=int, value=json).put_many({6: {}, 7: {}, 8: {}})
+    prompt(f"put int(7) broken {flag} --family f")
+    wanted = "{}" if flag == "--dry-run" else "broken"
+    assert dict(family_of(prompt).typed(key=int, value=str).scan()) == {6: "{}", 7: wanted, 8: "{}"}
+
+
+def test_a_few_rows_or_other_prefixes_are_no_model(prompt, capsys):
+    for line in (
+        'ada {"a": 1}',
+        "ada 1",
+        "ada [1]",
+        "bob [2]",
+        "greeting hello",
+        "order:2 {}",
+        "order:3 {}",
+        "motd hi",
+    ):
+        prompt(f"put {line}")
     assert not capsys.readouterr().err
-
-
-def test_other_prefixes_of_the_plain_family_are_no_model(script, capsys):
-    script("put motd hello")
-    script("put photo 0xffd8")
-    assert not capsys.readouterr().err
-    script("put order:2 hello")
+    prompt("put order:4 hello --dry-run")
     assert "a JSON object" in capsys.readouterr().err
 
 
-def test_a_long_script_checks_some_puts_and_still_parses_all(script, monkeypatch, capsys):
-    monkeypatch.setattr(neighbours, "CHECKED_FIRST", 1)
-    monkeypatch.setattr(neighbours, "CHECKED_EVERY", 3)
-    numbers = script.session.target.data().typed(key=str, value=int)
-    numbers.put_many(dict.fromkeys("abcde", 0))
-    for line in ("put a 1", "put b int(1)", "put c 1", "put d 1", "put e 1"):
-        script(line)
-    assert numbers["b"] == 1 and capsys.readouterr().err.count("warning") == 2
+def test_large_values_are_not_decoded_and_only_one_is_read(monkeypatch):
+    large, decoded = b"[" + b" " * neighbours.COMPARED_BYTES_MAX + b"]", []
+    monkeypatch.setattr(neighbours, "value_shape", lambda value: decoded.append(len(value)) or "text")
+    with nokv.open("data") as db:
+        db.put_many({b"photo:%d" % number: large for number in range(6)} | {b"order:2": b"{}", b"order:3": b"{}"})
+        spy = mock.Mock(wraps=db)
+        assert not Neighbours(spy, b"photo:2a", mixed=True, backwards=True).doubts(b"small")
+        assert spy.get.call_count == 1
+        assert not Neighbours(spy, b"order:4", mixed=True, backwards=True).doubts(large)
+        assert spy.get.call_count == 1 and not decoded
+
+
+def test_scripts_and_commands_read_no_neighbours(script, monkeypatch, capsys):
+    monkeypatch.setattr("nokv.cli.selection.Neighbours", None)
+    script("put order:2 hello")
+    script("put a 1 --family f")
+    script("\\writemode off")
+    assert not call("put", "order:3", "hello", *AT).stderr and not call("txn", "put order:4 hello", *AT).stderr
+    assert len(stored()) == 4 and not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "word"),
+    [((str, int), ("ada", 7), '("ada", 7)'), (int, 7, "int(7)"), (int, 7, "7"), (UUID, NUMBER, str(NUMBER))],
+)
+def test_no_typed_warns_of_a_text_key_among_typed_ones(script, capsys, kind, key, word):
+    family_of(script).typed(key=kind, value=json)[key] = {}
+    script(f"put {word} null --no-typed --family f")
+    assert "as text, among typed keys" in capsys.readouterr().err and family_of(script).get(word.encode()) == b"null"
+    family_of(script).delete(word.encode())
+    script(f"put {word} null --no-typed")
+    assert not capsys.readouterr().err
+    script("\\writemode off")
+    assert "among typed keys" in call("txn", f"put {word} null", "--no-typed", "--family", "f", *AT).stderr
 
 
 @pytest.mark.parametrize(
@@ -106,20 +164,22 @@ def test_a_typed_view_names_the_row_that_it_cannot_read(script, read):
     assert "view.raw.delete(b'tea')" in raised.value.hint
 
 
-def test_a_put_does_not_need_its_neighbours(script, monkeypatch):
+def test_a_put_does_not_need_its_neighbours(prompt, monkeypatch):
     def unavailable(_):
         raise Unavailable("no leader")
 
     monkeypatch.setattr(Neighbours, "keys", property(unavailable))
-    assert script("put a 1") == "ok\n"
+    assert prompt("put a 1") == "ok\n"
 
 
 @pytest.mark.parametrize(("key", "tool"), [('redis(0, "k")', "redis-cli"), ('cache("ns", "k")', "nokv.Cache")])
-def test_rows_of_redis_and_caches_are_not_written(script, key, tool):
-    for line in ("put {} v", "del a {}", "del --prefix {}", "expire {} 5", "edit {}"):
+def test_rows_of_redis_and_caches_are_not_written(script, capsys, key, tool):
+    for line in ("put {} v", "del a {}", "del --prefix {}", "del --start {}", "expire {} 5", "edit {}"):
         with pytest.raises(PreconditionFailed) as refused:
             script(line.format(key))
         assert tool in refused.value.hint
+    script(f"put 0x{parse_typed(key).hex()} v")
+    assert tool in capsys.readouterr().err
     script("\\writemode off")
     assert call("txn", f"put {key} v", *AT).returncode == call("txn", f"del {key}", *AT).returncode == 4
 
@@ -160,14 +220,55 @@ def test_the_editable_text_gives_the_value_back(value):
 
 def test_only_the_prompt_asks_before_it_deletes_a_range(prompt, monkeypatch, capsys):
     monkeypatch.setattr(keys, "at_terminal", lambda: True)
-    monkeypatch.setattr("sys.stdin", io.StringIO("\ny\n"))
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n\ny\n"))
     prompt("put other 1")
     with pytest.raises(PreconditionFailed):
         prompt("del --prefix o")
     assert "2 keys:\n  order:1\n  other\n" in capsys.readouterr().err
+    with pytest.raises(PreconditionFailed):
+        prompt("del --start os")
+    assert "range has 1 key:\n  other\n" in capsys.readouterr().err
     assert prompt("del --prefix or") == "deleted 1 key\n"
     prompt.session.interactive = False
     assert prompt("del --prefix o") == "deleted 1 key\n"
+
+
+@pytest.mark.parametrize(
+    "bounds", ["--start b", "--end c", "--start b --end d", "--start b --end b", '--start ("a", 2) --end ("b",)']
+)
+@pytest.mark.parametrize("within", ["", "begin"])
+def test_del_deletes_the_range_that_scan_shows(script, bounds, within):
+    if "(" in bounds:
+        family_of(script).typed(key=(str, int), value=str).put_many({(a, n): "" for a in "ab" for n in (1, 2, 3)})
+    else:
+        family_of(script).put_many(dict.fromkeys([b"a", b"b", b"c", b"d"], b""))
+    script("use f")
+    script(within)
+    before, shown = (set(script(f"scan --keys {words}").splitlines()[:-1]) for words in ("", bounds))
+    assert script(f"del {bounds} --dry-run").startswith(f"would delete {len(shown)} key")
+    assert json.loads(script(f"del {bounds} --json"))["deleted"] == len(shown)
+    script(within and "commit")
+    assert set(script("scan --keys").splitlines()[:-1]) == before - shown
+
+
+def test_del_refuses_a_range_that_is_probably_a_mistake():
+    with nokv.open("data") as db:
+        db.typed(key=int, value=str).put(5, "")
+        db.typed(key=(str, int), value=str).put(("amy", 1), "")
+    before = stored()
+    for words in (
+        ["--start", ""],
+        ["--start", "a", "--end", ""],
+        ["--start", "b", "--end", "a"],
+        ["--start", "a", "--prefix", "a"],
+        ["a", "--end", "b"],
+        ["--start", "100"],
+        ["--start", "sam", "--end", "san"],
+    ):
+        assert call("del", *words, *AT).returncode == 2, words
+    assert stored() == before
+    ok("del", "--start", "100", "--no-typed", *AT)
+    assert not stored()
 
 
 def test_a_named_target_does_not_silently_drop_the_family(prompt):

@@ -14,7 +14,7 @@ import click
 
 from nokv.cli.editable import from_editable, to_editable
 from nokv.cli.host import Data
-from nokv.cli.notation import key_text, typed_choice, typed_option
+from nokv.cli.notation import any_shape_option, key_text, typed_choice, typed_option
 from nokv.cli.selection import select
 from nokv.cli.shapes import JSON_SHAPES, value_shape
 from nokv.cli.target import Target, target_options, timeout_option
@@ -26,13 +26,14 @@ __all__ = ["edit"]
 @click.command()
 @click.argument("key")
 @target_options
+@any_shape_option
 @typed_option
 @timeout_option
-def edit(key: str, target: Target, timeout_s: float) -> None:
+def edit(key: str, target: Target, any_shape: bool, timeout_s: float) -> None:
     """Open the value of KEY in $EDITOR, and store the result with the same shape and expiry.
 
     JSON is indented for the editor. If the value has changed in the meantime, or if the result has another shape,
-    nothing is written and the edited file is kept. With --no-typed, the file holds the exact bytes.
+    nothing is written and the edited file is kept. With --any-shape or --no-typed, the file holds the exact bytes.
     """
     # A directory is opened for writing, so that a lock is reported now, but it is not held during the editing.
     with select(target, write=True, timeout_s=timeout_s) as selection:
@@ -40,7 +41,7 @@ def edit(key: str, target: Target, timeout_s: float) -> None:
         old = selection.data.get(wanted)
         if old is None:
             raise selection.missing(wanted)
-    is_raw = typed_choice() is False
+    is_raw = any_shape or typed_choice() is False
     shown = old if is_raw else to_editable(old)
     with _draft(shown, ".json" if value_shape(old) in JSON_SHAPES.values() else ".txt") as path:
         _run_editor(path)

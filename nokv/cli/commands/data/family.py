@@ -52,10 +52,10 @@ def drop(family: str, target: Target, confirm: str, dry_run: bool, timeout_s: fl
         if selection.family is None:
             raise UsageError("the plain family cannot be dropped", hint="del --prefix deletes keys")
         if dry_run:
-            text = f"would drop the family {family} with {selection.preview(b'') or 'no keys'}"
+            text = f"would drop the family {family} with {selection.preview() or 'no keys'}"
         else:
             if wants_name(confirm):
-                effect = "" if confirm else f"This drops {family} with {selection.preview(b'') or 'no keys'}"
+                effect = "" if confirm else f"This drops {family} with {selection.preview() or 'no keys'}"
                 ask_name(family, confirm, effect)
             store.drop_family(family)
             text = f"dropped the family {family}"

@@ -14,7 +14,16 @@ import click
 
 from nokv.cli.confirm import ask_yes, at_terminal, dry_run_option
 from nokv.cli.host import Data, at_prompt, current_host
-from nokv.cli.notation import key_fields, key_formatter, key_text, key_word, typed_option, value_text, value_word
+from nokv.cli.notation import (
+    any_shape_option,
+    key_fields,
+    key_formatter,
+    key_text,
+    key_word,
+    typed_option,
+    value_text,
+    value_word,
+)
 from nokv.cli.output import counted, emit, emit_rows, note, output_option, size_text
 from nokv.cli.selection import COUNTED_MAX, Selection, common_prefix, is_pattern, select
 from nokv.cli.target import Target, parse_duration_ms, target_options, timeout_option
@@ -132,24 +141,34 @@ def exists(key: tuple[str, ...], target: Target, timeout_s: float, output: str) 
     help="Expire the key after this time: 500ms, 90s, 1h30m, 7d. A number without a unit means seconds.",
 )
 @click.option("--keep-ttl", is_flag=True, help="Keep the expiry of the previous value.")
+@any_shape_option
 @dry_run_option
 @typed_option
 @timeout_option
 def put(
-    key: str, value: str, target: Target, lifetime: str | None, keep_ttl: bool, dry_run: bool, timeout_s: float
+    key: str,
+    value: str,
+    target: Target,
+    lifetime: str | None,
+    keep_ttl: bool,
+    any_shape: bool,
+    dry_run: bool,
+    timeout_s: float,
 ) -> None:
     """Store VALUE under KEY. The write is durable when the command returns.
 
     Both may be text, hex:..., 0x..., b64:... or @file. A VALUE of - is read from standard input. Without --ttl or
-    --keep-ttl the key never expires. If the stored rows have a shape that this one lacks, such as int(450) or JSON, the
-    shell's prompt refuses it, and a script gets a warning.
+    --keep-ttl the key never expires. At the shell's prompt, the command asks first if several rows around it have a
+    shape that this one lacks, such as int(450) or JSON.
     """
     if keep_ttl and lifetime is not None:
         raise UsageError("--ttl and --keep-ttl exclude each other")
     ttl_ms = None if lifetime is None else parse_duration_ms(lifetime, "--ttl")
-    word, host = value_word(value), current_host()
+    word = value_word(value)
     with select(target, write=not dry_run, timeout_s=timeout_s) as selection:
-        wanted, content = selection.row(key, word, checked=host is None or host.checks_puts)
+        wanted, content = selection.row(key, word)
+        if not any_shape and selection.check_shape(wanted, content) and not dry_run:
+            ask_yes("Store it anyway?")
         if dry_run:
             old = selection.data.get(wanted)
             click.echo("would add a new key" if old is None else f"would replace {value_text(old, 80)}")
@@ -167,42 +186,41 @@ def _remaining_ms(data: Data, key: bytes) -> int | None:
 @click.argument("key", metavar="[KEY]...", nargs=-1)
 @target_options
 @click.option("--prefix", help="Delete every key that starts with this prefix, instead of the named keys.")
+@click.option("--start", metavar="KEY", help="Delete every key from this one on, instead of the named keys.")
+@click.option("--end", metavar="KEY", help="Delete every key before this one, instead of the named keys.")
 @dry_run_option
 @typed_option
 @timeout_option
 @output_option
 def delete(
-    key: tuple[str, ...], target: Target, prefix: str | None, dry_run: bool, timeout_s: float, output: str
+    key: tuple[str, ...], target: Target, dry_run: bool, timeout_s: float, output: str, **where: str | None
 ) -> None:
-    """Delete one or more keys, or all keys with a prefix. The deletion is durable when the command returns.
+    """Delete one or more keys, all keys with a prefix, or a range. The deletion is durable when the command returns.
 
     Several keys are deleted in one transaction. Deleting a key that does not exist is not an error. On a terminal and
-    in JSON, the answer says how many keys were there. * is not a wildcard. At the shell's prompt, --prefix asks first.
+    in JSON, the answer says how many keys were there. * is not a wildcard. --prefix, --start and --end select the same
+    keys as in `scan`, and ask first at the shell's prompt.
     """
-    if bool(key) == (prefix is not None):
-        raise UsageError("del takes either keys or --prefix", hint="del KEY..., or del --prefix PREFIX")
+    if bool(key) == any(text is not None for text in where.values()):
+        hint = "del KEY..., del --prefix PREFIX, or del --start KEY --end KEY"
+        raise UsageError("del takes either keys, a prefix or a range", hint=hint)
     reports = output != "table" or sys.stdout.isatty()
     with select(target, write=not dry_run, timeout_s=timeout_s) as selection:
         db = selection.data
-        wanted = list(map(selection.written_key, key))
-        start = b"" if prefix is None else selection.written_key(prefix, is_prefix=True)
-        if not wanted and not start:  # usually an unset shell variable
-            raise UsageError(
-                "--prefix is empty, so it would delete every key", hint="give a prefix of at least one byte"
-            )
+        wanted, bounds = list(map(selection.written_key, key)), selection.deleted_bounds(**where)
         if dry_run and output == "table":
-            click.echo(f"would delete {counted(db.count(prefix=start), 'key')}" if start else _deletions(db, wanted))
+            click.echo(f"would delete {counted(db.count(**bounds), 'key')}" if bounds else _deletions(db, wanted))
             return
-        if start and not dry_run and current_host() is not None and at_prompt() and at_terminal():
-            _confirm_deletion(selection, start)
-        starred = [one for one in wanted or [start] if is_pattern(one)]
-        found, missing = _present(db, wanted, start) if reports or starred else (None, [])
-        if start and not dry_run:
-            db.delete_range(prefix=start)
+        if bounds and not dry_run and current_host() is not None and at_prompt() and at_terminal():
+            _confirm_deletion(selection, bounds)
+        starred = [one for one in wanted or [bounds.get("prefix", b"")] if is_pattern(one)]
+        found, missing = _present(db, wanted, bounds) if reports or starred else (None, [])
+        if bounds and not dry_run:
+            db.delete_range(**bounds)
         elif not dry_run:
             selection.delete(wanted)
         if reports:
-            more = found is not None and bool(start) and found > COUNTED_MAX
+            more = found is not None and bool(bounds) and found > COUNTED_MAX
             payload = {"deleted": COUNTED_MAX if more else found, "more": more, "missing": missing, "dry_run": dry_run}
             emit("del", payload, output, _deleted_text)
         unmatched = [one for one in starred if one in missing] or (missing if found == 0 else [])
@@ -210,22 +228,22 @@ def delete(
             _note_hint(selection, unmatched[0], "del --prefix")
 
 
-def _confirm_deletion(selection: Selection, prefix: bytes) -> None:
+def _confirm_deletion(selection: Selection, bounds: dict[str, bytes]) -> None:
     try:
-        preview = selection.preview(prefix)
+        preview = selection.preview(**bounds)
     except Corruption:
         preview = "keys that cannot be read"
     if preview:
-        note(f"This prefix has {preview}")
+        note(f"This {'prefix' if 'prefix' in bounds else 'range'} has {preview}")
         ask_yes("Delete them?")
 
 
-def _present(db: Any, wanted: list[bytes], prefix: bytes) -> tuple[int | None, list[bytes]]:
+def _present(db: Any, wanted: list[bytes], bounds: dict[str, bytes]) -> tuple[int | None, list[bytes]]:
     """Return the number of keys that a deletion will remove, and the given keys or the prefix that match nothing."""
     try:
-        if prefix:
-            found = sum(1 for _ in db.scan(prefix=prefix, limit=COUNTED_MAX + 1, values=False))
-            return found, [] if found else [prefix]
+        if bounds:
+            found = sum(1 for _ in db.scan(**bounds, limit=COUNTED_MAX + 1, values=False))
+            return found, [bounds["prefix"]] if "prefix" in bounds and not found else []
         values = dict(zip(wanted, db.get_many(wanted), strict=True))
     except Corruption:  # Damaged keys can still be deleted. Their number is unknown.
         return None, []

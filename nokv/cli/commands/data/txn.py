@@ -9,10 +9,9 @@ from typing import Any, NamedTuple
 import click
 
 import nokv
-from nokv.cli.confirm import dry_run_option
+from nokv.cli.confirm import ask_yes, dry_run_option
 from nokv.cli.host import Data, at_prompt
-from nokv.cli.neighbours import is_checked
-from nokv.cli.notation import key_text, typed_option, value_text, value_word
+from nokv.cli.notation import any_shape_option, key_text, typed_option, value_text, value_word
 from nokv.cli.output import counted, emit, output_option
 from nokv.cli.selection import Selection
 from nokv.cli.target import Target, current_tls_dir, target_options, timeout_option
@@ -34,11 +33,12 @@ class TxnOperation(NamedTuple):
 @click.command()
 @click.argument("lines", metavar="[STEP]...", nargs=-1)
 @target_options
+@any_shape_option
 @dry_run_option
 @typed_option
 @timeout_option
 @output_option
-def txn(lines: tuple[str, ...], target: Target, dry_run: bool, timeout_s: float, output: str) -> None:
+def txn(lines: tuple[str, ...], target: Target, any_shape: bool, dry_run: bool, timeout_s: float, output: str) -> None:
     """Run several steps as one transaction: either all of its writes take effect, or none.
 
     A step is `get KEY`, `put KEY VALUE`, `del KEY`, `expect KEY VALUE` or `absent KEY`. The last two are conditions,
@@ -59,7 +59,10 @@ def txn(lines: tuple[str, ...], target: Target, dry_run: bool, timeout_s: float,
 
     with _database(target, timeout_s) as db:
         selection = Selection(db, target.family)
-        steps = [_operation(selection, *words, checked=is_checked(number)) for number, words in enumerate(parsed)]
+        steps = [_operation(selection, *words) for words in parsed]
+        puts = [] if any_shape else [step for step in steps if step.action == "put"]
+        if sum(selection.check_shape(put.key, put.value or b"") for put in puts) and not dry_run:
+            ask_yes("Run the transaction anyway?")
         reads = db.run(attempt, sync=True)
     writes = sum(step.action in ("put", "del") for step in steps)
     emit("txn", {"committed": not dry_run, "writes": writes, "reads": reads}, output, _text)
@@ -84,9 +87,9 @@ def _step(line: str) -> list[str]:
     return [operation, *(token.argument(is_value=at > 0, prompt=at_prompt()) for at, token in enumerate(rest))]
 
 
-def _operation(selection: Selection, action: str, key: str, value: str = "", *, checked: bool) -> TxnOperation:
+def _operation(selection: Selection, action: str, key: str, value: str = "") -> TxnOperation:
     if action == "put":
-        return TxnOperation(action, *selection.row(key, value_word(value), checked=checked))
+        return TxnOperation(action, *selection.row(key, value_word(value)))
     wanted = selection.written_key(key) if action == "del" else selection.key(key)
     return TxnOperation(action, wanted, selection.value(wanted, value_word(value)) if action == "expect" else None)
 
