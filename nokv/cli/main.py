@@ -85,10 +85,10 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] not in self.lazy and not args[0].startswith("-") and not ctx.resilient_parsing:
-            import difflib
+            from nokv.cli.suggestions import nearest, suggested_command
 
-            near = difflib.get_close_matches(args[0], self.lazy, n=1)
-            hint = f" Did you mean `{near[0]}`?" if near else ""
+            near = (suggested_command if ctx.parent is None else nearest)(args[0], self.lazy)
+            hint = f" Did you mean `{near}`?" if near else ""
             raise click.UsageError(f"no such command `{args[0]}`.{hint}", ctx)
         return super().resolve_command(ctx, args)
 
@@ -135,7 +135,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "exists": (f"{_DATA}.keys:exists", "Say whether keys exist."),
         "put": (f"{_DATA}.keys:put", "Store a value, optionally with a time to live."),
         "edit": (f"{_DATA}.edit:edit", "Change a value in your editor."),
-        "del": (f"{_DATA}.keys:delete", "Delete keys, by name or by prefix."),
+        "del": (f"{_DATA}.keys:delete", "Delete keys by name, prefix or range."),
         "ttl": (f"{_DATA}.keys:ttl", "Print the time until a key expires."),
         "expire": (f"{_DATA}.keys:expire", "Set or remove the time to live of a key."),
         "scan": (f"{_DATA}.keys:scan", "List keys and values in order."),

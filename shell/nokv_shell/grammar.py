@@ -8,14 +8,13 @@ case-insensitive.
 
 from __future__ import annotations
 
-import difflib
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
 
 import click
 
 from nokv.cli.main import cli
+from nokv.cli.suggestions import nearest, suggested_command
 from nokv.cli.tree import subcommand, summaries
 from nokv.cli.words import Token, require_closed, tokenize
 from nokv.errors import UsageError
@@ -113,22 +112,21 @@ def _long_name(option: click.Option) -> str:
     return next((name for name in option.opts if name.startswith("--")), option.opts[0])
 
 
-def _nearest(word: str, known: Iterable[str], otherwise: str) -> str:
-    close = difflib.get_close_matches(word[:80], list(known), n=1)
-    return f"did you mean {close[0]}?" if close else otherwise
+def _hint(suggestion: str | None, otherwise: str) -> str:
+    return f"did you mean {suggestion}?" if suggestion else otherwise
 
 
 def _take_name(command: Command, name: str) -> None:
     if command.path:
         found = subcommand(command.definition, name)
         if found is None:
-            hint = _nearest(name, summaries(command.definition), f"help {command.name}")
+            hint = _hint(nearest(name, summaries(command.definition)), f"help {command.name}")
             raise UsageError(f"{command.name} has no command {name[:80]!r}", hint=hint)
     else:
         name = ALIASES.get(name, name)
         found = OWN.get(name) or subcommand(cli, name)
         if found is None:
-            hint = _nearest(name, all_commands(), "help lists the commands")
+            hint = _hint(suggested_command(name, all_commands()), "help lists the commands")
             raise UsageError(
                 f"unknown command {name[:80]!r}", hint="| needs a space on each side" if "|" in name else hint
             )
@@ -139,7 +137,7 @@ def _take_option(command: Command, token: Token) -> None:
     name = token.text.rstrip("=")
     option = command.options.get(name)
     if option is None and name not in ("-h", "--help"):
-        hint = _nearest(name, command.options, f"help {command.name}")
+        hint = _hint(nearest(name, command.options), f"help {command.name}")
         raise UsageError(f"{command.name or 'nokv'} has no option {name}", hint=hint)
     command.parts.append((token, None))
     command.given["--help" if option is None else _long_name(option)] = None

@@ -1,0 +1,61 @@
+"""Suggests a command for a word that is none: a misspelling, or a command of another database's shell. Pure."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection
+
+__all__ = ["FOREIGN_WORDS", "nearest", "suggested_command"]
+
+FOREIGN_WORDS = {
+    "status": "info ping health endpoint \\conninfo",
+    "count": "dbsize len",
+    "keys": "ls list randomkey",
+    "scan": "getrange getrangekeys range iterate cat",
+    "tail": "monitor subscribe psubscribe listen",
+    "put": "insert update upsert write add setnx",
+    "put KEY VALUE --ttl DURATION": "setex psetex",
+    "txn": "mset",
+    "get": "read",
+    "del": "rm remove unlink clear",
+    "del --start KEY --end KEY": "clearrange deleterange delete_range delrange",
+    "del --prefix PREFIX": "flushdb flushall truncate",
+    "ttl": "pttl",
+    "expire": "pexpire expireat",
+    "expire KEY never": "persist",
+    "families": "\\d \\dt \\d+ \\dt+ \\l .tables .schema .databases show tables describe list_column_families",
+    "family create": "create",
+    "family drop": "drop",
+    "use FAMILY": "cd",
+    "use FAMILY, or scan": "select",
+    "du": "memory size df",
+    "slow": "slowlog",
+    "blockers": "client locks",
+    "compact": "vacuum defrag compaction",
+    "backup create": "save bgsave snapshot .backup",
+    "export": "dump .dump",
+    "import": "load .import \\copy",
+    "begin": "multi start",
+    "commit": "exec",
+    "rollback": "discard abort reset",
+    "\\connect": "connect open .open",
+    "\\writemode on": "writemode",
+    "\\set timing on": "\\timing .timer",
+    "help": "\\h .help",
+    "exit": ".quit .exit :q q bye",
+}
+"""Maps a command to the words for it in redis-cli, psql, sqlite3, fdbcli, etcdctl, ldb and Unix shells."""
+
+
+def suggested_command(word: str, commands: Collection[str]) -> str | None:
+    """Return the line that the user probably means by `word`. It begins with one of `commands`."""
+    word = word.lower().rstrip(";")
+    for line, words in FOREIGN_WORDS.items():
+        if word in words.split():
+            return line if line.split()[0] in commands else None
+    return nearest(word, commands)
+
+
+def nearest(word: str, known: Collection[str]) -> str | None:
+    """Return the known word that is spelled most like `word`, or None if none is close."""
+    return next(iter(difflib.get_close_matches(word[:80], list(known), n=1)), None)

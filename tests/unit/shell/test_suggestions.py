@@ -1,0 +1,41 @@
+"""A word from another database's shell gets the command that does the same here."""
+
+import pytest
+
+from nokv.cli.suggestions import FOREIGN_WORDS
+from nokv.errors import UsageError
+from nokv_shell.grammar import parse
+from tests.e2e.commands import call
+
+
+@pytest.mark.parametrize(
+    ("line", "suggestion"),
+    [
+        ("INFO memory", "status"),
+        ("dbsize", "count"),
+        ("monitor", "tail"),
+        ("clearrange a b", "del --start KEY --end KEY"),
+        ("\\dt", "families"),
+        (".tables", "families"),
+        ("help dbsize;", "count"),
+    ],
+)
+def test_the_shell_and_nokv_suggest_the_same(line, suggestion):
+    with pytest.raises(UsageError) as raised:
+        parse(line.removeprefix("help "))
+    assert raised.value.hint == f"did you mean {suggestion}?"
+    assert f"Did you mean `{suggestion}`?" in call(*line.split()).stderr
+
+
+def test_each_word_is_unknown_and_each_suggestion_is_a_command():
+    for line, words in FOREIGN_WORDS.items():
+        for alternative in line.split(", or "):
+            assert parse(f"{alternative} --help").path
+        for word in words.split():
+            with pytest.raises(UsageError) as raised:
+                parse(word)
+            assert raised.value.hint == f"did you mean {line}?"
+
+
+def test_nokv_suggests_no_command_of_the_shell():
+    assert "Did you mean" not in call("multi").stderr
