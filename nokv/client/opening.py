@@ -10,6 +10,7 @@ from nokv.client.address import Address, AddressLike, locate
 if TYPE_CHECKING:
     from nokv.client.aio import AsyncClient
     from nokv.client.arguments import ReadFrom, Versions
+    from nokv.rpc.tls import Tls
 
 __all__ = ["connect_async"]
 
@@ -19,7 +20,7 @@ def connect_async(
     *,
     shared: bool = False,
     timeout_s: float = 5.0,
-    tls_dir: str | os.PathLike[str] | None = None,
+    tls_dir: str | os.PathLike[str] | Tls | None = None,
     read: ReadFrom = "leader",
     versions: Versions = "counted",
 ) -> AsyncClient:

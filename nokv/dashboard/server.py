@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shlex
+import ssl
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import uvicorn
@@ -23,7 +23,7 @@ from nokv.dashboard.tokens import Token
 from nokv.errors import NoKVError, Unavailable, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.listeners import open_listeners
-from nokv.rpc.tls import CERTIFICATE_FILE, KEY_FILE, Tls, split_address
+from nokv.rpc.tls import Tls, server_context, split_address
 
 if TYPE_CHECKING:
     from nokv.server.stats import ServerStats
@@ -50,8 +50,8 @@ class DashboardConfig:
     """A directory whose promotion is shown."""
     tls: Tls | None = None
     """Certificates for the connections to the cluster."""
-    https_dir: Path | None = None
-    """A directory with tls.crt and tls.key, for serving HTTPS to browsers."""
+    https: Tls | None = None
+    """The certificate for serving HTTPS to browsers."""
     hosts: Sequence[str] = ()
     """Further names under which browsers reach the dashboard."""
     backups: str | None = None
@@ -74,7 +74,7 @@ class DashboardServer:
             self._drills = DrillRunner(config.cluster.directory, lambda event: self.model.note(event, _now_ms()))
         hosts = (*LOOPBACK_NAMES, split_address(config.address)[0], *config.hosts)
         self._service = DashboardService(self.model, config.tokens, hosts, self._drills)
-        self._http = _HttpServer(_http_config(self._service, config.https_dir))
+        self._http = _HttpServer(_http_config(self._service, config.https))
         self._loops: list[asyncio.Task[None]] = []
         self._serving: list[asyncio.Task[None]] = []
 
@@ -84,7 +84,7 @@ class DashboardServer:
             listeners = open_listeners(*split_address(address))
         except OSError as error:
             raise Unavailable(f"cannot listen on {address}", hint="choose another port with --addr") from error
-        scheme = "https" if self._config.https_dir else "http"
+        scheme = "https" if self._config.https else "http"
         self.url = f"{scheme}://{address.rpartition(':')[0]}:{listeners[0].getsockname()[1]}"
         self._loops = [asyncio.create_task(self._watcher.run()), asyncio.create_task(self._update())]
         if self._config.backups:
@@ -139,7 +139,7 @@ class _HttpServer(uvicorn.Server):
         yield
 
 
-def _http_config(service: DashboardService, https_dir: Path | None) -> uvicorn.Config:
+def _http_config(service: DashboardService, https: Tls | None) -> uvicorn.Config:
     config = uvicorn.Config(
         service.app(),
         ws="none",
@@ -151,14 +151,24 @@ def _http_config(service: DashboardService, https_dir: Path | None) -> uvicorn.C
         server_header=False,
         limit_concurrency=CONNECTIONS_MAX,
         timeout_graceful_shutdown=2,
-        ssl_certfile=https_dir and https_dir / CERTIFICATE_FILE,
-        ssl_keyfile=https_dir and https_dir / KEY_FILE,
     )
-    try:
-        config.load()
-    except OSError as error:
-        raise UsageError(f"{https_dir} has no usable tls.crt and tls.key", hint="nokv cert issue --help") from error
+    config.load()
+    if https is not None:
+        config.ssl = _https_context(https)
     return config
+
+
+def _https_context(tls: Tls) -> ssl.SSLContext:
+    """Return a context that uses the current certificate files for each handshake."""
+
+    def renew(connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: object) -> None:
+        current = tls.server_context()
+        current.set_alpn_protocols(["http/1.1"])  # uvicorn does not speak HTTP/2.
+        connection.context = current
+
+    context = server_context(tls)
+    context.sni_callback = renew
+    return context
 
 
 def _watcher(config: DashboardConfig, responses: Responses) -> Watcher:

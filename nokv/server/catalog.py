@@ -21,7 +21,8 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_tls_certificate_expiry_timestamp_seconds": (
             GAUGE,
             "Expiry of the certificate in use (`certificate` is `own`) and of its authority (`ca`). "
-            "An etcd member with a separate peer certificate adds `peer` and `peer-ca`.",
+            "A gateway's certificate for its cluster is `cluster` and `cluster-ca`, an etcd member's separate peer "
+            "certificate `peer` and `peer-ca`, and the dashboard's for browsers `https`.",
         ),
         "nokv_tls_reload_failed": (GAUGE, "1 if the certificate files have changed and could not be loaded."),
         "nokv_connections": (GAUGE, "Open gRPC and HTTP connections of clients and members."),

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from nokv.errors import UsageError
 from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX, Limits
@@ -20,12 +21,12 @@ class DaemonOptions:
     limits: Limits
     workdir: str | None = None
     """The data directory. `run_daemon` makes a new one private, and reports the free space of its disk."""
-    peer_tls: Tls | None = None
-    """The certificate for other members, if it is not `tls`."""
+    other_tls: Mapping[str, Tls] = field(default_factory=dict)
+    """The process's further certificates, by their label in the metrics. They are checked and reloaded like `tls`."""
 
     @property
     def identities(self) -> list[Tls]:
-        return [tls for tls in (self.tls, self.peer_tls) if tls is not None]
+        return [tls for tls in (self.tls, *self.other_tls.values()) if tls is not None]
 
     @classmethod
     def settle(
@@ -37,7 +38,7 @@ class DaemonOptions:
         log_level: str,
         tls_dir: str | None = None,
         tls: Tls | None = None,
-        peer_tls: Tls | None = None,
+        other_tls: Mapping[str, Tls | None] | None = None,
         workdir: str | None = None,
         max_connections: int = CONNECTIONS_MAX,
         max_streams: int = STREAMS_MAX,
@@ -54,7 +55,8 @@ class DaemonOptions:
         if metrics_addr is not None:
             check_listen(metrics_addr, insecure_listen, "--metrics-addr")
         configure_logging(log_level)
-        return cls(metrics_addr, tls, Limits(room_for_connections(max_connections), max_streams), workdir, peer_tls)
+        others = {label: other for label, other in (other_tls or {}).items() if other is not None and other is not tls}
+        return cls(metrics_addr, tls, Limits(room_for_connections(max_connections), max_streams), workdir, others)
 
 
 def tls_of(

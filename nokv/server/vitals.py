@@ -35,10 +35,10 @@ def vitals(options: DaemonOptions) -> Iterator[Metric]:
             gauges |= {"nokv_disk_free_bytes": disk.free, "nokv_disk_size_bytes": disk.total}
     if options.identities:
         ends: dict[str, int] = {}
-        for tls, own, ca in ((options.tls, "own", "ca"), (options.peer_tls, "peer", "peer-ca")):
+        for label, tls in {"own": options.tls, **options.other_tls}.items():
             if tls is not None:
-                material = tls.material()
-                ends |= {own: material.expires_at_s, ca: material.ca_expires_at_s}
+                material, ca = tls.material(), "ca" if label == "own" else f"{label}-ca"
+                ends |= {label: material.expires_at_s, ca: material.ca_expires_at_s}
         known = {which: end_s for which, end_s in ends.items() if end_s}
         yield _labelled("nokv_tls_certificate_expiry_timestamp_seconds", "certificate", known)
         gauges["nokv_tls_reload_failed"] = any(tls.reload_error for tls in options.identities)

@@ -27,6 +27,7 @@ from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, unanswered
 from nokv.client.txn.finishing import Finishing
 from nokv.errors import Closed, Conflict, Unavailable, UsageError
+from nokv.rpc.tls import Tls
 
 __all__ = ["TikvBackend"]
 
@@ -70,7 +71,7 @@ class TikvBackend(EngineBackend):
     keeps_ttl = False
     group_keys = 1024
 
-    def __init__(self, address: Address, timeout_s: float, tls_dir: str | os.PathLike[str] | None) -> None:
+    def __init__(self, address: Address, timeout_s: float, tls_dir: str | os.PathLike[str] | Tls | None) -> None:
         super().__init__(address, timeout_s)
         if tls_dir is not None:
             raise self._absent("tls_dir", "the package tikv-client has no TLS")

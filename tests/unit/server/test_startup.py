@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import os
+import ssl
 from pathlib import Path
+from types import ModuleType
+from urllib.parse import urlsplit
 
 import click
 import pytest
 
-from nokv.cli.commands.servers import planes
+from nokv.cli.commands.servers import dashboard as dashboard_command
+from nokv.cli.commands.servers import data_service, planes
+from nokv.cli.commands.servers import redis as redis_command
 from nokv.cli.commands.servers.dashboard import dashboard
 from nokv.cli.commands.servers.redis import redis
+from nokv.dashboard.server import DashboardConfig, DashboardServer
 from nokv.errors import UsageError
 from nokv.rpc.certificates import init_ca, issue
 from nokv.rpc.tls import Tls
@@ -19,6 +26,8 @@ from nokv.server.addresses import advertised_address
 from nokv.server.catalog import reference
 from nokv.server.config import configurable
 from nokv.server.directory import private_directory
+from nokv.server.options import DaemonOptions
+from nokv.server.vitals import vitals
 from tests.support.umask import umask_of
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -113,3 +122,72 @@ def test_a_renewal_keeps_the_hosts_and_a_failed_reload_is_reported(tmp_path: Pat
 
 def test_the_page_of_metrics_is_current() -> None:
     assert (ROOT / "docs/reference/metrics.md").read_text() == reference(), "run scripts/dev/gen_metrics.py"
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "option", "label"),
+    [
+        (data_service, "grpc", "--cluster-tls-dir", "cluster"),
+        (redis_command, "redis", "--cluster-tls-dir", "cluster"),
+        (dashboard_command, "dashboard", "--https-dir", "https"),
+    ],
+)
+def test_a_server_reports_the_expiry_of_each_of_its_certificates(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    module: ModuleType,
+    name: str,
+    option: str,
+    label: str,
+) -> None:
+    async def run_daemon(_server: object, _ready: object, options: DaemonOptions, *_: object, **__: object) -> None:
+        metrics = {metric.name: metric for metric in vitals(options)}
+        samples = metrics["nokv_tls_certificate_expiry_timestamp_seconds"].samples
+        ends.update((sample.labels["certificate"], sample.value) for sample in samples)
+
+    ends: dict[str, float] = {}
+    now = datetime.datetime.now(datetime.UTC)
+    init_ca(tmp_path, now=now)
+    issued = issue(tmp_path, "one", ["127.0.0.1"], days=3, now=now)
+    monkeypatch.setattr(module, "run_daemon", run_daemon)
+    monkeypatch.setattr(module, "run_loop", asyncio.run)
+    monkeypatch.setattr("nokv.server.logs.configure_logging", str)
+    getattr(module, name).main(["--db", "127.0.0.1:1", option, str(issued.directory)], standalone_mode=False)
+    assert ends[label] == Tls(issued.directory).material().expires_at_s
+    assert caplog.text.count("expires in 3 days") == 1
+
+
+def test_a_client_warns_once_of_a_certificate_that_expires(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    now = datetime.datetime.now(datetime.UTC)
+    init_ca(tmp_path, now=now)
+    for name, days in (("lasting", 90), ("ending", 3)):
+        directory = issue(tmp_path, name, days=days, now=now).directory
+        for _ in range(2):
+            Tls(directory).client_context()
+    assert caplog.messages == [f"the certificate {tmp_path}/ending/tls.crt expires in 3 days"]
+
+
+async def test_the_dashboard_serves_a_renewed_certificate(tmp_path: Path) -> None:
+    now = datetime.datetime.now(datetime.UTC)
+    init_ca(tmp_path, now=now)
+    issue(tmp_path, "one", ["127.0.0.1"], now=now)
+    tls = dashboard_command._browser_tls(tmp_path / "one")
+    browser = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+    browser.set_alpn_protocols(["h2", "http/1.1"])
+    server = DashboardServer(DashboardConfig(address="127.0.0.1:0", tokens=[], https=tls))
+    await server.start()
+    try:
+        renewed = issue(tmp_path, "one", days=100, renew=True, now=now)
+        reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(server.url).port, ssl=browser)
+        secured = writer.get_extra_info("ssl_object")
+        assert (
+            ssl.cert_time_to_seconds(secured.getpeercert()["notAfter"])
+            == Tls(renewed.directory).material().expires_at_s
+        )
+        assert secured.selected_alpn_protocol() == "http/1.1"
+        writer.write(b"GET / HTTP/1.0\r\n\r\n")
+        assert (await reader.readline()).startswith(b"HTTP/1.")
+        writer.close()
+    finally:
+        await server.stop()

@@ -13,6 +13,7 @@ from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluste
 from nokv.dashboard.tokens import links, load_tokens, new_tokens
 from nokv.errors import UsageError
 from nokv.local.dashboard import seed_of
+from nokv.rpc.tls import CERTIFICATE_FILE, KEY_FILE, Tls
 from nokv.server.addresses import is_loopback
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
@@ -111,7 +112,7 @@ def dashboard(
         drills=drills,
         workdir=workdir or (seed_of(cluster) if cluster is not None else None),
         tls=tls_of(None, cert_file, key_file, ca_file) or current_tls(),
-        https_dir=https_dir,
+        https=None if https_dir is None else _browser_tls(https_dir),
         hosts=hosts,
         backups=backups,
     )
@@ -121,9 +122,14 @@ def dashboard(
         insecure_listen=insecure_listen,
         log_level=log_level,
         tls=config.tls,
+        other_tls={"https": config.https},
         max_connections=CONNECTIONS_MAX,
     )
     run_loop(_serve(config, tokens, options))
+
+
+def _browser_tls(directory: Path) -> Tls:
+    return Tls.from_files(directory / CERTIFICATE_FILE, directory / KEY_FILE, client_certificates=False)
 
 
 async def _serve(config: DashboardConfig, tokens: Path | None, options: DaemonOptions) -> None:

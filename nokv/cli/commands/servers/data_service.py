@@ -10,6 +10,7 @@ import click
 from nokv.cli.commands.servers.planes import certificate_options, limit_options
 from nokv.cli.target import cluster_tls_option, coordinators_of, current_tls_dir, db_option
 from nokv.errors import UsageError
+from nokv.rpc.tls import Tls, load_tls
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
 from nokv.server.directory import private_directory
@@ -75,10 +76,12 @@ def grpc(
     if any("://" in address for address in coordinators):
         raise UsageError("nokv grpc serves only NoKV's own databases", hint="--db HOST:PORT of a coordinator")
     files = [common.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
-    options = DaemonOptions.settle(addr, tls=tls_of(*files), workdir=workdir, **common)
+    cluster_tls = None if workdir else load_tls(current_tls_dir())
+    others = {"cluster": cluster_tls}
+    options = DaemonOptions.settle(addr, tls=tls_of(*files), other_tls=others, workdir=workdir, **common)
 
     async def serve() -> None:
-        store = open_store(workdir, coordinators, current_tls_dir())
+        store = open_store(workdir, coordinators, cluster_tls)
         try:
             server = DataServer(store, addr, options.tls, options.limits)
             pages = {"/readyz": server.readiness}
@@ -89,7 +92,7 @@ def grpc(
     run_loop(serve())
 
 
-def open_store(workdir: str | None, coordinators: list[str], tls_dir: str | None = None) -> AsyncStore:
+def open_store(workdir: str | None, coordinators: list[str], tls_dir: str | Tls | None = None) -> AsyncStore:
     """Open a directory, or else connect to a cluster, with the options that `DataService` needs."""
     if not workdir:
         from nokv.client import connect_async

@@ -198,7 +198,7 @@ def etcd(**options: Any) -> None:
         insecure_listen=options["insecure_listen"],
         log_level=log_level_of(settings),
         tls=client_tls,
-        peer_tls=None if peer_tls is client_tls else peer_tls,
+        other_tls={"peer": peer_tls},
         workdir=workdir,
         max_connections=options["max_connections"],
         max_streams=min(settings.number("max-concurrent-streams", options["max_concurrent_streams"]), 1 << 30),

@@ -14,6 +14,7 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
 from nokv.cli.target import Target, cluster_tls_option, coordinators_of, current_tls_dir, db_option
 from nokv.errors import UsageError
+from nokv.rpc.tls import Tls, load_tls, split_address
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
 from nokv.server.directory import private_directory
@@ -161,7 +162,6 @@ def redis(
         return
     from nokv.redis.core.settings import EVICTION_POLICIES, Settings, parse_events, parse_size
     from nokv.redis.server.listener import RedisServer, listening_context
-    from nokv.rpc.tls import split_address
 
     target = _target(workdir, coordinator, directory, config, scope)
     if (letters := parse_events(events)) is None:
@@ -172,7 +172,15 @@ def redis(
         raise UsageError(f"--maxmemory-policy {maxmemory_policy} is unknown", hint=", ".join(EVICTION_POLICIES))
     files = [common.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
     identity = tls_of(*files, client_certificates=not no_client_certificates)
-    options = DaemonOptions.settle(addr, tls=identity, workdir=target.workdir, max_connections=maxclients, **common)
+    cluster_tls = None if target.workdir else load_tls(current_tls_dir())
+    options = DaemonOptions.settle(
+        addr,
+        tls=identity,
+        other_tls={"cluster": cluster_tls},
+        workdir=target.workdir,
+        max_connections=maxclients,
+        **common,
+    )
     if no_client_certificates and not requirepass and not common["insecure_listen"]:
         raise UsageError("--no-client-certificates would admit every client", hint="add --requirepass")
     tls = listening_context(options.tls, checks_clients=not no_client_certificates) if options.tls else None
@@ -183,7 +191,7 @@ def redis(
 
     async def serve() -> None:
         with private_directory(target.workdir):
-            database = open_database(target, cache_mib=cache_mib)
+            database = open_database(target, tls_dir=cluster_tls, cache_mib=cache_mib)
         server = RedisServer(database, addr, settings, tls)
         await run_daemon(
             server, lambda: f"redis addr={server.address}", options, server.unready_reason, server.shutdown
@@ -213,7 +221,7 @@ def commands(output: str) -> None:
     emit("redis_commands", {"supported": groups, "refused": refused}, output, lambda _: text)
 
 
-def open_database(target: Target, *, cache_mib: int = 128) -> Database:
+def open_database(target: Target, *, tls_dir: str | Tls | None = None, cache_mib: int = 128) -> Database:
     """Open the Redis data of a directory or a cluster. It is always stored in the plain family."""
     import nokv
     from nokv.redis.server.cluster import ClusterDatabase
@@ -224,7 +232,7 @@ def open_database(target: Target, *, cache_mib: int = 128) -> Database:
     if target.workdir is None:
         from nokv.client import connect_async
 
-        tls_dir = current_tls_dir()
+        tls_dir = tls_dir or current_tls_dir()
         return ClusterDatabase(connect_async(target.coordinators, timeout_s=CLUSTER_TIMEOUT_S, tls_dir=tls_dir))
     from nokv.transfer.directory import require_readable
 
