@@ -42,9 +42,11 @@ __all__ = ["DataServer"]
 logger = logging.getLogger("nokv.grpc")
 
 SERVICE: str = pb.DESCRIPTOR.services_by_name["Data"].full_name
-CONNECTION_STREAMS_MAX = 256
 SERVER_STREAMS_MAX = 4096
-"""Maximum numbers of open scans, and of open watches. A further scan waits, and a watch is refused."""
+"""Maximum numbers of open scans, and of open watches. A further scan waits, and a watch is refused.
+
+There is no lower limit for a connection, because a proxy puts the calls of all its clients on one.
+"""
 CONNECTION_REQUEST_BYTES_MAX = 128 << 20
 """Maximum size of one connection's unanswered requests. The next one is refused."""
 SCAN_STALL_S = 60.0
@@ -69,11 +71,9 @@ class _Unary:
 
 @dataclass(slots=True)
 class _Client:
-    """The identity of a connection, and its use of the limits."""
+    """The identity of a connection, and the size of its unanswered requests."""
 
     caller: Caller
-    scan_slots: asyncio.Semaphore
-    watches: int = 0
     request_bytes: int = 0
 
     def add_request(self, size: int) -> None:
@@ -159,9 +159,7 @@ class DataServer:
             raise Unavailable("the server stops")
         client = self._clients.get(call.connection)
         if client is None:
-            client = self._clients[call.connection] = _Client(
-                caller_of(call), asyncio.Semaphore(CONNECTION_STREAMS_MAX)
-            )
+            client = self._clients[call.connection] = _Client(caller_of(call))
         if not client.caller.may(role):
             client.caller.refused(f"Data/{name}", role)
             raise NotAllowed(client.caller.lacks(f"Data/{name}", role))
@@ -223,7 +221,7 @@ class DataServer:
         client.add_request(size)
         due_s = 0.0
         try:
-            async with client.scan_slots, self._scan_slots, aclosing(self._service.Scan(request)) as responses:
+            async with self._scan_slots, aclosing(self._service.Scan(request)) as responses:
                 async for response in responses:
                     now_s = self._loop.time()
                     due_s = min(max(due_s, now_s) + SCAN_STALL_S, now_s + SCAN_STALL_S_MAX)
@@ -235,21 +233,17 @@ class DataServer:
         finally:
             client.request_bytes -= size
 
-    async def _watch(self, client: _Client, request: pb.WatchRequest, call: TaskCall) -> None:
+    async def _watch(self, _client: _Client, request: pb.WatchRequest, call: TaskCall) -> None:
         if self._is_draining:
             raise Unavailable("the server stops")
-        if client.watches >= CONNECTION_STREAMS_MAX or len(self._watches) >= SERVER_STREAMS_MAX:
-            raise Busy(
-                f"too many watches: a connection may have {CONNECTION_STREAMS_MAX}, and the server {SERVER_STREAMS_MAX}"
-            )
-        client.watches += 1
+        if len(self._watches) >= SERVER_STREAMS_MAX:
+            raise Busy(f"too many watches: the server takes {SERVER_STREAMS_MAX:,}")
         self._watches.add(call)
         try:
             async with aclosing(self._service.Watch(request)) as responses:
                 async for response in responses:
                     await self._send(call, response.SerializeToString())
         finally:
-            client.watches -= 1
             self._watches.remove(call)
 
     async def _send(self, call: TaskCall, response: bytes) -> None:

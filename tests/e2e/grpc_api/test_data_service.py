@@ -345,7 +345,8 @@ def test_the_position_of_a_quiet_watch_advances(served, db, monkeypatch):
 
 
 def test_watches_are_limited_and_scans_wait_for_their_turn(served, family, monkeypatch):
-    monkeypatch.setattr(server_module, "CONNECTION_STREAMS_MAX", 1)
+    monkeypatch.setattr(server_module, "SERVER_STREAMS_MAX", 1)
+    monkeypatch.setattr(served.server, "_scan_slots", asyncio.Semaphore(1))
     stream = served.Watch()
     next(stream)
     with fails("RESOURCE_EXHAUSTED", "too many watches"):
@@ -360,6 +361,18 @@ def test_watches_are_limited_and_scans_wait_for_their_turn(served, family, monke
     stream.cancel()
     until(lambda: served.open("streams") == 0)
     next(served.Watch())
+
+
+def test_one_connection_may_carry_the_streams_of_many_clients(served, monkeypatch):
+    async def endless(_request):
+        yield pb.ScanResponse()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(served.server._service, "Scan", endless)
+    streams = [call(prefix=b"none") for call in (served.Watch, served.Scan) for _ in range(300)]
+    for stream in streams:
+        next(stream)
+    assert served.open("streams") == 600
 
 
 def fill(family):
