@@ -96,6 +96,8 @@ class Backend(ABC):
         self.stats = {"attempts": 0, "retries": 0}
         self.unfixed: dict[Callable[[], Awaitable[None]], None] = {}
         """For each `ReadPoint` that still waits for its timestamp in the background, the function that awaits it."""
+        self.orders_calls = True
+        """If False, no write waits for such a `ReadPoint`. A gateway sets this, because its calls are independent."""
         self.on_close: set[Callable[[NoKVError], None]] = set()
         """The functions that end the background tasks of watchers."""
         self.family_names: dict[int, str] = {}

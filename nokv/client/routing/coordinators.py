@@ -11,7 +11,7 @@ from typing import Any
 from nokv.client.routing.routes import Route
 from nokv.client.routing.timestamp_stream import TimestampStream
 from nokv.client.transport import MESSAGE_BYTES_MAX
-from nokv.errors import DeadlineExceeded, NotTrusted, Unavailable, WrongCluster
+from nokv.errors import DeadlineExceeded, NotTrusted, Unavailable, UsageError, WrongCluster
 from nokv.pb import coordinator_pb2
 from nokv.rpc.client import ClusterDialer, error_from_rpc, trailers
 from nokv.rpc.cluster import ClusterId
@@ -161,9 +161,10 @@ class Coordinators:
             if (found := await self._channels.refusal(address, error)) is not None:
                 return _Refusal(str(found), untrusted=found)
             said = short_details(error.details() or "")
-            if error.code() is StatusCode.PERMISSION_DENIED:
-                raise error_from_rpc(error, address) from None
-            if isinstance(error_from_rpc(error), WrongCluster):
+            failure = error_from_rpc(error, address)
+            if error.code() is StatusCode.PERMISSION_DENIED or isinstance(failure, UsageError):
+                raise failure from None  # Every coordinator would refuse this request, however often it is asked.
+            if isinstance(failure, WrongCluster):
                 return _of_another_cluster(f"{address}: {said}")
             reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {said}"
             return _Refusal(reason, leader=trailers(error).get("nokv-leader", ""))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 
+from nokv._ext.base.batch import KEY_BYTES_LIMIT
 from nokv._ext.cluster.routing import Partition
 from nokv.client.arguments import Write
 from nokv.client.routing.coordinators import Coordinators
@@ -17,6 +18,8 @@ __all__ = ["Locator"]
 
 GROUP_BYTES_MAX = 1 << 20
 GROUP_COMMANDS_MAX = 4096
+LOOKUP_BYTES = KEY_BYTES_LIMIT + 1
+"""No border of a region is this long, so a coordinator needs no more of a key. The key is checked when it is packed."""
 
 
 class Locator:
@@ -74,7 +77,7 @@ class Locator:
             if (known := self._cache.find(key)) is not None:
                 return known
             self._stats["route_lookups"] += 1
-            route = await self._control.route(key, self._deadlines.left(deadline))
+            route = await self._control.route(key[:LOOKUP_BYTES], self._deadlines.left(deadline))
         finally:
             self._lookup.release()
         if route is not None and not self._cache.insert(route):
@@ -87,7 +90,8 @@ class Locator:
         self._stats["route_lookups"] += 1
         position = low
         while True:
-            routes = await self._control.routes(position, before, self._deadlines.left(deadline))
+            bounds = position[:LOOKUP_BYTES], before[: LOOKUP_BYTES + 1]
+            routes = await self._control.routes(*bounds, self._deadlines.left(deadline))
             for route in routes:
                 self._cache.insert(route)
             if not routes or not routes[-1].region.end_key or (before and routes[-1].region.end_key >= before):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any
 
+from nokv._ext.base.batch import KEY_BYTES_LIMIT
 from nokv.api.arguments import successor
 from nokv.api.changes import Change
 from nokv.client.backend import Backend
@@ -231,7 +232,11 @@ class ChangeFeed:
         self._announce()
 
     def _ranges_in(self, space: Keyspace) -> list[KeyRange]:
-        return own_ranges(*space.bounds(self._prefix, successor(self._prefix) or b""))
+        low, high = space.bounds(self._prefix, successor(self._prefix) or b"")
+        if len(low) > KEY_BYTES_LIMIT:
+            most = KEY_BYTES_LIMIT - (len(low) - len(self._prefix))
+            raise UsageError(f"a prefix has at most {most:,} bytes in a cluster, not {len(self._prefix):,}")
+        return own_ranges(low, high)
 
     async def _check_history(self, after_ts: int, now_ts: int) -> None:
         """Raise FellBehind if the position is outside the life of this cluster."""

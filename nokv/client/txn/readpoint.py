@@ -50,7 +50,7 @@ class ReadPoint:
 
     def start(self) -> ReadPoint:
         """Request the timestamp in the next iteration of the event loop, unless `hold` is awaited before that."""
-        if self._loop is not None:
+        if self._loop is not None and self._backend.orders_calls:
             self._backend.unfixed[self.fix] = None
             self._loop.call_soon(self._start_task)
         return self

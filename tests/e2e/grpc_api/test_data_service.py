@@ -288,6 +288,33 @@ def test_mistakes_get_their_status(served, db, monkeypatch):
 
 
 @long
+@pytest.mark.parametrize("target", ["cluster"], indirect=True)
+def test_a_cluster_refuses_an_oversized_key_at_once(served, target, family):
+    with nokv.connect(target[1][1]) as without_routes, pytest.raises(nokv.UsageError, match="at most"):
+        without_routes.get(bytes(5 << 20))
+    for name, call in itertools.product(
+        ("", family.name), (served.Watch, served.Scan, partial(served.Scan, reverse=True))
+    ):
+        with fails("INVALID_ARGUMENT", "at most"):
+            next(call(family=name, prefix=b"k" * (3 << 20)))
+
+
+@long
+@pytest.mark.parametrize("target", ["cluster"], indirect=True)
+def test_a_watch_that_cannot_begin_holds_up_no_write(served, monkeypatch):
+    async def hang(*_arguments):
+        asked.set()
+        await asyncio.Event().wait()
+
+    asked = threading.Event()
+    monkeypatch.setattr(served.store.backend, "begin_watch", hang)
+    watch = served.Watch()
+    assert asked.wait(60)
+    served.Put(key=b"k")
+    assert not watch.done()
+
+
+@long
 def test_damaged_requests_never_reach_an_unexpected_error(served, family):
     rng, name = random.Random(1), family.name
     write = {"family": name, "key": b"fuzz", "ttl_ms": 2**40}

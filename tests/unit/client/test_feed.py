@@ -41,7 +41,7 @@ class Request(NamedTuple):
 class Stores:
     """The part of a backend that a feed uses. The regions meet at `splits`, which the client learns by asking."""
 
-    plain = PLAIN
+    plain, orders_calls = PLAIN, True
 
     def __init__(self, *splits, delay_s=0.01):
         self.deadlines = Deadlines(TIMEOUT_S, lambda _: 0, (), "")

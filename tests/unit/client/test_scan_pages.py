@@ -24,6 +24,7 @@ class Stores:
 
     def __init__(self, keys, page_size=2):
         self.deadlines = Deadlines(5, lambda _: 0, (), "")
+        self.orders_calls = True
         self.unfixed, self.family_names, self.families, self.expiring = {}, {}, Catalog(), {}
         self.keys, self.page_size, self.scans, self.errors = sorted(keys), page_size, [], []
         self.holds = self.lookups = self.pages_sent = 0

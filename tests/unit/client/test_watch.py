@@ -277,6 +277,14 @@ async def a_split_during_the_listing_does_not_fail_an_export(stage, patch):
     assert row[0] == B and row[2] is not None and next(calls) == 3
 
 
+async def a_refused_watch_is_not_asked_for_again(stage, patch):
+    db = await stage.client()
+    with pytest.raises(UsageError, match="a prefix has at most 65,536 bytes"):
+        db.watch(prefix=bytes(65_537))
+    with pytest.raises(UsageError, match="ranges"):
+        await db.backend.begin_watch([(A, B)] * 17, db.backend.deadlines.deadline(None))
+
+
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "script",
@@ -296,6 +304,7 @@ async def a_split_during_the_listing_does_not_fail_an_export(stage, patch):
         stores_before_release_0_4_are_refused,
         a_split_does_not_fail_the_listing_of_expiries,
         a_split_during_the_listing_does_not_fail_an_export,
+        a_refused_watch_is_not_asked_for_again,
     ],
 )
 def test_on_a_cluster(script, monkeypatch):

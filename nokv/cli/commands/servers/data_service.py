@@ -98,6 +98,7 @@ def open_store(workdir: str | None, coordinators: list[str], tls_dir: str | Tls 
         from nokv.client import connect_async
 
         client = connect_async(coordinators, timeout_s=CLUSTER_TIMEOUT_S, tls_dir=tls_dir, versions="unique")
+        client.backend.orders_calls = False
         return cast("AsyncStore", client)
     from nokv.aio.db import AsyncDB
     from nokv.aio.threads import Host
