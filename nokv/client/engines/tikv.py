@@ -61,9 +61,10 @@ def _wait_for_the_package() -> None:
 
 
 class _Begun(Hold):
-    """The read timestamp of a transaction, together with the package's transaction that will commit it."""
+    """The read timestamp of a transaction, together with the package's transaction and its client."""
 
     transaction: Any
+    tikv: Any
 
 
 class TikvBackend(EngineBackend):
@@ -109,17 +110,24 @@ class TikvBackend(EngineBackend):
         _started_in.add(os.getpid())
 
         async def attempt() -> Any:
+            tikv = None
             try:
                 async with asyncio.timeout_at(deadline):
                     async with self._connecting:
-                        self._tikv = self._tikv or await self._connect(list(self._address.hosts))
-                    return await call(self._tikv)
+                        tikv = self._tikv = self._tikv or await self._connect(list(self._address.hosts))
+                    return await call(tikv)
             except Exception as error:
                 if "message length too large" in str(error):
                     raise AnswerTooLarge(_said(error)) from None
+                self._give_up(tikv)
                 raise Again(Unavailable(_said(error))) from None
 
         return await self._repeating(attempt, deadline)
+
+    def _give_up(self, tikv: Any) -> None:
+        """Connect again after this client has failed, because the package never looks up a store's address twice."""
+        if self._tikv is tikv:
+            self._tikv = None
 
     # -- reads --------------------------------------------------------------------------------------------------------
     async def hold(self, deadline: float) -> Hold:
@@ -174,7 +182,7 @@ class TikvBackend(EngineBackend):
 
         async def begin(tikv: Any) -> _Begun:
             hold = _Begun(0)
-            hold.transaction = await tikv.begin()
+            hold.transaction, hold.tikv = await tikv.begin(), tikv
             self._unused.add(hold.transaction)
             weakref.finalize(hold, forgotten, hold.transaction).atexit = False
             return hold
@@ -230,6 +238,7 @@ class TikvBackend(EngineBackend):
                 await asyncio.shield(transaction.commit())
         except Exception as error:
             if not any(words in str(error) for words in _LOST):
+                self._give_up(begun.tikv)
                 # Do not roll back. If the primary key is committed, that would remove the writes to the other keys.
                 raise unanswered(_said(error)) from None
             self._finishing.start(self._roll_back(transaction))

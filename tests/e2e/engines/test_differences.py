@@ -14,6 +14,7 @@ import pytest
 
 import nokv
 from nokv.client.address import Address, parse_address
+from nokv.client.loop_thread import LoopThread
 from nokv.rpc.certificates import init_ca, issue
 from tests.e2e.commands import ROOT, call, ok
 from tests.e2e.engines.servers import TIMEOUT_S, ask_etcd, connect, real_etcd
@@ -150,6 +151,18 @@ def test_a_commit_of_tikv_without_an_answer_is_not_rolled_back(tikv: str, stand_
 
 
 @pytest.mark.long(ci=True)
+def test_a_client_of_tikv_follows_a_store_to_another_address(tikv: str, stand_in: TikvStandIn) -> None:
+    with connect(tikv) as db:
+        db.put(b"k", b"1")
+        LoopThread.shared().run(stand_in.move_store())
+        assert db.get(b"k") == b"1"
+        LoopThread.shared().run(stand_in.move_store())
+        with pytest.raises(nokv.Indeterminate):
+            db.put(b"k", b"2")
+        db.put(b"k", b"3")
+        assert db.get(b"k") == b"3"
+
+
 def test_a_program_that_forks_and_closes_nothing(tikv: str) -> None:
     program = f"""
 import os, nokv

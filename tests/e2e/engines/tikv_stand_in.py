@@ -86,13 +86,25 @@ class TikvStandIn:
         self._last_ts = 0
 
     async def start(self) -> None:
-        self._server = Server(message_bytes_max=64 << 20)
-        self._server.add_generic_rpc_handlers((self,))
-        self.address = f"127.0.0.1:{self._server.listen(('127.0.0.1', 0))}"
-        await self._server.start()
+        self._pd, self.address = await self._serve()
+        self._store, self._store_address = await self._serve()
+
+    async def move_store(self) -> None:
+        """Restart the store at another address."""
+        old = self._store
+        self._store, self._store_address = await self._serve()
+        await old.stop(0)
 
     async def stop(self) -> None:
-        await self._server.stop(0)
+        await self._store.stop(0)
+        await self._pd.stop(0)
+
+    async def _serve(self) -> tuple[Server, str]:
+        server = Server(message_bytes_max=64 << 20)
+        server.add_generic_rpc_handlers((self,))
+        address = f"127.0.0.1:{server.listen(('127.0.0.1', 0))}"
+        await server.start()
+        return server, address
 
     def service(self, details: Any) -> Any:
         name = details.method.rpartition("/")[2]
@@ -127,7 +139,7 @@ class TikvStandIn:
         return {**HEADER, "region": {**region, "epoch": {}, "peers": [peer]}, "leader": peer}
 
     def GetStore(self, _request: Any) -> dict[str, Any]:
-        return {**HEADER, "store": {"id": 1, "address": self.address}}
+        return {**HEADER, "store": {"id": 1, "address": self._store_address}}
 
     def _read(self, keys: Any, read_ts: int, *, key_only: bool = False) -> list[dict[str, Any]]:
         pairs: list[dict[str, Any]] = []
