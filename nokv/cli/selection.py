@@ -46,10 +46,17 @@ def families_of(store: Any) -> dict[str, int]:
         listed = []
     found = {PLAIN_NAME: 0}
     for name, number in listed:
-        # The lower ids belong to a store of a cluster, but a program may have used their names.
-        if number >= FIRST_PROMOTED_ID or (number and store.mode == "standalone" and _first_keys(store.family(name))):
+        if number >= FIRST_PROMOTED_ID or (number and _belongs_to_a_program(store, name)):
             found[name] = number
     return found
+
+
+def _belongs_to_a_program(store: Any, name: str) -> bool:
+    """Return True if a program has made this family, although the stores of a cluster use its name."""
+    from nokv.engine.tree.versions import RESERVED_FAMILIES  # imported late, because a cluster needs no engine
+
+    was_store = RESERVED_FAMILIES.keys() <= store.families().keys()  # A rollback leaves all of them, empty.
+    return store.mode == "standalone" and (not was_store or bool(_first_keys(store.family(name))))
 
 
 def is_pattern(key: bytes) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast
 from nokv.api.protocols import AsyncKeyspace, AsyncStore
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.errors import NotFound, UsageError
-from nokv.keyspace import FAMILIES_MAX, FIRST_PROMOTED_ID, PLAIN_NAME
+from nokv.keyspace import FAMILIES_MAX, PLAIN_NAME
 from nokv.mvcc.view import MVCC_FAMILIES
 
 __all__ = ["Families"]
@@ -31,8 +31,7 @@ class Families:
             return self._handles[name]
         self._handles.pop(name, None)
         handle = await self._store.family(name)
-        ids = await cast(Any, self._store).families()
-        if ids.get(name, 0) < FIRST_PROMOTED_ID:
+        if name == VERSIONS_FAMILY and name not in await cast(Any, self._store).families():
             raise NotFound(f"there is no family {name!r} for programs", hint="an empty name means the plain family")
         if len(self._handles) >= FAMILIES_MAX:
             self._handles.clear()

@@ -242,6 +242,14 @@ def test_ranges_are_deleted_in_a_created_family(served, db):
     assert db.get(b"a") == b"plain"
 
 
+def test_families_with_the_names_that_a_store_uses_can_be_used(served, db):
+    served.CreateFamily(name="local")
+    db.family("default", create=True)
+    for name in ("local", "default"):
+        served.Put(family=name, key=b"k", value=b"v")
+        assert db.family(name).get(b"k") == b"v"
+
+
 def test_a_family_may_be_dropped_and_created_again(served, db, family):
     served.Put(family=family.name, key=b"old")
     db.drop_family(family.name)

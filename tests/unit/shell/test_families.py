@@ -175,3 +175,9 @@ def test_a_reader_follows_writers_that_come_and_go():
                 assert watcher.poll().value == value and watcher.poll() is None
                 if value == b"2":
                     db.flush()
+
+
+def test_a_family_with_a_name_that_stores_use_is_listed_or_refused():
+    assert "promotion" in call("family", "create", "default", *AT).stderr
+    assert "default" in ok("families", *AT)
+    assert call("family", "create", "nokv:versions", *AT).returncode == 2

@@ -6,9 +6,12 @@ import click
 
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import emit, output_option
+from nokv.cli.output import emit, note, output_option
 from nokv.cli.selection import Selection
 from nokv.cli.target import Target, database_options, open_data, timeout_option
+from nokv.engine.directory.mode import STANDALONE
+from nokv.engine.keyversions import VERSIONS_FAMILY
+from nokv.engine.tree.versions import RESERVED_FAMILIES
 from nokv.errors import UsageError
 
 __all__ = ["create", "drop", "family"]
@@ -32,8 +35,13 @@ def family() -> None:
 def create(name: str, target: Target, timeout_s: float, output: str) -> None:
     """Create the column family NAME, unless it exists."""
     with open_data(target, write=True, timeout_s=timeout_s) as store:
+        is_directory = store.mode == STANDALONE
+        if is_directory and name == VERSIONS_FAMILY:
+            raise UsageError(f"a directory uses the name {name} for the versions of its keys", hint="choose another")
         is_new = name not in store.families()
         store.family(name, create=True)
+    if is_new and is_directory and name in RESERVED_FAMILIES:
+        note(f"a cluster uses the name {name}, so this family cannot be dropped, and its data prevents a promotion")
     text = f"created the family {name}" if is_new else f"the family {name} exists already"
     emit("family-create", {"family": name, "created": is_new}, output, lambda _: text)
 
