@@ -67,6 +67,12 @@ T = TypeVar("T")
 FAMILY_NAME_BYTES_MAX = 255
 
 
+def _deletion_of(family: int) -> WriteBatch:
+    batch = WriteBatch()
+    batch.delete_range(None, None, family)
+    return batch
+
+
 def _check_family_name(name: object) -> None:
     if not isinstance(name, str) or not name or len(name.encode()) > FAMILY_NAME_BYTES_MAX:
         raise UsageError(f"bad family name {name!r}", hint=f"a text of 1 to {FAMILY_NAME_BYTES_MAX} bytes")
@@ -441,10 +447,14 @@ class DB(Core, DirectoryMapping):
             if not numbers:  # another thread has just created them
                 return
             self._family_count = max(self._family_count, *(number + 1 for number in numbers.values()))
+            # A watcher may resume from before a drop. It reads only the new id, and must learn there of the deletion.
+            follows_drop = self.mode == STANDALONE and background.wal.segments()[0] <= versions.drop_log_number
             try:
                 for number in numbers.values():
                     if any(Family(self, "", number).scan(limit=1)):  # written by a batch that is older than the drop
                         self._empty_family(background, number)
+                    elif follows_drop:
+                        background.writer.append(self, _deletion_of(number))
                 versions.apply(VersionEdit(families=numbers))
                 background.compactor.show(self)
             except OSError as error:
@@ -483,9 +493,7 @@ class DB(Core, DirectoryMapping):
 
     def _empty_family(self, background: Background, number: int) -> None:
         """Delete all keys of a family durably, even against a power loss. The caller holds the write lock."""
-        batch = WriteBatch()
-        batch.delete_range(None, None, number)
-        background.writer.append(self, batch)
+        background.writer.append(self, _deletion_of(number))
         background.writer.flush(self)
 
     def families(self) -> dict[str, int]:

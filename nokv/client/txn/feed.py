@@ -33,7 +33,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.keyspace import KeyRange, Keyspace, own_ranges
+from nokv.keyspace import CATALOG_KEY, KeyRange, Keyspace, own_ranges
 from nokv.mvcc.changes import INDEXING, ChangePage, RawChange
 
 __all__ = ["ChangeFeed", "FutureSequence"]
@@ -70,8 +70,11 @@ class ChangeFeed:
         self._prefix = prefix
         self._after = after
         self._space = backend.plain
-        self._ranges = self._ranges_in(family) if isinstance(family, Keyspace) else []
-        self._start: ReadPoint | None = ReadPoint(backend, take=partial(backend.begin_watch, self._ranges)).start()
+        self._ranges: list[KeyRange] = []
+        self._kept: list[KeyRange] = []  # the ranges whose versions the cluster keeps for this watcher
+        if isinstance(family, Keyspace):
+            self._set_ranges(family)
+        self._start: ReadPoint | None = ReadPoint(backend, take=partial(backend.begin_watch, self._kept)).start()
         self._order = ChangeOrder([], after or 0)
         self._released_ts = after or 0  # raised only after the changes are in `ready`
         self._began_ts = 0
@@ -121,7 +124,7 @@ class ChangeFeed:
             await self._reach(await self._now_ts())
 
     async def _now_ts(self) -> int:
-        return (await self._backend.begin_watch(self._ranges, self._backend.deadlines.deadline(None))).timestamp
+        return (await self._backend.begin_watch(self._kept, self._backend.deadlines.deadline(None))).timestamp
 
     async def _reach(self, timestamp: int) -> None:
         """Wait for a change or until this timestamp is released. The timeout counts from the last sign of progress."""
@@ -214,7 +217,7 @@ class ChangeFeed:
 
     async def _keep_changes(self, after_ts: int) -> None:
         with _ignoring_transient_errors():  # at worst a store reports that the position is too old
-            await self._backend.renew_watch(after_ts, self._ranges, RENEW_S)
+            await self._backend.renew_watch(after_ts, self._kept, RENEW_S)
 
     async def _begin(self) -> None:
         assert self._start is not None
@@ -226,17 +229,30 @@ class ChangeFeed:
         self._space = await resolve(self._backend, self._family, self._backend.deadlines.deadline(None))
         await self._check_family()
         if not isinstance(self._family, Keyspace):  # the request for the first timestamp could not name the keys
-            self._ranges = self._ranges_in(self._space)
+            self._set_ranges(self._space)
             await self._keep_changes(after_ts)
+        if self._after is not None and self._space.id:
+            await self._check_same_family(self._after)
         self._order, self._released_ts, self._began_ts = ChangeOrder(self._ranges, after_ts), after_ts, now_ts
         self._announce()
 
-    def _ranges_in(self, space: Keyspace) -> list[KeyRange]:
+    def _set_ranges(self, space: Keyspace) -> None:
         low, high = space.bounds(self._prefix, successor(self._prefix) or b"")
         if len(low) > KEY_BYTES_LIMIT:
             most = KEY_BYTES_LIMIT - (len(low) - len(self._prefix))
             raise UsageError(f"a prefix has at most {most:,} bytes in a cluster, not {len(self._prefix):,}")
-        return own_ranges(low, high)
+        self._ranges = own_ranges(low, high)
+        self._kept = [*self._ranges, (CATALOG_KEY, CATALOG_KEY + b"\0")] if space.id else self._ranges
+
+    async def _check_same_family(self, after_ts: int) -> None:
+        """Raise FellBehind if the family's name stood for another family at this position."""
+        space = self._space
+        try:
+            catalog = await self._backend.catalog(after_ts, self._backend.deadlines.deadline(None))
+        except PreconditionFailed:
+            return  # A client before release 0.8.0 has not kept the catalog. The changes may still be there.
+        if catalog.ids.get(space.name, space.id) != space.id:
+            raise FellBehind(f"the family {space.name!r} was dropped and created again", hint=_RESUME_HINT)
 
     async def _check_history(self, after_ts: int, now_ts: int) -> None:
         """Raise FellBehind if the position is outside the life of this cluster."""

@@ -97,6 +97,7 @@ class VersionSet:
         self.families: dict[str, int] = {"plain": 0}
         self.current.families = self.families
         self.dropped_families: set[int] = set()  # the ids dropped since the open
+        self.drop_log_number = -1  # the last drop that the manifest shows is in this segment of the log, or before it
         self.log_number = 0
         self.last_sequence = 0
         self.compactions = 0
@@ -228,6 +229,8 @@ class VersionSet:
             self.families = {**kept, **edit.families}
         if edit.log_number is not None:
             self.log_number = edit.log_number
+        if edit.families_dropped:
+            self.drop_log_number = self.log_number
         if edit.last_sequence is not None:
             self.last_sequence = max(self.last_sequence, edit.last_sequence)
         if edit.next_file_number is not None:

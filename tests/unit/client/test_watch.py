@@ -285,6 +285,20 @@ async def a_refused_watch_is_not_asked_for_again(stage, patch):
         await db.backend.begin_watch([(A, B)] * 17, db.backend.deadlines.deadline(None))
 
 
+async def a_resumed_watcher_learns_that_its_family_was_dropped(stage, patch):
+    db = await stage.client()
+    before_creation = await position_of(db)
+    await (await db.family("prices", create=True)).put(A, b"")
+    position = await position_of(db, family="prices")
+    await db.drop_family("prices")
+    prices = await db.family("prices", create=True)
+    await prices.put(B, b"")
+    for family in ("prices", prices):
+        with pytest.raises(FellBehind, match="dropped"):
+            await anext(db.watch(family=family, after=position))
+    assert (await anext(prices.watch(after=before_creation))).key == B
+
+
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "script",
@@ -305,6 +319,7 @@ async def a_refused_watch_is_not_asked_for_again(stage, patch):
         a_split_does_not_fail_the_listing_of_expiries,
         a_split_during_the_listing_does_not_fail_an_export,
         a_refused_watch_is_not_asked_for_again,
+        a_resumed_watcher_learns_that_its_family_was_dropped,
     ],
 )
 def test_on_a_cluster(script, monkeypatch):

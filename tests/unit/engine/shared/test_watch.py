@@ -100,3 +100,17 @@ def test_a_drop_wakes_a_waiting_watcher(handles):
         writer.drop_family("jobs")
         with pytest.raises(nokv.NotFound):
             waiting.result()
+
+
+def test_a_resumed_watcher_learns_that_its_family_was_dropped(handles):
+    writer, db = handles
+    with db.watch() as keeps_the_log:
+        writer.family("jobs", create=True).put(b"old", b"")
+        position = db.watch(family="jobs").sequence
+        writer.drop_family("jobs")
+        writer.family("other", create=True)
+        writer.family("jobs", create=True).put(b"new", b"")
+        with db.watch(family="jobs", after=position) as watcher:
+            changes = [(change.kind, change.key) for change in iter(watcher.poll, None)]
+        assert changes == [("delete_range", b""), ("put", b"new")]
+        assert keeps_the_log.poll() is None
