@@ -176,6 +176,13 @@ class TopologyRow(TypedDict):
     time_ms: int
 
 
+class MoveRow(TypedDict):
+    region_id: int
+    store_ids: list[int]
+    stuck: bool
+    text: str
+
+
 class RestartRow(TypedDict):
     state: str
     region_count: int
@@ -191,6 +198,7 @@ class Execution(TypedDict):
     problems: list[str]
     last_admission: list[AdmissionRow]
     topology: list[TopologyRow]
+    moves: list[MoveRow]
     restart: RestartRow
     regions: list[RegionRow]
     leader_region_ids: list[int]

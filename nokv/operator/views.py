@@ -24,6 +24,7 @@ from nokv.operator.reports import (
     Regions,
     Stores,
 )
+from nokv.operator.unfinished import is_moving, move_row
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import Tls
 
@@ -131,15 +132,25 @@ def leases(coordinators: list[str], tls: Tls | None) -> Leases:
 def execution(
     address: str, tls: Tls | None, *, region_id: int = 0, transition: str = "", timeout_s: float = 5.0
 ) -> Execution:
-    """Return one store's recent admissions and refusals, topology changes and restart state."""
+    """Return one store's recent admissions and refusals, topology changes, unfinished moves and restart state."""
     with AdminClient(address, timeout_s=timeout_s, tls=tls) as store:
         answer = store.execution_status(region_id, transition)
-    leads = list(answer.leader_region_ids)
+        hosted, leads = list(map(region_from_pb, answer.regions)), list(answer.leader_region_ids)
+        moves = [
+            move_row(
+                region,
+                store.region_status(region.region_id).progress if region.region_id in leads else (),
+                has_leader=region.region_id not in answer.leaderless_region_ids,
+            )
+            for region in hosted
+            if is_moving(region) and region_id in (0, region.region_id)
+        ]
+    leaderless = [f"region {one} has no leader" for one in answer.leaderless_region_ids]
     return {
         "address": address,
         "store_id": answer.store_id,
         "mode": answer.mode,
-        "problems": [*answer.problems, *(f"region {one} has no leader" for one in answer.leaderless_region_ids)],
+        "problems": [*answer.problems, *leaderless, *(move["text"] for move in moves if move["stuck"])],
         "last_admission": [
             {
                 "kind": each.kind,
@@ -163,6 +174,7 @@ def execution(
             }
             for each in answer.topology
         ],
+        "moves": moves,
         "restart": {
             "state": answer.restart.state,
             "region_count": answer.restart.region_count,
@@ -172,7 +184,7 @@ def execution(
         },
         "regions": [
             region_json(region, region.peer_on(answer.store_id) if region.region_id in leads else None)
-            for region in map(region_from_pb, answer.regions)
+            for region in hosted
         ],
         "leader_region_ids": leads,
     }

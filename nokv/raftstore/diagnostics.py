@@ -144,10 +144,15 @@ class Diagnostics:
         publish: PublishState | None = None,
         detail: str | None = None,
         attempts: int = 0,
-    ) -> Topology:
-        """Create or update the record of one transition. An argument that is None leaves its field unchanged."""
+    ) -> None:
+        """Update the record of one transition. An argument that is None leaves its field unchanged.
+
+        Only a call with a `kind` creates the record, and publishing does not change its time, because a new leader
+        publishes old changes again, including those from before its start."""
         found = self.topology.get(transition_id)
         if found is None:
+            if not kind:
+                return
             found = Topology(transition_id, kind, region_id, TopologyOutcome.QUEUED, PublishState.NOT_REQUIRED)
             self.topology[transition_id] = found
             while len(self.topology) > TOPOLOGY_MAX:
@@ -157,8 +162,8 @@ class Diagnostics:
         found.publish = publish or found.publish
         found.detail = found.detail if detail is None else detail
         found.publish_attempts += attempts
-        found.time_ms = self._clock.time_ms()
-        return found
+        if kind or outcome:
+            found.time_ms = self._clock.time_ms()
 
 
 _OUTCOMES: tuple[tuple[type[NoKVError], AdmissionOutcome], ...] = (

@@ -15,7 +15,8 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakValueDictionary
 
-from nokv.errors import PreconditionFailed, Unavailable
+from nokv.errors import NoKVError, PreconditionFailed, Unavailable
+from nokv.raftstore.diagnostics import TopologyOutcome
 from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MembershipChange, MembersMissing
 from nokv.region import Peer, PeerRole, Region
 
@@ -68,9 +69,11 @@ class MemberChanges:
         store, deadline = self._store, _now() + timeout_s
         change = store.topology.plan_addition(region_id, peer, address, destination)
         address = address or store.address_of(peer.store_id)
-        if not address:
-            raise PreconditionFailed(f"the address of store {peer.store_id} is not known", hint="give store_address")
-        await self._ask_target(store.router.hosted(region_id).region, change.peer, address)
+        try:
+            await self._ask_target(store.router.hosted(region_id).region, change.peer, address)
+        except NoKVError as error:
+            store.diagnostics.transition(change.transition_id, outcome=TopologyOutcome.REJECTED, detail=str(error))
+            raise
         return await self._carry_out(change, region_id, deadline)
 
     async def promote(self, region_id: int, peer_id: int, timeout_s: float = CHANGE_TIMEOUT_S) -> Region:
@@ -132,6 +135,8 @@ class MemberChanges:
             await asyncio.sleep(HEARD_POLL_S)
 
     async def _ask_target(self, region: Region, peer: Peer, address: str) -> None:
+        if not address:
+            raise PreconditionFailed(f"the address of store {peer.store_id} is not known", hint="give store_address")
         store = self._store
         addresses = {member.store_id: store.address_of(member.store_id) for member in region.peers}
         addresses = {number: where for number, where in addresses.items() if where}

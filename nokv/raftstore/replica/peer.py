@@ -157,6 +157,7 @@ class StorePeer(GroupCallbacks):
         self.raw = raw
         self.log = log
         self.removed = self.is_leader = False
+        self.last_index_at_start = log.last_index()
         self.leader_commit = 0
         """The answer to the first ReadIndex request of this replica, or 0."""
         self.applier = Applier(

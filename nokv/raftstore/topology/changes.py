@@ -218,6 +218,8 @@ class RegionTopology:
         self._store.diagnostics.admit(AdmissionKind.TOPOLOGY, AdmissionOutcome.ACCEPTED, region_id)
 
     def _note_applied(self, peer: StorePeer, transition_id: str, kind: str) -> None:
+        if peer.applied_index <= peer.last_index_at_start:
+            return  # The log is replayed after a restart, and does not say when the change happened.
         publish = PublishState.TERMINAL_PENDING if peer.is_leader else PublishState.NOT_REQUIRED
         self._store.diagnostics.transition(
             transition_id, kind=kind, region_id=peer.region_id, outcome=TopologyOutcome.APPLIED, publish=publish

@@ -37,6 +37,7 @@ def test_execution_tells_the_restart_from_now() -> None:
             "problems": ["region 1 has no leader"],
             "last_admission": [],
             "topology": [],
+            "moves": [],
             "restart": {**restart, "pending_root_events": 0},
             "regions": [{"id": 1, "peers": []}],
             "leader_region_ids": [],

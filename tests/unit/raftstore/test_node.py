@@ -434,6 +434,8 @@ async def test_targets_that_cannot_take_the_peer(cluster: Cluster) -> None:
     assert error.code() is grpc.StatusCode.FAILED_PRECONDITION and "not store 3" in str(error.details())
     error = await add(3, "127.0.0.1:1")
     assert error.code() is grpc.StatusCode.UNAVAILABLE
+    (change,) = (await admin.ExecutionStatus(admin_pb2.ExecutionStatusRequest())).topology
+    assert change.outcome == "rejected" and "127.0.0.1:1" in change.detail
     error = await add(3, cluster.nodes[2].address, meta_pb2.PEER_ROLE_VOTER)
     assert error.code() is grpc.StatusCode.FAILED_PRECONDITION and "learner" in str(error.details())
     region = (await cluster.clients[1].status()).region

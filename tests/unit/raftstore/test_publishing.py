@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from nokv.errors import EpochNotMatch
 from nokv.metaroot.events import RegionPublished
-from nokv.raftstore.diagnostics import Diagnostics
+from nokv.raftstore.diagnostics import Diagnostics, TopologyOutcome
 from nokv.raftstore.operations.publisher import EventPublishing
 from nokv.raftstore.topology.outbox import PendingEvent, Publisher
 from nokv.region import Region
@@ -34,3 +34,18 @@ async def test_a_descriptor_that_the_truth_has_passed_is_dropped():
         assert [await sent.get(), await sent.get()] == [stale, fresh]
     finally:
         task.cancel()
+
+
+def test_publishing_an_old_change_again_neither_dates_it_nor_invents_it():
+    clock = FakeClock()
+    diagnostics = Diagnostics(clock)
+    diagnostics.transition("split/1", kind="split", region_id=1, outcome=TopologyOutcome.APPLIED)
+    applied_ms, publisher = clock.time_ms(), Publisher(diagnostics)
+    clock.advance_ms(60_000)
+    for number in (1, 2):  # The second was applied before this store started.
+        publisher.add(pending := PendingEvent(RegionPublished(Region(number)), f"split/{number}", terminal=True))
+        publisher.failed(pending, "no coordinator", for_good=False)
+        publisher.succeeded(pending)
+    (record,) = diagnostics.topology.values()
+    assert (record.time_ms, record.publish.value) == (applied_ms, "terminal-published")
+    assert clock.time_ms() > applied_ms

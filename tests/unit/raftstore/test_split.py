@@ -72,6 +72,7 @@ def test_every_store_restarts_from_before_the_split(sim: Sim) -> None:
     for store in sim.stores.values():
         assert not len(store.store.lost)
         assert store.digest(child.region_id) == sim.leader(child.region_id).digest(child.region_id)
+        assert not store.store.diagnostics.topology, "`nokv execution` would date the split at the restart"
 
 
 @pytest.mark.sample(1)

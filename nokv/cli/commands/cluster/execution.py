@@ -48,8 +48,8 @@ def execution(
     """Show the problems of one store, or of each store of a cluster, with its recent activity.
 
     That is the regions it hosts and leads, its state at the last start, the latest request of each kind that it
-    accepted or refused, and its recent splits, merges and membership changes. STORE is an address, or with --db a
-    name such as store-1.
+    accepted or refused, its unfinished moves, and its recent splits, merges and membership changes. STORE is an
+    address, or with --db a name such as store-1.
     """
     from nokv.operator import views
 
@@ -102,6 +102,7 @@ def _text(payload: Execution) -> str:
         f"at start: {restart['state']}, {counted(restart['region_count'], 'region')}, "
         f"{counted(restart['raft_group_count'], 'raft group')}" + (f", missing pointers {missing}" if missing else ""),
         f"now: {counted(restart['pending_root_events'], 'root event')} pending",
+        *(move["text"] for move in payload["moves"] if not move["stuck"]),
         "",
         table(
             ["time", "last request", "region", "outcome", "detail"],
