@@ -128,7 +128,7 @@ def _take_name(command: Command, name: str) -> None:
         if found is None:
             hint = _hint(suggested_command(name, all_commands()), "help lists the commands")
             raise UsageError(
-                f"unknown command {name[:80]!r}", hint="| needs a space on each side" if "|" in name else hint
+                f"unknown command '{name[:80]}'", hint="| needs a space on each side" if "|" in name else hint
             )
     command.path, command.definition = (*command.path, name), found
 
