@@ -45,8 +45,6 @@ _FRESHNESS_FROM_PB = {value: key for key, value in _FRESHNESS.items()}
 
 
 REGIONS_PER_SCAN = 5_000
-SILENCE_S = 2.0
-"""How long a coordinator is avoided after a timeout. It is about the time that another needs to take over the lease."""
 
 
 @dataclass(slots=True)
@@ -117,7 +115,8 @@ class CoordinatorCalls:
         self._standbys, self._missed_holder = 0, False
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
-        self._dating = DatingStream()
+        self._dating: dict[Any, DatingStream] = {}  # by stub, because two coordinators may be asked at once
+        self._end_lease: Callable[[], None] = lambda: None
         self._reachability = CoordinatorReachability(dispatcher)
         self._learned = LearnedCoordinators(dispatcher.addresses)
 
@@ -127,7 +126,8 @@ class CoordinatorCalls:
         return self._coordinators.addresses
 
     async def close(self) -> None:
-        self._dating.close()
+        for stream in self._dating.values():
+            stream.close()
         self._reachability.close()
         await self._coordinators.close()
 
@@ -429,11 +429,16 @@ class CoordinatorCalls:
 
     async def write_timestamp(self, timeout_s: float) -> tuple[int, int]:
         """Return a timestamp for a store's writes, and its lease in milliseconds."""
-        return await self._coordinators.call(self._dating.ask, timeout_s)
+        return await self._coordinators.call(self._date_writes, timeout_s)
+
+    def _date_writes(self, stub: Any, timeout_s: float) -> Awaitable[tuple[int, int]]:
+        if stub not in self._dating:
+            self._dating[stub] = DatingStream(stub, self._end_lease)
+        return self._dating[stub].ask(timeout_s)
 
     def on_recall(self, end_lease: Callable[[], None]) -> None:
         """Call `end_lease` whenever a coordinator recalls a lease of `write_timestamp`, and release it afterwards."""
-        self._dating.end_lease = end_lease
+        self._end_lease = end_lease
 
     async def status_message(
         self, address: str | None = None, *, timeout_s: float | None = None
@@ -534,6 +539,5 @@ class CoordinatorClient(CoordinatorCalls):
             timeout_s=timeout_s,
             rng=rng if rng is not None else random.Random(),
             dial=dial,
-            silence_s=SILENCE_S,
         )
         super().__init__(redirector, timeout_s)

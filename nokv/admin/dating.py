@@ -35,22 +35,23 @@ class DatingStream:
     `end_lease()` must make the store stop using every lease that it has asked for.
     """
 
-    def __init__(self) -> None:
-        self.end_lease: Callable[[], None] = lambda: None
-        self._stub: Any = None
+    def __init__(self, stub: Any, end_lease: Callable[[], None]) -> None:
+        self._stub = stub
+        self._end_lease = end_lease
+        self._is_open = False
         self._call: Any = None
         self._reader: asyncio.Task[None] | None = None
         self._answer: asyncio.Future[tuple[int, int]] | None = None
         self._ask = pb.DateWritesRequest(count=WRITE_TIMESTAMPS)
         self._last_trip_s = 0.0
 
-    async def ask(self, stub: Any, timeout_s: float) -> tuple[int, int]:
-        """Return a timestamp and its lease in milliseconds from the coordinator behind `stub`. Raises RpcError."""
+    async def ask(self, timeout_s: float) -> tuple[int, int]:
+        """Return a timestamp and its lease in milliseconds. Raises RpcError."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[tuple[int, int]] = loop.create_future()
-        if stub is not self._stub or not self._call.write_now(self._ask):
+        if not self._is_open or not self._call.write_now(self._ask):
             self.close()
-            self._stub, self._call = stub, stub.DateWrites()
+            self._is_open, self._call = True, self._stub.DateWrites()
             self._reader = loop.create_task(self._read(self._call))
         self._answer = answer
         timer = loop.call_later(timeout_s, self._fail, StatusCode.DEADLINE_EXCEEDED, "no timestamp came in time")
@@ -87,7 +88,7 @@ class DatingStream:
         if call is not self._call:
             return True
         if response.recall:
-            self.end_lease()
+            self._end_lease()
             if not call.write_now(_RELEASE):  # The coordinator waits until the lease expires.
                 self._fail(StatusCode.UNAVAILABLE, "the stream to the coordinator is blocked")
         elif self._answer is not None and not self._answer.done():
@@ -95,14 +96,14 @@ class DatingStream:
         return True
 
     def _fail(self, code: StatusCode, details: str, trailers: Any = ()) -> None:
-        self._stub = None
+        self._is_open = False
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(RpcError(code, details, trailers))
 
     def close(self) -> None:
         """End the stream. The next request opens another one."""
         call, reader = self._call, self._reader
-        self._stub = self._call = self._reader = None
+        self._is_open, self._call, self._reader = False, None, None
         if reader is not None:
             reader.cancel()
             call.cancel()

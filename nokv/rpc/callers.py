@@ -3,32 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
+import math
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, NotTrusted, Unavailable, UsageError
-from nokv.rpc.client import error_from_rpc, is_reported
-from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.rpc.client import error_from_rpc
+from nokv.rpc.http2.status import RpcError
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import Channels, Dialer
 
-__all__ = ["MESSAGE_BYTES_MAX", "Dial", "Dispatcher", "Endpoint", "Redirector", "Send", "dial_plain", "dial_with"]
+__all__ = [
+    "MESSAGE_BYTES_MAX",
+    "Dial",
+    "Dispatcher",
+    "Endpoint",
+    "Failover",
+    "NoAnswer",
+    "Redirector",
+    "Send",
+    "dial_plain",
+    "dial_with",
+]
 
 MESSAGE_BYTES_MAX = 64 << 20
 ATTEMPT_S_MAX = 0.8
-CANCELLED_AFTER_S = 0.25
-"""An attempt that the caller cancels after this many seconds counts as a timeout of the server."""
-FAIR_SHARE = 0.75
-"""An attempt that the deadline has cut to less than this share of its call says nothing about the server,
-unless its last attempt has timed out too."""
-SILENCE_S = 1.0
-"""How long a server is avoided after a timeout.
-
-A paused process keeps its connections, and the others name it as the leader until they have elected another.
-"""
 PAUSE_S_MIN = 0.01
 PAUSE_S_MAX = 0.25
 log = logging.getLogger("nokv.rpc")
@@ -89,11 +90,91 @@ class Endpoint:
         pass
 
 
-class Redirector(Generic[S]):
-    """A `Dispatcher` for several servers, which prefers the one that last answered or that is named as the leader.
+class NoAnswer(Exception):
+    """No server has answered. `refusals` has the last error of each one that was asked before the deadline."""
 
-    It retries, so its calls must be safe to repeat. Each call starts where the previous one ended, so that even calls
-    with short timeouts eventually reach every server. `what` names the servers in messages. It uses the loop's clock.
+    def __init__(self, refusals: Iterable[NoKVError]) -> None:
+        self.refusals = list(refusals)
+
+
+class Failover:
+    """Finds the one among several servers that can answer a call. The owner may change `addresses` at any time.
+
+    It begins with the server that answered last, and follows a server that names the leader. A silent server may be
+    frozen, or only far away. So after `hedge_s` the next one is asked while its attempt stays open, and the first
+    answer counts. Every call must therefore be safe to repeat.
+    """
+
+    def __init__(self, addresses: Sequence[str], hedge_s: float) -> None:
+        self._hedge_s = hedge_s
+        self.addresses = list(dict.fromkeys(addresses))
+        self.preferred = ""
+        """The server that answered last, unless it has failed since. It may be a leader that is not in `addresses`."""
+        self._failed_s: dict[str, float] = {}  # when each server last failed
+
+    async def first_answer(
+        self, ask: Callable[[str, float, bool], Awaitable[T | NoKVError]], timeout_s: float, *, patient: bool = False
+    ) -> T:
+        """Return the first result of `ask(address, seconds, is_first)` that is no error, or raise NoAnswer.
+
+        `ask` returns an error if another server may answer, and raises one to end the call. Each server is asked once.
+        While an attempt is open, those that have refused are asked again, because one of them may have taken over.
+        A `patient` call asks no other server until the preferred one has failed.
+        """
+        loop, todo = asyncio.get_running_loop(), self._order()
+        deadline, hedge_s = loop.time() + timeout_s, min(self._hedge_s, timeout_s / (2 * len(todo)))
+        begins_alone = len(todo) == 1 or (patient and bool(self.preferred))
+        refusals: dict[str, NoKVError] = {}
+        attempts: dict[asyncio.Future[T | NoKVError], str] = {}
+        try:
+            while attempts or (todo and loop.time() < deadline):
+                ended = []
+                if todo and (left_s := deadline - loop.time()) > 0:
+                    address, is_first = todo.pop(0), not (attempts or refusals)
+                    if is_first and begins_alone:  # This needs no task.
+                        ended.append((address, await ask(address, left_s, is_first)))
+                    else:
+                        attempts[asyncio.ensure_future(ask(address, left_s, is_first))] = address
+                if attempts:
+                    done, _ = await asyncio.wait(attempts, timeout=hedge_s, return_when=asyncio.FIRST_COMPLETED)
+                    ended = [(attempts.pop(one), one.result()) for one in list(attempts) if one in done]
+                    if not (ended or todo):
+                        todo = [address for address in refusals if address not in attempts.values()]
+                for address, outcome in ended:
+                    if not isinstance(outcome, NoKVError):
+                        self.preferred = address
+                        return outcome
+                    refusals[address] = outcome
+                    self._note_failure(address, loop.time())
+                    leader = outcome.address if isinstance(outcome, NotLeader) else ""
+                    if leader and leader not in (*refusals, *attempts.values()):
+                        todo = [leader, *(other for other in todo if other != leader)]
+        except asyncio.CancelledError:  # The caller's own timeout may always end before an attempt does.
+            self._note_failure(address, loop.time())
+            raise
+        finally:
+            for attempt in attempts:
+                if not attempt.cancel() and not attempt.cancelled():
+                    attempt.exception()  # mark it as retrieved
+        raise NoAnswer(refusals.values())
+
+    def _order(self) -> list[str]:
+        """Return the preferred server, and then the others. The one that has failed last comes last."""
+        others = [address for address in self.addresses if address != self.preferred]
+        others.sort(key=lambda address: self._failed_s.get(address, -math.inf))
+        return [self.preferred, *others] if self.preferred else others
+
+    def _note_failure(self, address: str, now_s: float) -> None:
+        self._failed_s[address] = now_s
+        if address == self.preferred:
+            self.preferred = ""
+
+
+class Redirector(Generic[S]):
+    """A `Dispatcher` for several servers, which repeats a `Failover` until the deadline.
+
+    Its calls must be safe to repeat. They are patient, because a meta-root that keeps redirecting a coordinator
+    concludes that the leader is out of reach, and takes over. `what` names the servers in messages.
     """
 
     def __init__(
@@ -105,25 +186,18 @@ class Redirector(Generic[S]):
         timeout_s: float,
         rng: random.Random,
         dial: Dial = dial_plain,
-        silence_s: float = SILENCE_S,
     ) -> None:
         if not addresses:
             raise UsageError(f"at least one address of a {what} is needed")
-        self.addresses = list(dict.fromkeys(addresses))
+        self._failover = Failover(addresses, PAUSE_S_MAX)
+        self.addresses = self._failover.addresses
         self._make_stub = make_stub
         self._what = what
         self._timeout_s = timeout_s
         self._rng = rng
         self._channels = Channels(dial)
         self._stubs: dict[str, tuple[Any, S]] = {}
-        self._preferred = ""
         self._last_logged = ""
-        # The owner may change `addresses`, so each turn of the rotation reads the list again.
-        self._rotation = itertools.chain.from_iterable(itertools.repeat(self.addresses))
-        self._silence_s = silence_s
-        self._silent: dict[str, float] = {}  # the time until which each address is avoided
-        self._timed_out: set[str] = set()  # the addresses whose last attempt has timed out
-        self._leader = ""  # the leader that the servers named last
         self._closed = False
 
     def stub(self, address: str) -> S:
@@ -143,14 +217,6 @@ class Redirector(Generic[S]):
             log.warning("%s %s; %s", self._what, found, found.hint)
         return found
 
-    def _other(self, failed: str, now: float) -> str:
-        """Return the next address in rotation, skipping `failed` and avoided ones unless no other is left."""
-        for _ in self.addresses:
-            address = next(self._rotation)
-            if address != failed and self._silent.get(address, 0.0) <= now:
-                return address
-        return next(self._rotation)
-
     def pause_s(self, attempt: int) -> float:
         return self._rng.uniform(0.5, 1.0) * min(PAUSE_S_MAX, PAUSE_S_MIN * (1 << min(attempt, 8)))
 
@@ -163,62 +229,31 @@ class Redirector(Generic[S]):
         Indeterminate otherwise.
         """
         now = asyncio.get_running_loop().time
-        timeout_s = self._timeout_s if timeout_s is None else timeout_s
-        deadline = now() + timeout_s
-        address = self._preferred or self._other("", now())
+        deadline = now() + (self._timeout_s if timeout_s is None else timeout_s)
         unknown = False  # True if some attempt may have taken effect
-        hops = 0  # redirects followed without a pause
         last: NoKVError | None = None
-        refused: set[str] = set()
-        for attempt in itertools.count():
-            left = deadline - now()
-            if left <= 0:
-                break
-            asked = now()
+
+        async def ask(address: str, left_s: float, _is_first: bool) -> T | NoKVError:
+            nonlocal unknown, last
             try:
-                answer = await send(self.stub(address), min(left, ATTEMPT_S_MAX))
-                self._preferred = address
-                self._leader = self._leader or address
-                self._silent.pop(address, None)
-                self._timed_out.discard(address)
-                return answer
-            except asyncio.CancelledError:
-                if now() - asked >= CANCELLED_AFTER_S:
-                    self._silent[address] = now() + self._silence_s
-                    self._preferred = ""
-                raise
-            except RpcError as rpc_error:
-                sent = not rpc_error.unprocessed
-                untrusted = await self.untrusted(address, rpc_error)
-                error = last = untrusted if untrusted is not None else error_from_rpc(rpc_error)
-                had_time = left >= min(ATTEMPT_S_MAX, FAIR_SHARE * timeout_s) or address in self._timed_out
-                if _timed_out_locally(rpc_error):
-                    self._timed_out.add(address)
-                else:
-                    self._timed_out.discard(address)
-                if untrusted is not None or (had_time and _timed_out_locally(rpc_error)):
-                    self._silent[address] = now() + self._silence_s
-                refused = refused | {address} if untrusted is not None else set()
-                if refused.issuperset(self.addresses) and not unknown:
-                    raise error from rpc_error  # Every server has a certificate problem, so waiting will not help.
-            named = error.address if isinstance(error, NotLeader) and error.address != address else ""
-            if named and named != self._leader:
-                if self._leader:
-                    self._silent.pop(named, None)  # It has just become the leader, so it is alive.
-                self._leader = named
-            if named and self._silent.get(named, 0.0) <= now():
-                address = self._preferred = named
-                hops += 1
-                if hops <= 3:  # Two servers may name each other for a while.
-                    continue
-            elif isinstance(error, (NotLeader, Unavailable, Busy)):
-                unknown = unknown or (isinstance(error, Unavailable) and not isinstance(error, NotTrusted) and sent)
-                self._preferred = ""
-                address = self._other(address, now())
-            else:
-                raise error
-            hops = 0
-            await asyncio.sleep(min(self.pause_s(attempt), max(0.0, deadline - now())))
+                return await send(self.stub(address), min(left_s, ATTEMPT_S_MAX))
+            except RpcError as error:
+                last = await self.untrusted(address, error) or error_from_rpc(error)
+                if not isinstance(last, (NotLeader, Unavailable, Busy)):
+                    raise last from None
+                unknown |= isinstance(last, Unavailable) and not isinstance(last, NotTrusted) and not error.unprocessed
+                return last
+
+        rounds = 0
+        while now() < deadline:
+            try:
+                return await self._failover.first_answer(ask, deadline - now(), patient=True)
+            except NoAnswer as failed:
+                untrusted = [error for error in failed.refusals if isinstance(error, NotTrusted)]
+                if len(untrusted) >= len(self.addresses) and not unknown:
+                    raise untrusted[-1] from None  # Every server has a certificate problem, so waiting will not help.
+            await asyncio.sleep(min(self.pause_s(rounds), max(0.0, deadline - now())))
+            rounds += 1
         text = f"no {self._what} answered in time; the last one said: {last}"
         if not write:
             raise DeadlineExceeded(text)
@@ -234,8 +269,3 @@ class Redirector(Generic[S]):
     async def close(self) -> None:
         self._closed = True
         await self._channels.close()
-
-
-def _timed_out_locally(error: RpcError) -> bool:
-    """Return True if the attempt timed out locally. A server's own timeout error would carry a name."""
-    return error.code() is StatusCode.DEADLINE_EXCEEDED and not is_reported(error)

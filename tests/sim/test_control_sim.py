@@ -22,7 +22,7 @@ FOUND_BY: dict[int, str] = {
     493: "a member that moved while there was no leader was not found by the one that waited for it",
 }
 """Seeds that once found a bug in the product, with a description of that bug."""
-SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(1, 2)}
+SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(4, 5)}
 """Seeds that are known to find these mutants quickly. The full search is a long test."""
 
 

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Sequence
-from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from nokv.client.routing.routes import Route
 from nokv.client.routing.timestamp_stream import TimestampStream
 from nokv.client.transport import MESSAGE_BYTES_MAX
-from nokv.errors import DeadlineExceeded, NotTrusted, Unavailable, UsageError, WrongCluster
+from nokv.errors import DeadlineExceeded, NoKVError, NotLeader, NotTrusted, Unavailable, UsageError, WrongCluster
 from nokv.pb import coordinator_pb2
+from nokv.rpc.callers import Failover, NoAnswer
 from nokv.rpc.client import ClusterDialer, error_from_rpc, trailers
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2.status import RpcError, StatusCode
@@ -29,15 +30,11 @@ _FOR_READS, FOR_IDS, FOR_WATCH = coordinator_pb2.TSO_READS, coordinator_pb2.TSO_
 
 
 class Coordinators:
-    """Calls the coordinators, beginning with the one that answered last.
-
-    A silent coordinator may be frozen, or only far away. So its call stays open while the others are asked, and the
-    first answer counts. Every call is safe to repeat.
-    """
+    """Calls whichever coordinator can answer. Every call is safe to repeat, which is left to the caller."""
 
     def __init__(self, addresses: list[str], tls: Tls | None, cluster: ClusterId) -> None:
         assert addresses
-        self._addresses = list(addresses)
+        self._failover = Failover(addresses, HEDGE_S)
         self._cluster = cluster
         self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
         self._streams: dict[str, TimestampStream] = {}
@@ -46,7 +43,7 @@ class Coordinators:
 
     def include(self, addresses: Sequence[str]) -> None:
         """Also call the coordinators at these addresses."""
-        self._addresses += [address for address in addresses if address not in self._addresses]
+        self._failover.addresses += [address for address in addresses if address not in self._failover.addresses]
 
     async def route(self, key: bytes, timeout_s: float) -> Route | None:
         """Return the route of the key, or None if no region covers it yet."""
@@ -100,56 +97,32 @@ class Coordinators:
     async def _call(self, name: str, request: Any, timeout_s: float) -> Any:
         """Return the first answer of any coordinator, or None if that answer is NOT_FOUND.
 
-        Each one is asked once. While a call is open, those that have refused are asked again, because a standby may
-        have taken over. After the first one, a standby is asked to relay a request for timestamps, because only this
-        client may be unable to reach the lease holder.
+        Raises NotTrusted or WrongCluster if every coordinator has such a problem, and otherwise Unavailable.
         """
-        loop = asyncio.get_running_loop()
-        deadline, hedge_s = loop.time() + timeout_s, min(HEDGE_S, timeout_s / (2 * len(self._addresses)))
-        refusals: dict[str, _Refusal] = {}
-        calls: dict[asyncio.Future[Any], str] = {}
-        todo = list(self._addresses)
         try:
-            while calls or (todo and loop.time() < deadline):
-                ended = []
-                if todo and (left_s := deadline - loop.time()) > 0:
-                    address = todo.pop(0)
-                    if (calls or refusals) and name == "GetTimestamp":
-                        request = copy.copy(request)
-                        request.relay = True
-                    if len(self._addresses) == 1 and not refusals:  # a single coordinator needs no task
-                        ended.append((address, await self._ask(address, name, request, left_s)))
-                    else:
-                        calls[loop.create_task(self._ask(address, name, request, left_s))] = address
-                if calls:
-                    done, _ = await asyncio.wait(calls, timeout=hedge_s, return_when=asyncio.FIRST_COMPLETED)
-                    ended = [(calls.pop(call), call.result()) for call in list(calls) if call in done]
-                    if not (ended or todo):
-                        todo = [address for address in refusals if address not in calls.values()]
-                for address, answer in ended:
-                    if not isinstance(answer, _Refusal):
-                        if self._addresses[0] != address and not getattr(answer, "relayed", False):
-                            self._addresses = [address, *(other for other in self._addresses if other != address)]
-                        return answer
-                    refusals[address] = answer
-                    if answer.leader in self._addresses:
-                        self._addresses = sorted(self._addresses, key=answer.leader.__ne__)
-                    if answer.leader and answer.leader not in (*refusals, *calls.values()):
-                        todo = [answer.leader, *(other for other in todo if other != answer.leader)]
-        finally:
-            for call in calls:
-                if not call.cancel() and not call.cancelled():
-                    call.exception()  # mark it as retrieved
-        if not refusals:
-            raise DeadlineExceeded(f"no coordinator answered within {timeout_s:.3g} s: {', '.join(self._addresses)}")
-        untrusted = [refusal.untrusted for refusal in refusals.values() if refusal.untrusted is not None]
-        if len(untrusted) == len(refusals):
-            raise untrusted[0]
-        reasons = "; ".join(refusal.reason for refusal in refusals.values())
-        raise Unavailable(reasons, hint="is a coordinator running at this address?")
+            answer = await self._failover.first_answer(partial(self._ask, name, request), timeout_s)
+        except NoAnswer as failed:
+            raise self._error_of(failed.refusals, timeout_s) from None
+        self.include([self._failover.preferred])  # It may be a lease holder that another coordinator has named.
+        return answer
 
-    async def _ask(self, address: str, name: str, request: Any, timeout_s: float) -> Any:
-        """Call one coordinator. Return its answer, None for NOT_FOUND, or a `_Refusal`."""
+    def _error_of(self, refusals: list[NoKVError], timeout_s: float) -> NoKVError:
+        if not refusals:
+            addresses = ", ".join(self._failover.addresses)
+            return DeadlineExceeded(f"no coordinator answered within {timeout_s:.3g} s: {addresses}")
+        if all(isinstance(refusal, (NotTrusted, WrongCluster)) for refusal in refusals):
+            return refusals[0]
+        return Unavailable("; ".join(map(str, refusals)), hint="is a coordinator running at this address?")
+
+    async def _ask(self, name: str, request: Any, address: str, timeout_s: float, is_first: bool) -> Any:
+        """Call one coordinator. Return its answer, None for NOT_FOUND, or the error with which it has refused.
+
+        After the first one, a standby is asked to relay a request for timestamps, because only this client may be
+        unable to reach the lease holder.
+        """
+        if not is_first and name == "GetTimestamp":
+            request = copy.copy(request)
+            request.relay = True
         try:
             if name == "GetTimestamp" and request.purpose == _FOR_READS and not (request.held or request.relay):
                 return await self._new_timestamps(address, request, timeout_s)
@@ -159,7 +132,7 @@ class Coordinators:
             if error.code() is StatusCode.NOT_FOUND:
                 return None
             if (found := await self._channels.refusal(address, error)) is not None:
-                return _Refusal(str(found), untrusted=found)
+                return found
             said = short_details(error.details() or "")
             failure = error_from_rpc(error, address)
             if error.code() is StatusCode.PERMISSION_DENIED or isinstance(failure, UsageError):
@@ -167,7 +140,7 @@ class Coordinators:
             if isinstance(failure, WrongCluster):
                 return _of_another_cluster(f"{address}: {said}")
             reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {said}"
-            return _Refusal(reason, leader=trailers(error).get("nokv-leader", ""))
+            return NotLeader(reason, address=trailers(error).get("nokv-leader", ""))
         try:
             self._cluster.learn(answer.view.cluster_id if hasattr(answer, "view") else "")
         except WrongCluster as other:
@@ -191,17 +164,8 @@ class Coordinators:
         return answer
 
 
-@dataclass(frozen=True, slots=True)
-class _Refusal:
-    """The reason why a coordinator gave no answer. `leader` is the address of the lease holder, if it named one."""
-
-    reason: str
-    leader: str = ""
-    untrusted: NotTrusted | WrongCluster | None = None
-
-
-def _of_another_cluster(reason: str) -> _Refusal:
-    return _Refusal(reason, untrusted=WrongCluster(reason, hint="check the coordinators' addresses"))
+def _of_another_cluster(reason: str) -> WrongCluster:
+    return WrongCluster(reason, hint="check the coordinators' addresses")
 
 
 def _route(message: coordinator_pb2.Route) -> Route:

@@ -31,7 +31,7 @@ from nokv.metaroot.wire import Checkpoint, RootBatch, encode_batch
 from nokv.multiraft.membership import driver as membership_module
 from nokv.multiraft.membership.decide import Judgement, LocalMember, Report, Verdict
 from nokv.multiraft.raftlog import RaftLog
-from nokv.rpc.callers import Redirector
+from nokv.rpc.callers import Failover
 from nokv.rpc.cluster import ClusterId
 
 __all__ = ["CONTROL_MUTANTS", "Patch", "planted"]
@@ -183,13 +183,13 @@ def _log_not_synced(original: Any) -> Any:
     return save
 
 
-def _always_begin_at_the_first(original: Any) -> Any:
-    """A client with time for only one attempt always tries the first server, so a stopped one hides the others."""
+def _ask_only_the_first(original: Any) -> Any:
+    """A client asks only its first server and the leader that this one names, so a stopped one hides the others."""
 
-    def other(self: Redirector[Any], failed: str, now: float) -> str:
-        return next((address for address in self.addresses if address != failed), failed)
+    def order(self: Failover) -> list[str]:
+        return self.addresses[:1]
 
-    return other
+    return order
 
 
 def _restore_forgets_changes(original: Any) -> Any:
@@ -247,7 +247,7 @@ CONTROL_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "stale_view": ((CoordinatorNode, "ensure", _stale_view),),
     "acknowledge_when_proposed": ((RootNode, "append", _acknowledge_when_proposed),),
     "log_not_synced": ((RaftLog, "save", _log_not_synced),),
-    "always_begin_at_the_first": ((Redirector, "_other", _always_begin_at_the_first),),
+    "ask_only_the_first": ((Failover, "_order", _ask_only_the_first),),
     "restore_forgets_changes": ((RootMachine, "restore", _restore_forgets_changes),),
     "forgetful_members_vote": ((membership_module, "judge", _forgetful_members_vote),),
     "strangers_are_served": ((ClusterId, "refusal", _strangers_are_served),),
