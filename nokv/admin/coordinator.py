@@ -29,7 +29,7 @@ from nokv.metaroot.wire import Assessment, assessment_from_pb, event_to_pb, toke
 from nokv.pb import coordinator_pb2 as pb
 from nokv.pb import coordinator_pb2_grpc, diagnostics_pb2, root_pb2
 from nokv.region import Region, Store
-from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain
+from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain, unary
 from nokv.rpc.regions import peer_to_pb, region_to_pb, store_from_pb, store_to_pb
 
 __all__ = ["CoordinatorCalls", "CoordinatorClient", "CoordinatorStatus", "RoutedView", "StoreInfo"]
@@ -134,14 +134,12 @@ class CoordinatorCalls:
     # -- the ControlPort of a store ------------------------------------------------------------------------------------
     async def put_store(self, store: Store) -> None:
         request = pb.PutStoreRequest(store=store_to_pb(store))
-        await self._coordinators.call(lambda stub, limit: stub.PutStore(request, timeout=limit), write=True)
+        await self._coordinators.call(unary("PutStore", request), write=True)
 
     async def get_store(self, store_id: int) -> Store | None:
         request = pb.GetStoreRequest(store_id=store_id)
         try:
-            response: pb.GetStoreResponse = await self._coordinators.call(
-                lambda stub, limit: stub.GetStore(request, timeout=limit)
-            )
+            response: pb.GetStoreResponse = await self._coordinators.call(unary("GetStore", request))
         except NotFound:
             return None
         return store_from_pb(response.store)
@@ -263,7 +261,7 @@ class CoordinatorCalls:
         """Append `events` atomically, and return (the log's token, whether all were already in effect)."""
         request = pb.PublishRootEventRequest(events=[event_to_pb(e) for e in events])
         response: pb.PublishRootEventResponse = await self._coordinators.call(
-            lambda stub, limit: stub.PublishRootEvent(request, timeout=limit), write=True
+            unary("PublishRootEvent", request), write=True
         )
         return token_from_pb(response.token), response.already
 
@@ -272,9 +270,7 @@ class CoordinatorCalls:
         request = pb.AssessRootEventRequest(
             events=[event_to_pb(e) for e in events], expected_revision=expected_revision
         )
-        response: root_pb2.RootAssessResponse = await self._coordinators.call(
-            lambda stub, limit: stub.AssessRootEvent(request, timeout=limit)
-        )
+        response: root_pb2.RootAssessResponse = await self._coordinators.call(unary("AssessRootEvent", request))
         return assessment_from_pb(response)
 
     async def transitions(
@@ -284,9 +280,7 @@ class CoordinatorCalls:
         or "view".
         """
         request = pb.ListTransitionsRequest(region_id=region_id, phase=phase, freshness=_FRESHNESS[freshness])
-        response: pb.ListTransitionsResponse = await self._coordinators.call(
-            lambda stub, limit: stub.ListTransitions(request, timeout=limit)
-        )
+        response: pb.ListTransitionsResponse = await self._coordinators.call(unary("ListTransitions", request))
         return [transition_from_pb(t) for t in response.transitions], _view(response.view)
 
     async def planned_changes(self, region_id: int) -> list[Transition]:
@@ -309,7 +303,7 @@ class CoordinatorCalls:
             key=key, freshness=_FRESHNESS[freshness], at_least=token_to_pb(at_least), max_lag=max_lag
         )
         ask = self._coordinators.call if address is None else partial(self._coordinators.at, address)
-        response = await ask(lambda stub, limit: stub.GetRegionByKey(request, timeout=limit), timeout_s)
+        response = await ask(unary("GetRegionByKey", request), timeout_s)
         return route_from_pb(response.route), _view(response.view)
 
     async def region_by_id(
@@ -323,9 +317,7 @@ class CoordinatorCalls:
         request = pb.GetRegionByIdRequest(
             region_id=region_id, freshness=_FRESHNESS[freshness], at_least=token_to_pb(at_least), max_lag=max_lag
         )
-        response: pb.RouteResponse = await self._coordinators.call(
-            lambda stub, limit: stub.GetRegionById(request, timeout=limit)
-        )
+        response: pb.RouteResponse = await self._coordinators.call(unary("GetRegionById", request))
         return route_from_pb(response.route), _view(response.view)
 
     async def scan_regions(
@@ -354,33 +346,29 @@ class CoordinatorCalls:
         return await self._scan(pb.ScanRegionsRequest(start_key=start_key, limit=limit))
 
     async def _scan(self, request: pb.ScanRegionsRequest) -> pb.ScanRegionsResponse:
-        response: pb.ScanRegionsResponse = await self._coordinators.call(
-            lambda stub, seconds: stub.ScanRegions(request, timeout=seconds)
-        )
+        response: pb.ScanRegionsResponse = await self._coordinators.call(unary("ScanRegions", request))
         return response
 
     async def remove_region(self, region_id: int) -> None:
         request = pb.RemoveRegionRequest(region_id=region_id)
-        await self._coordinators.call(lambda stub, limit: stub.RemoveRegion(request, timeout=limit), write=True)
+        await self._coordinators.call(unary("RemoveRegion", request), write=True)
 
     async def recover_regions(self, regions: Sequence[Region], lost_stores: Sequence[int]) -> dict[int, int]:
         """Record a recovery. Return, for each lost store, the incarnation below which it is to be refused."""
         request = pb.RecoverRegionsRequest(regions=map(region_to_pb, regions), lost_store_ids=lost_stores)
         response: pb.RecoverRegionsResponse = await self._coordinators.call(
-            lambda stub, limit: stub.RecoverRegions(request, timeout=limit), write=True
+            unary("RecoverRegions", request), write=True
         )
         return dict(response.lost_starts)
 
     async def request_repair(self, replicas: int, successor: int) -> None:
         """Give the lease holder the options of a running repair, or withdraw them if `replicas` is 0."""
         request = pb.RequestRepairRequest(replicas=replicas, successor_store_id=successor)
-        await self._coordinators.call(lambda stub, limit: stub.RequestRepair(request, timeout=limit))
+        await self._coordinators.call(unary("RequestRepair", request))
 
     async def stores_message(self) -> pb.ListStoresResponse:
         """Like `list_stores`, but return the undecoded response."""
-        response: pb.ListStoresResponse = await self._coordinators.call(
-            lambda stub, limit: stub.ListStores(pb.ListStoresRequest(), timeout=limit)
-        )
+        response: pb.ListStoresResponse = await self._coordinators.call(unary("ListStores", pb.ListStoresRequest()))
         return response
 
     async def list_stores(self) -> list[StoreInfo]:
@@ -403,9 +391,7 @@ class CoordinatorCalls:
     async def alloc_id(self, count: int = 1, *, timeout_s: float | None = None) -> int:
         """Allocate `count` consecutive ids, and return the first. Only the lease holder can do this."""
         request = pb.AllocIdRequest(count=count)
-        response: pb.AllocIdResponse = await self._coordinators.call(
-            lambda stub, limit: stub.AllocId(request, timeout=limit), timeout_s
-        )
+        response: pb.AllocIdResponse = await self._coordinators.call(unary("AllocId", request), timeout_s)
         return response.first
 
     async def tso(self, count: int = 1, *, timeout_s: float | None = None, hold_ms: int = 0) -> int:
@@ -414,17 +400,13 @@ class CoordinatorCalls:
         The versions that are visible at it are kept for `hold_ms`, or for ten minutes if that is 0.
         """
         request = pb.TsoRequest(count=count, hold_ms=hold_ms)
-        response: pb.TsoResponse = await self._coordinators.call(
-            lambda stub, limit: stub.GetTimestamp(request, timeout=limit), timeout_s
-        )
+        response: pb.TsoResponse = await self._coordinators.call(unary("GetTimestamp", request), timeout_s)
         return response.first
 
     async def renew_hold(self, timestamp: int, hold_ms: int) -> bool:
         """Keep the versions that are visible at `timestamp` for `hold_ms`. Return False if they may be gone."""
         request = pb.TsoRequest(held=timestamp, hold_ms=hold_ms)
-        response: pb.TsoResponse = await self._coordinators.call(
-            lambda stub, limit: stub.GetTimestamp(request, timeout=limit)
-        )
+        response: pb.TsoResponse = await self._coordinators.call(unary("GetTimestamp", request))
         return response.first != 0
 
     async def write_timestamp(self, timeout_s: float) -> tuple[int, int]:
@@ -446,9 +428,7 @@ class CoordinatorCalls:
         """Like `status`, but return the undecoded response, which has more fields."""
         request = pb.CoordinatorStatusRequest()
         ask = self._coordinators.call if address is None else partial(self._coordinators.at, address)
-        response: pb.CoordinatorStatusResponse = await ask(
-            lambda stub, limit: stub.Status(request, timeout=limit), timeout_s
-        )
+        response: pb.CoordinatorStatusResponse = await ask(unary("Status", request), timeout_s)
         return response
 
     async def status(self, address: str | None = None, *, timeout_s: float | None = None) -> CoordinatorStatus:
@@ -469,20 +449,20 @@ class CoordinatorCalls:
 
     async def stats(self) -> diagnostics_pb2.StatsResponse:
         response: diagnostics_pb2.StatsResponse = await self._coordinators.call(
-            lambda stub, limit: stub.Stats(diagnostics_pb2.StatsRequest(), timeout=limit)
+            unary("Stats", diagnostics_pb2.StatsRequest())
         )
         return response
 
     async def holds(self) -> diagnostics_pb2.HoldsResponse:
         response: diagnostics_pb2.HoldsResponse = await self._coordinators.call(
-            lambda stub, limit: stub.Holds(diagnostics_pb2.HoldsRequest(), timeout=limit)
+            unary("Holds", diagnostics_pb2.HoldsRequest())
         )
         return response
 
     async def release_holds(self, client: str, *, watchers: bool) -> None:
         """End the snapshots and timestamps that a client holds now, or the positions of its watchers."""
         request = diagnostics_pb2.ReleaseHoldsRequest(client=client, watchers=watchers)
-        await self._coordinators.call(lambda stub, limit: stub.ReleaseHolds(request, timeout=limit))
+        await self._coordinators.call(unary("ReleaseHolds", request))
 
     async def report_stall(self, store_id: int, detail: str) -> None:
         """Tell all coordinators why the event loop of a store stands still."""
@@ -493,13 +473,9 @@ class CoordinatorCalls:
         """Call all coordinators concurrently, and return the responses by address. Raises an error if none responds."""
         limit_s = min(limit_s, self._timeout_s)
 
-        def send(stub: Any, limit: float) -> Awaitable[Any]:
-            call: Awaitable[Any] = getattr(stub, method)(request, timeout=limit)
-            return call
-
         async def outcome(address: str) -> Any:
             try:
-                return await self._coordinators.at(address, send, limit_s)
+                return await self._coordinators.at(address, unary(method, request), limit_s)
             except NoKVError as error:
                 if isinstance(error, WrongCluster) and address in self._learned:
                     self._learned.forget(address)

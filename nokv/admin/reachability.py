@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from nokv.errors import NoKVError
 from nokv.pb import coordinator_pb2 as pb
-from nokv.rpc.callers import Dispatcher
+from nokv.rpc.callers import Dispatcher, unary
 
 __all__ = ["CoordinatorReachability"]
 
@@ -63,7 +63,7 @@ class CoordinatorReachability:
         request = pb.CoordinatorStatusRequest()
         try:
             status: pb.CoordinatorStatusResponse = await self._coordinators.at(
-                address, lambda stub, limit: stub.Status(request, timeout=limit), CHECK_TIMEOUT_S
+                address, unary("Status", request), CHECK_TIMEOUT_S
             )
             self._found[address] = status.coordinator_id
         except NoKVError:

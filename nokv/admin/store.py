@@ -9,7 +9,7 @@ from typing import Any
 from nokv.env.stopwatch import Passed
 from nokv.pb import admin_pb2, diagnostics_pb2, meta_pb2
 from nokv.region import Peer, PeerRole, Region
-from nokv.rpc.callers import Dispatcher
+from nokv.rpc.callers import Dispatcher, unary
 from nokv.rpc.regions import peer_to_pb, region_from_pb, region_to_pb
 
 __all__ = ["Progress", "RegionDigest", "RegionStatus", "StoreCalls"]
@@ -286,4 +286,4 @@ class StoreCalls:
         await self._call("ReachStore", admin_pb2.ReachStoreRequest(address=address, store_id=store_id))
 
     async def _call(self, method: str, request: object, timeout_s: float | None = None) -> Any:
-        return await self._dispatcher.call(lambda stub, limit: getattr(stub, method)(request, timeout=limit), timeout_s)
+        return await self._dispatcher.call(unary(method, request), timeout_s)

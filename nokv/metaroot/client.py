@@ -31,7 +31,7 @@ from nokv.metaroot.wire import (
     token_from_pb,
 )
 from nokv.pb import diagnostics_pb2, root_pb2, root_pb2_grpc
-from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain
+from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain, unary
 from nokv.rpc.http2.status import EOF, RpcError
 
 __all__ = ["CHANGE_S", "Appended", "RootCalls", "RootClient", "TailUpdate"]
@@ -69,7 +69,7 @@ class RootCalls:
             events=[event_to_pb(e, time_ms=time_ms, author=author) for e in events], expected_revision=expected_revision
         )
         response: root_pb2.RootAppendResponse = await self._dispatcher.call(
-            lambda stub, limit: stub.Append(request, timeout=limit), timeout_s, write=True
+            unary("Append", request), timeout_s, write=True
         )
         return Appended([record_from_pb(e) for e in response.events], state_from_pb(response.state))
 
@@ -80,9 +80,7 @@ class RootCalls:
         request = root_pb2.RootAssessRequest(
             events=[event_to_pb(e) for e in events], expected_revision=expected_revision
         )
-        response: root_pb2.RootAssessResponse = await self._dispatcher.call(
-            lambda stub, limit: stub.Assess(request, timeout=limit), timeout_s
-        )
+        response: root_pb2.RootAssessResponse = await self._dispatcher.call(unary("Assess", request), timeout_s)
         return assessment_from_pb(response)
 
     async def snapshot(
@@ -103,9 +101,7 @@ class RootCalls:
     ) -> root_pb2.RootSnapshotResponse:
         """Like `snapshot`, but return the undecoded response."""
         request = root_pb2.RootSnapshotRequest(linearizable=linearizable, without_catalog=without_catalog)
-        response: root_pb2.RootSnapshotResponse = await self._dispatcher.call(
-            lambda stub, limit: stub.Snapshot(request, timeout=limit), timeout_s
-        )
+        response: root_pb2.RootSnapshotResponse = await self._dispatcher.call(unary("Snapshot", request), timeout_s)
         return response
 
     async def read(
@@ -123,20 +119,18 @@ class RootCalls:
     ) -> root_pb2.RootReadResponse:
         """Like `read`, but return the undecoded response."""
         request = root_pb2.RootReadRequest(from_revision=from_revision, limit=limit, format=FORMAT_VERSION)
-        response: root_pb2.RootReadResponse = await self._dispatcher.call(
-            lambda stub, seconds: stub.Read(request, timeout=seconds), timeout_s
-        )
+        response: root_pb2.RootReadResponse = await self._dispatcher.call(unary("Read", request), timeout_s)
         return response
 
     async def stats(self) -> diagnostics_pb2.StatsResponse:
         response: diagnostics_pb2.StatsResponse = await self._dispatcher.call(
-            lambda stub, limit: stub.Stats(diagnostics_pb2.StatsRequest(), timeout=limit)
+            unary("Stats", diagnostics_pb2.StatsRequest())
         )
         return response
 
     async def elections(self) -> diagnostics_pb2.ElectionsResponse:
         response: diagnostics_pb2.ElectionsResponse = await self._dispatcher.call(
-            lambda stub, limit: stub.Elections(diagnostics_pb2.ElectionsRequest(), timeout=limit)
+            unary("Elections", diagnostics_pb2.ElectionsRequest())
         )
         return response
 
@@ -155,9 +149,7 @@ class RootCalls:
         request = root_pb2.RootStatusRequest(node_id=asker[0], address=asker[1])
         request.directory, request.incarnation = incarnation
         ask = self._dispatcher.call if address is None else partial(self._dispatcher.at, address)
-        answer: root_pb2.RootStatusResponse = await ask(
-            lambda stub, limit: stub.Status(request, timeout=limit), timeout_s
-        )
+        answer: root_pb2.RootStatusResponse = await ask(unary("Status", request), timeout_s)
         return answer
 
     async def join(self, root: RootPeer, *, empty: bool, timeout_s: float | None = None) -> RootPeer:
@@ -181,9 +173,7 @@ class RootCalls:
     async def enable_format(self, name: str, *, timeout_s: float | None = None) -> None:
         """Ask the leader to turn on the format `name`, which earlier releases cannot read. Safe to repeat."""
         request = root_pb2.RootEnableRequest(name=name)
-        await self._dispatcher.call(
-            lambda stub, limit: stub.EnableFormat(request, timeout=limit), timeout_s, write=True
-        )
+        await self._dispatcher.call(unary("EnableFormat", request), timeout_s, write=True)
 
     async def close(self) -> None:
         await self._dispatcher.close()

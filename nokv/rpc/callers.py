@@ -26,6 +26,7 @@ __all__ = [
     "Send",
     "dial_plain",
     "dial_with",
+    "unary",
 ]
 
 MESSAGE_BYTES_MAX = 64 << 20
@@ -47,6 +48,11 @@ def dial_with(tls: Tls | None) -> Dialer:
 
 
 dial_plain = dial_with(None)
+
+
+def unary(method: str, request: object) -> Send[Any]:
+    """Return the function that sends `request` to this unary method of a stub."""
+    return lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s)
 
 
 class Dispatcher(Protocol):
