@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 
@@ -11,19 +12,34 @@ NEUTRAL = ("tests.support", "tests.counts")
 
 
 def is_unchanged(test_file: str, release: Path, checkout: Path) -> bool:
-    """Return True if a file, its conftest.py files and the test modules that they import are the same in both trees.
+    """Return True if the checkout has the code of a file, its conftest.py files and the test modules that they import.
 
-    A module that finds other files through `__file__`, such as the manual or recorded output, counts as changed."""
-    files = [Path(test_file), *(folder / "conftest.py" for folder in Path(test_file).parents)]
+    A file may be in another folder, and have other imports, comments and docstrings. A module that finds other files
+    through `__file__`, such as the manual or recorded output, counts as changed."""
+    conftests = [folder / "conftest.py" for folder in Path(test_file).parents]
+    files = [Path(test_file), *(file for file in conftests if (release / file).exists())]
     for file in files:
-        if not (release / file).exists():
-            continue
         text = (release / file).read_text()
-        if "__file__" in text or not (checkout / file).exists() or (checkout / file).read_text() != text:
+        namesakes = (checkout / "tests").rglob(file.name)
+        if "__file__" in text or _code(text) not in (_code(path.read_text()) for path in namesakes):
             return False
         for module, names in IMPORT.findall(text):
             if not module.startswith(NEUTRAL):
                 path = module.replace(".", "/")
                 imported = [Path(f"{path}.py"), *(Path(path, f"{name}.py") for name in re.findall(r"\w+", names))]
-                files.extend(each for each in imported if each not in files)
+                files.extend(each for each in imported if each not in files and (release / each).exists())
     return True
+
+
+def _code(text: str) -> str:
+    """Return a module's syntax tree as text, without its imports and docstrings."""
+    tree = ast.parse(text)
+    for node in ast.walk(tree):
+        if isinstance(body := getattr(node, "body", None), list):
+            body[:] = filter(_is_code, body)
+    return ast.dump(tree)
+
+
+def _is_code(statement: ast.stmt) -> bool:
+    is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+    return not is_docstring and not isinstance(statement, ast.Import | ast.ImportFrom)

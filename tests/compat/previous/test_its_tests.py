@@ -18,7 +18,8 @@ from tests.compat.previous import corrected
 from tests.compat.previous.repeats import is_unchanged
 from tests.support.releases import PREVIOUS, ROOT, extract
 
-# The files that use the product mainly as a program or an operator does. Their long tests are left out.
+# The files that use the product mainly as a program or an operator does, by their paths in that release.
+# Their long tests are left out.
 PUBLIC = {
     "library": """
         unit/aio/test_db.py unit/api/test_keys.py unit/api/test_python_data.py unit/api/test_round_trip.py
@@ -50,16 +51,10 @@ NOT_PUBLIC: dict[str, str] = {
     "grpc_api/test_data_service.py::test_watches_are_limited_and_scans_wait_for_their_turn": "a connection's limit",
 }
 
-# Private modules and constants that those tests name, mostly as knobs, and their present names.
+# Private modules, constants and files that those tests name, and their present names. A documented one never moves.
 MOVED = {
     "beyond_json.py": "record_state.py",
-    "client.cluster.": "client.cluster_backend.",
-    "client.transport.HEDGE_S": "client.routing.coordinators.HEDGE_S",
-    "client.txn.timestamps.": "client.txn.oracle.",
-    "engine.background.parts.": "engine.parts.",
     "engine.tree.live_sample.": "engine.live_sample.",
-    "engine.tree.values.": "engine.compaction.values.",
-    "engine.write.bulk_load.": "engine.background.bulk_load.",
 }
 
 # The option --deselect would also drop each test whose name merely begins with a listed one.
@@ -73,21 +68,26 @@ def pytest_collection_modifyitems(items):
 """
 
 
+def prepare(folder: Path) -> None:
+    """Write the release's files into a folder, with the checkout's product and the knobs that describe it."""
+    extract(PREVIOUS, folder)
+    for file in (*folder.glob("tests/**/*.py"), *folder.glob("bench/**/*.py")):
+        text = file.read_text()
+        for former, present in MOVED.items():
+            text = text.replace(former, present)
+        file.write_text(text)
+    for package in ("nokv", "shell", "tests/support/knobs"):
+        shutil.rmtree(folder / package)
+        (folder / package).symlink_to(ROOT / package)
+    (folder / "left_out.py").write_text(f"LISTED = {[*corrected.TESTS, *NOT_PUBLIC]!r}\n{PLUGIN}")
+
+
 @pytest.mark.e2e
 @pytest.mark.long(ci=True)
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("part", PUBLIC)
 def test_the_tests_of_the_previous_release_pass(part: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    extract(PREVIOUS, tmp_path)
-    for package in ("nokv", "shell"):
-        shutil.rmtree(tmp_path / package)
-        (tmp_path / package).symlink_to(ROOT / package)
-    for file in (tmp_path / "tests").rglob("*.py"):
-        for former, present in MOVED.items():
-            if former in (text := file.read_text()):
-                file.write_text(text.replace(former, present))
-    (tmp_path / "left_out.py").write_text(f"LISTED = {[*corrected.TESTS, *NOT_PUBLIC]!r}\n{PLUGIN}")
-
+    prepare(tmp_path)
     plugins = ["asyncio", "timeout", "hypothesispytest", "nokv.local.pytest_plugin", "left_out"]
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", *(f"-p{name}" for name in plugins)]
     command += ["-m", "not long", "--tb=short", "--timeout=900", "--costs", "-o", "tmp_path_retention_policy=failed"]
@@ -110,3 +110,21 @@ def test_a_file_is_a_repeat_only_if_its_helpers_are_unchanged(changed: str, tmp_
             (tmp_path / tree / "tests" / name).write_text(sources.get(name, ""))
     (tmp_path / "new/tests" / changed).write_text("pass")
     assert is_unchanged("tests/test_it.py", tmp_path / "old", tmp_path / "new") == (changed == "unused.py")
+
+
+@pytest.mark.parametrize(
+    ("text", "is_repeat"),
+    [
+        ('"""Other words."""\nfrom nokv.there import f\nassert f() == 1  # a comment', True),
+        ("from nokv.here import f\nassert f() == 2", False),
+        ("from nokv.here import f\nf() == 1", False),
+    ],
+)
+def test_a_moved_file_is_a_repeat_if_its_code_is_the_same(text: str, is_repeat: bool, tmp_path: Path) -> None:
+    sources = {"old/tests/test_it.py": "from nokv.here import f\nassert f() == 1", "new/tests/unit/test_it.py": text}
+    for name, source in sources.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(source)
+    assert is_unchanged("tests/test_it.py", tmp_path / "old", tmp_path / "new") == is_repeat
+    with pytest.raises(FileNotFoundError):  # A wrong path in PUBLIC must not pass for a repeat.
+        is_unchanged("tests/unit/test_it.py", tmp_path / "old", tmp_path / "new")
