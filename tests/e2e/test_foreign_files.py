@@ -57,7 +57,7 @@ class Refused(Exception):
 
 def run(*words):
     done = call(*words)
-    assert "Traceback" not in done.stderr and "internal error" not in done.stderr, done.stderr
+    assert "Traceback" not in done.stderr and "this is a bug" not in done.stderr, done.stderr
     if done.returncode:
         raise Refused(done.stderr)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
 import time
@@ -397,15 +398,19 @@ def test_options_override_the_file(topology: Path, tmp_path: Path) -> None:
 
 
 def test_an_address_that_others_reach_needs_tls(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    workdir = str(tmp_path / "r")
-    for option in (["--addr", "0.0.0.0:0"], ["--addr", "127.0.0.1:0", "--metrics-addr", "0.0.0.0:0"]):
-        assert run(["meta-root", "--workdir", workdir, *option]) == 2
-        found = capsys.readouterr().err
+    workdir, (port, metrics_port) = str(tmp_path / "r"), free_ports(2)
+
+    def refusal_of(host: str, metrics_host: str, *options: str) -> str:
+        addresses = ["--addr", f"{host}:{port}", "--metrics-addr", f"{metrics_host}:{metrics_port}"]
+        assert run(["meta-root", "--workdir", workdir, *addresses, *options]) == 2
+        for refused in (port, metrics_port):  # The command ran in this process, so a listener would outlive it.
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(("127.0.0.1", refused), timeout=10).close()
+        return capsys.readouterr().err
+
+    for found in (refusal_of("0.0.0.0", "127.0.0.1"), refusal_of("127.0.0.1", "0.0.0.0")):
         assert "in plain text" in found and "--insecure-listen" in found
-    assert run(["meta-root", "--workdir", workdir, "--tls-dir", str(tmp_path)]) == 2
-    assert "has no ca.crt" in capsys.readouterr().err
+    assert "has no ca.crt" in refusal_of("127.0.0.1", "127.0.0.1", "--tls-dir", str(tmp_path))
     assert not Path(workdir).exists()
     with pytest.raises(UsageError):
-        nokv.connect("127.0.0.1:1", tls_dir=tmp_path)
-    with pytest.raises(urllib.error.URLError):
-        urllib.request.urlopen("http://127.0.0.1:1/readyz", timeout=1)
+        nokv.connect(f"127.0.0.1:{port}", tls_dir=tmp_path)
