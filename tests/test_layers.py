@@ -109,6 +109,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/txn/reads.py",
         "nokv/client/txn/readpoint.py",
         "nokv/client/txn/steps.py",
+        "nokv/client/txn/versions.py",
         "nokv/coordinator/introductions.py",
         "nokv/coordinator/node.py",
         "nokv/coordinator/service.py",

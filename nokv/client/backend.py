@@ -211,13 +211,20 @@ class Backend(ABC):
     @abstractmethod
     async def get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]: ...
 
-    async def stamp(self, key: bytes, hold: Hold, deadline: float) -> int:
-        """Return the unique version that the key has at `hold`, or 0 if it is missing."""
+    async def stamps_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
+        """Return the unique version that each key has at `hold`, or 0 if it is missing."""
         raise NotSupported(f"transactions on {self.mode} cannot read versions")
 
     @abstractmethod
     async def expiries(self, low: bytes, high: bytes, hold: Hold, deadline: float) -> dict[bytes, int]:
         """Return the Unix time in milliseconds at which each expiring key of [low, high) expires."""
+
+    async def expiries_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
+        """Like `expiries`, for single keys."""
+        found: dict[bytes, int] = {}
+        for key in keys:
+            found |= await self.expiries(key, key + b"\0", hold, deadline)
+        return found
 
     # -- watching -----------------------------------------------------------------------------------------------------
     async def begin_watch(self, ranges: list[KeyRange], deadline: float) -> Hold:

@@ -192,10 +192,15 @@ class ClusterBackend(Backend):
 
         return await get_versioned(self.sender, self.oracle, key, deadline, unique=self.unique_versions)
 
-    async def stamp(self, key: bytes, hold: Hold, deadline: float) -> int:
-        from nokv.client.txn.versions import stamp_at
+    async def stamps_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
+        from nokv.client.txn.versions import stamps_of
 
-        return await stamp_at(self.sender, key, hold.timestamp, deadline)
+        return await stamps_of(self.sender, keys, hold.timestamp, deadline)
+
+    async def expiries_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
+        from nokv.client.txn.listings import expiries_of
+
+        return await expiries_of(self.sender, keys, hold.timestamp, deadline)
 
     async def expiries(self, low: bytes, high: bytes, hold: Hold, deadline: float) -> dict[bytes, int]:
         from nokv.client.txn.listings import read_expiries

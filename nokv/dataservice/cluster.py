@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 from nokv.api.protocols import AsyncStore
@@ -49,7 +51,7 @@ class ClusterTransactions:
         async def read(txn: Any) -> pb.GetResult:
             value = await txn.get(key, family=family)
             ttl_ms = None if value is None else await txn.ttl(key, family=family)
-            version = await txn._stamp(key, family) if with_version else None
+            version = (await txn._stamps([key], family))[0] if with_version else None
             return pb.GetResult(found=value is not None, value=value, version=version, ttl_ms=ttl_ms or 0)
 
         return await self._store.run(read)
@@ -79,13 +81,14 @@ class ClusterTransactions:
         versioned = [(one.family, one.key) for one in request.conditions if one.HasField("version_equals")]
         kept = [(write.family, write.key) for write in request.writes if write.keep_ttl]
         values = await self._read(txn, checked + kept)
-        versions = await _ask_each(txn._stamp, versioned, families)
+        versions = await _by_family(txn._stamps, versioned, families)
         failed = [
             at for at, key in enumerate(checked) if not holds(request.conditions[at], values[key], versions.get(key))
         ]
         if failed:
             return failed
-        expiries = await _ask_each(txn._stored_expiry, [key for key in kept if values[key] is not None], families)
+        stored = [key for key in kept if values[key] is not None]
+        expiries = await _by_family(txn._stored_expiries, stored, families)
         for write in request.writes:
             family = families[write.family]
             if write.delete:
@@ -97,10 +100,15 @@ class ClusterTransactions:
         return []
 
 
-async def _ask_each(
-    ask: Callable[[bytes, Any], Awaitable[int | None]], keys: list[FamilyKey], families: Mapping[str, Any]
+async def _by_family(
+    ask: Callable[[list[bytes], Any], Awaitable[list[int | None]]], wanted: list[FamilyKey], families: Mapping[str, Any]
 ) -> dict[FamilyKey, int | None]:
-    return {(name, key): await ask(key, families[name]) for name, key in dict.fromkeys(keys)}
+    """Return the result of `ask(keys, family)` for each key, with one call for each family."""
+    found: dict[FamilyKey, int | None] = {}
+    for name, group in itertools.groupby(sorted(set(wanted)), itemgetter(0)):
+        keys = list(group)
+        found.update(zip(keys, await ask([key for _, key in keys], families[name]), strict=True))
+    return found
 
 
 def _keys_of(items: Iterable[pb.Condition | pb.Write]) -> set[FamilyKey]:

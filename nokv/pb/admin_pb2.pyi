@@ -259,16 +259,18 @@ class ExportSnapshotRequest(_message.Message):
     def __init__(self, region_id: _Optional[int] = ...) -> None: ...
 
 class ExpiriesRequest(_message.Message):
-    __slots__ = ("region_id", "start_key", "end_key", "read_ts")
+    __slots__ = ("region_id", "start_key", "end_key", "read_ts", "more_keys")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     START_KEY_FIELD_NUMBER: _ClassVar[int]
     END_KEY_FIELD_NUMBER: _ClassVar[int]
     READ_TS_FIELD_NUMBER: _ClassVar[int]
+    MORE_KEYS_FIELD_NUMBER: _ClassVar[int]
     region_id: int
     start_key: bytes
     end_key: bytes
     read_ts: int
-    def __init__(self, region_id: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., read_ts: _Optional[int] = ...) -> None: ...
+    more_keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, region_id: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., read_ts: _Optional[int] = ..., more_keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Expiry(_message.Message):
     __slots__ = ("key", "expires_at_ms")
@@ -279,12 +281,14 @@ class Expiry(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ...) -> None: ...
 
 class ExpiriesResponse(_message.Message):
-    __slots__ = ("found", "next_key")
+    __slots__ = ("found", "next_key", "covers_more_keys")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     NEXT_KEY_FIELD_NUMBER: _ClassVar[int]
+    COVERS_MORE_KEYS_FIELD_NUMBER: _ClassVar[int]
     found: _containers.RepeatedCompositeFieldContainer[Expiry]
     next_key: bytes
-    def __init__(self, found: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., next_key: _Optional[bytes] = ...) -> None: ...
+    covers_more_keys: bool
+    def __init__(self, found: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., next_key: _Optional[bytes] = ..., covers_more_keys: bool = ...) -> None: ...
 
 class ChangesRequest(_message.Message):
     __slots__ = ("region_id", "start_key", "end_key", "read_ts", "after_ts")

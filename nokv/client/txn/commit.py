@@ -437,17 +437,19 @@ class Committer:
         for key, value in zip(keys, values, strict=True):
             if value != reads.values[key]:
                 raise conflict_on(key, "{} has changed since it was read")
-        for key, expiry in reads.expiries.items():
-            from nokv.client.txn.listings import read_expiries
+        if reads.expiries:
+            from nokv.client.txn.listings import expiries_of
 
-            expiries = await read_expiries(self._sender, key, key + b"\0", timestamp, deadline)
-            if expiries.get(key) != expiry:
-                raise conflict_on(key, "{} has another time to live now")
-        for key, stamp in reads.stamps.items():
-            from nokv.client.txn.versions import stamp_at
+            expiries = await expiries_of(self._sender, list(reads.expiries), timestamp, deadline)
+            for key, expiry in reads.expiries.items():
+                if expiries.get(key) != expiry:
+                    raise conflict_on(key, "{} has another time to live now")
+        if reads.stamps:
+            from nokv.client.txn.versions import stamps_of
 
-            if await stamp_at(self._sender, key, timestamp, deadline) != stamp:
-                raise conflict_on(key, "{} has another version now")
+            for key, stamp in (await stamps_of(self._sender, list(reads.stamps), timestamp, deadline)).items():
+                if stamp != reads.stamps[key]:
+                    raise conflict_on(key, "{} has another version now")
         for read in reads.ranges:
             if not read.same_pairs(await self._scan_again(read, timestamp, deadline)):
                 raise Conflict(

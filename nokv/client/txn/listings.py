@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -14,7 +15,7 @@ from nokv.errors import NoKVError, NotSupported, RetryError, Unavailable, UsageE
 from nokv.mvcc.changes import SCAN_CHANGES, ChangePage, decode_page
 from nokv.pb import admin_pb2
 
-__all__ = ["ChangeLister", "first_expiries", "read_expiries"]
+__all__ = ["ChangeLister", "expiries_of", "first_expiries", "read_expiries"]
 
 WAITS_S = 2.5
 """A store answers a request for changes within this time, even if there are none."""
@@ -39,8 +40,26 @@ async def first_expiries(
 ) -> tuple[dict[bytes, int], bytes]:
     """Like `read_expiries` for the first keys of the range. The second result is the end of those keys."""
     request = admin_pb2.ExpiriesRequest(start_key=low, end_key=high, read_ts=read_ts)
-    answer = await _first_part(sender, "Expiries", request, read_ts, deadline)
+    answer = await sender.at(low, _expiries_call(sender, deadline, request), deadline, read_ts=read_ts)
     return {expiry.key: expiry.expires_at_ms for expiry in answer.found}, answer.next_key
+
+
+async def expiries_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadline: float) -> dict[bytes, int]:
+    """Like `read_expiries` for single keys, with one request to each region."""
+    found: dict[bytes, int] = {}
+
+    async def ask(route: Route, positions: list[int]) -> None:
+        left = [keys[at] for at in positions]
+        while left:
+            key = left.pop()
+            request = admin_pb2.ExpiriesRequest(start_key=key, end_key=key + b"\0", read_ts=read_ts, more_keys=left)
+            answer = await _expiries_call(sender, deadline, request)(route)
+            found.update((expiry.key, expiry.expires_at_ms) for expiry in answer.found)
+            if answer.covers_more_keys:
+                return
+
+    await sender.everywhere([(key, None) for key in keys], ask, deadline, read_ts=read_ts)
+    return found
 
 
 class _SharedRequest:
@@ -134,8 +153,9 @@ def _goes_on(next_key: bytes, high: bytes) -> bool:
     return bool(next_key) and (not high or next_key < high)
 
 
-async def _first_part(sender: Sender, name: str, request: Any, oldest_ts: int, deadline: float) -> Any:
-    """Call a method of Admin at the leader of the region in which the request's range begins."""
+def _expiries_call(sender: Sender, deadline: float, request: Any) -> Callable[[Route], Awaitable[Any]]:
+    """Return a function that sends this request once to the leader of a region, and raises Again if it may repeat."""
+    read_ts = request.read_ts
 
     async def ask(route: Route) -> Any:
         request.region_id, failure = route.region.region_id, None
@@ -143,18 +163,18 @@ async def _first_part(sender: Sender, name: str, request: Any, oldest_ts: int, d
             if not (stores := route.candidates()):
                 raise Unavailable("the region has no known store")
             timeout_s = min(sender.deadlines.left(deadline), silence_s)
-            answer = await sender.pool.call(stores[0][1], name, request, timeout_s)
+            answer = await sender.pool.call(stores[0][1], "Expiries", request, timeout_s)
         except NoKVError as error:
             # Admin reports a changed range as a plain NoKVError.
             is_passing = isinstance(error, (RetryError, Unavailable)) or type(error) is NoKVError
             failure = Again(error) if is_passing else error
         # The request has no epoch. An ordinary read proves that the region is unchanged, or else updates the route. It
-        # also proves that the versions at `oldest_ts` had not been collected.
+        # also proves that the versions at `read_ts` had not been collected.
         commands = pack_scan(request.start_key, request.start_key + b"\0", 1, keys_only=True)
-        results_of((await sender.attempt(route, commands, write=False, read_ts=oldest_ts, deadline=deadline))[1], 1)
+        results_of((await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline))[1], 1)
         if failure is not None:
             raise failure
         return answer
 
     silence_s = sender.deadlines.left(deadline) / 2  # leaves time to find another leader
-    return await sender.at(request.start_key, ask, deadline, read_ts=oldest_ts)
+    return ask

@@ -187,26 +187,26 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if own is not None and key in own.values:
             expiry = own.expiries.get(key)
         else:
-            expiry = await self._stored_expiry(key, family)
+            (expiry,) = await self._stored_expiries([key], family)
         if expiry is None:
             return None
         return max(expiry - self.now_ms() if expiry > 0 else -expiry - int((point.clock() - self._created_s) * 1000), 1)
 
-    async def _stored_expiry(self, key: bytes, family: FamilyLike) -> int | None:
-        """Return the Unix time in milliseconds at which a value that has been read expires. The commit checks it."""
-        hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap(key)
-        expiry = (await self.backend.expiries(raw, raw + b"\0", hold, self._deadline())).get(raw)
+    async def _stored_expiries(self, keys: list[bytes], family: FamilyLike) -> list[int | None]:
+        """Return the Unix times in milliseconds at which values that have been read expire. The commit checks them."""
+        hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap_keys(keys)
+        found = await self.backend.expiries_of(raw, hold, self._deadline())
         if self._reads is not None:
-            self._reads.expiries[raw] = expiry
-        return expiry
+            self._reads.expiries.update((key, found.get(key)) for key in raw)
+        return list(map(found.get, raw))
 
-    async def _stamp(self, key: bytes, family: FamilyLike) -> int:
-        """Return the unique version of a key that has been read, for `nokv grpc`. The commit checks it."""
-        hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap(key)
-        stamp = await self.backend.stamp(raw, hold, self._deadline())
+    async def _stamps(self, keys: list[bytes], family: FamilyLike) -> list[int]:
+        """Return the unique versions of keys that have been read, for `nokv grpc`. The commit checks them."""
+        hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap_keys(keys)
+        found = await self.backend.stamps_of(raw, hold, self._deadline())
         if self._reads is not None:
-            self._reads.stamps[raw] = stamp
-        return stamp
+            self._reads.stamps.update(found)
+        return [found[key] for key in raw]
 
     def scan(
         self,

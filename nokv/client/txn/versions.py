@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 
@@ -19,7 +21,7 @@ from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed
 from nokv.mvcc.requests import PutIfVersion
 from nokv.mvcc.steps import Answer, Outcome
 
-__all__ = ["Version", "get_versioned", "stamp_at", "write_expecting"]
+__all__ = ["Version", "get_versioned", "stamps_of", "write_expecting"]
 
 VERSION_BYTES = 8
 
@@ -74,16 +76,25 @@ async def get_versioned(
     return found
 
 
-async def stamp_at(sender: Sender, key: bytes, read_ts: int, deadline: float) -> int:
-    """Return the stamp of the value that a reader at `read_ts` sees, or 0 if the key is missing."""
+async def stamps_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadline: float) -> dict[bytes, int]:
+    """Return the stamp of each value that a reader at `read_ts` sees, or 0 if its key is missing.
 
-    async def read(route: Route) -> int:
+    A reply has room for one stamp, so each key needs a request. Those to one store share a message.
+    """
+
+    async def read(key: bytes, route: Route) -> int:
         commands = pack_scan(key, key + b"\0", 1, versions=True)
         reply, results = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
         results_of(results, 1)  # This raises Again if a lock is in the way.
         return reply.commit_ts
 
-    return await sender.at(key, read, deadline, read_ts=read_ts)
+    await sender.deadlines.on_loop()
+    reads = [asyncio.create_task(sender.at(key, partial(read, key), deadline, read_ts=read_ts)) for key in keys]
+    try:
+        return dict(zip(keys, await asyncio.gather(*reads), strict=True))
+    finally:
+        for task in reads:
+            task.cancel()
 
 
 async def write_expecting(

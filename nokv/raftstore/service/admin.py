@@ -95,6 +95,7 @@ LAST_READ = "nokv-last-read"
 PIECES = (("nokv-pieces", "1"),)  # clients of 0.2.0 and 0.3.0 send a large group in pieces only if they see this
 CHUNK_BYTES = 1 << 20
 logger = logging.getLogger("nokv.raftstore")
+MORE_KEYS_MAX = 4096
 MEASURE_S_MAX = 60.0
 """A measurement stops after this time, because the client that started it may be gone."""
 
@@ -531,14 +532,18 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             raise DeadlineExceeded(f"region {peer.region_id} has not come to entry {index}") from None
 
     async def Expiries(self, request: admin_pb2.ExpiriesRequest, context: Any) -> admin_pb2.ExpiriesResponse:
-        _, low, high = await self._readable(request)
-        found, next_key = await self._node.in_thread(
-            lambda: expiries(self._store.db, low, high, request.read_ts or TS_MAX), Lane.CLIENTS
+        if len(request.more_keys) > MORE_KEYS_MAX:
+            raise UsageError(f"a request has at most {MORE_KEYS_MAX:,} single keys, not {len(request.more_keys):,}")
+        region, low, high = await self._readable(request)
+        ranges = [(low, high), *((key, key + b"\0") for key in request.more_keys if region.contains(key))]
+        listed = await self._node.in_thread(
+            lambda: [expiries(self._store.db, *bounds, request.read_ts or TS_MAX) for bounds in ranges], Lane.CLIENTS
         )
-        self._check_kept(request.region_id, low, next_key, request.read_ts)
-        return admin_pb2.ExpiriesResponse(
-            found=[admin_pb2.Expiry(key=key, expires_at_ms=at_ms) for key, at_ms in found], next_key=next_key
-        )
+        response = admin_pb2.ExpiriesResponse(next_key=listed[0][1], covers_more_keys=True)
+        for (first, _), (found, next_key) in zip(ranges, listed, strict=True):
+            self._check_kept(request.region_id, first, next_key, request.read_ts)
+            response.found.extend(admin_pb2.Expiry(key=key, expires_at_ms=at_ms) for key, at_ms in found)
+        return response
 
     async def Changes(self, request: admin_pb2.ChangesRequest, context: Any) -> admin_pb2.ChangesResponse:
         region, low, high = await self._readable(request)

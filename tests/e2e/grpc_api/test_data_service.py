@@ -11,6 +11,7 @@ import threading
 import time
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
 
@@ -223,6 +224,24 @@ def test_a_put_keeps_the_time_to_live(served, family):
     until(lambda: not get().found)
     put(value=b"6")
     assert get() == pb.GetResult(found=True, value=b"6", ttl_ms=0)
+
+
+@long
+@pytest.mark.parametrize("target", ["cluster"], indirect=True)
+def test_the_versions_and_expiry_times_of_many_keys_share_their_messages(served, db):
+    def messages():
+        return sum(stream.messages_sent for stream in served.store.backend.sender.pool._streams.values())
+
+    keys = [b"%s-many%d" % (side, number) for side in (b"a", b"z") for number in range(50)]
+    db.put_many(dict.fromkeys(keys[::2], b"1"), ttl=timedelta(minutes=10))
+    db.put_many(dict.fromkeys(keys[1::2], b"1"))
+    conditions = [{"key": key, "version_equals": db.get_versioned(key)[1]} for key in keys]
+    writes = [{"key": key, "put": b"2", "keep_ttl": True} for key in keys[25:75]]
+    before = messages()
+    assert served.Txn(conditions=conditions, writes=writes).succeeded
+    assert messages() - before < 40
+    assert [db.ttl(key) is None for key in keys] == [False, True] * 50
+    assert served.Txn(conditions=conditions).failed_conditions == list(range(25, 75))
 
 
 def test_ranges_are_deleted_in_a_created_family(served, db):

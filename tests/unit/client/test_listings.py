@@ -8,7 +8,7 @@ import pytest
 from nokv._ext.cluster.command import PackedPairs, pack_results, unpack_reads
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.deadlines import Deadlines
-from nokv.client.txn.listings import WAITS_S, ChangeLister, read_expiries
+from nokv.client.txn.listings import WAITS_S, ChangeLister, expiries_of, read_expiries
 from nokv.errors import KeyLocked, NoKVError, NotTrusted, RetryError, Unavailable, UsageError
 from nokv.mvcc.changes import ChangePage, RawChange, encode_page
 from nokv.pb import admin_pb2
@@ -38,6 +38,9 @@ class Sender:
             except Again as again:
                 self.retried.append(type(again.cause))
                 self.stores = self.stores or [(1, "leader")]
+
+    async def everywhere(self, items, act, deadline, read_ts):
+        await self.at(items[0][0], lambda route: act(route, list(range(len(items)))), deadline, read_ts)
 
     async def attempt(self, route, commands, *, write, read_ts, deadline, waits_s=0, answer_bytes_max=0):
         assert not write
@@ -82,6 +85,16 @@ async def test_a_listing_of_expiry_times_is_repeated_only_after_an_error_that_ma
     assert sender.retried == [Unavailable, *map(type, passing)] and len(sender.reads) == 5
     with pytest.raises(UsageError):
         await read_expiries(Sender(UsageError("no"), expiries(b"a", b"")), b"a", b"", 9, now() + 4)
+
+
+@virtual
+async def test_only_a_store_of_an_earlier_release_is_asked_for_each_key():
+    earlier = Sender(expiries(b"b", b"b\0"), expiries(b"a", b"a\0"))
+    assert await expiries_of(earlier, [b"a", b"b"], 9, now() + 4) == {b"a": 5, b"b": 5}
+    assert [call[2] for call in earlier.calls] == [b"b", b"a"]
+    answer = expiries(b"a", b"b\0")
+    answer.covers_more_keys = True
+    assert await expiries_of(Sender(answer), [b"a", b"b"], 9, now() + 4) == {b"a": 5}
 
 
 # -- changes ----------------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from nokv.client import backend as backend_module
 from nokv.client.backend import conflict_on
 from nokv.client.hold import Hold
 from nokv.client.txn.oracle import IDS_S
@@ -17,6 +18,7 @@ class Backend(Stores):
     """Notes each request in `calls` and each commit in `commits`. The cluster's clock is the event loop's."""
 
     mode, checks_reads, deletes_ranges = "cluster", True, True
+    expiries_of = backend_module.Backend.expiries_of
 
     def __init__(self, data=()):
         self.data, self.calls, self.commits, self.given, self.conflicts = dict(data), [], [], [], []
