@@ -11,7 +11,8 @@ export PYTHONDONTWRITEBYTECODE :=
 
 VENV := .venv
 PY := $(VENV)/bin/python
-JOBS ?= $(shell getconf _NPROCESSORS_ONLN 2>/dev/null || echo 2)
+# Recipes expand this after .venv has been made. It respects the affinity and a container's quota.
+JOBS ?= $(shell $(PY) -Bc 'import setup; print(setup.usable_processors())' 2>/dev/null || nproc 2>/dev/null || echo 2)
 # Many tests wait for processes, timers and disks, so two extra workers are needed to keep the processors busy.
 # Each worker takes about 400 MB, so there are at most eight.
 TEST_JOBS ?= $(shell echo $$(( $(JOBS) < 6 ? $(JOBS) + 2 : 8 )))

@@ -1,6 +1,6 @@
 """Only the compiled extensions: everything else about the package is in pyproject.toml.
 
-Every `nokv/_ext/*/*.pyx` becomes one extension module of the same name, built on all processors. `NOKV_DEBUG_EXT=1`
+Every `nokv/_ext/*/*.pyx` becomes one extension module of the same name. They are built in parallel. `NOKV_DEBUG_EXT=1`
 keeps Cython's bounds checks, C assertions, warnings and symbols; `NOKV_SANITIZE=1` adds ASan and UBSan;
 `NOKV_PORTABLE=1` compiles the branches for other systems (nokv/_ext/base/platform.h). An optimization level in CFLAGS
 is respected. There is no `-march=native`, because CRC32C picks its instructions at run time.
@@ -8,6 +8,7 @@ is respected. There is no `-march=native`, because CRC32C picks its instructions
 
 import gc
 import itertools
+import math
 import multiprocessing
 import os
 import re
@@ -30,7 +31,6 @@ gc.set_threshold(200_000)  # Cython would spend a quarter of its time in the gar
 DEBUG = os.environ.get("NOKV_DEBUG_EXT") == "1"
 SANITIZE = os.environ.get("NOKV_SANITIZE") == "1"
 PORTABLE = os.environ.get("NOKV_PORTABLE") == "1"
-PROCESSORS = os.cpu_count() or 1
 FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED")) and sys.version_info >= (3, 14)
 
 SOURCES = sorted(Path("nokv/_ext").glob("*/*.pyx"))
@@ -93,6 +93,30 @@ else:
     compile_args += ["-g0", "-Wno-all", "-Wno-sign-compare"]  # the analyses behind the warnings take time
     link_args += ["-Wl,-x" if sys.platform == "darwin" else "-Wl,--strip-all"]
 compile_args.append("-UNDEBUG" if DEBUG else "-DNDEBUG")  # the interpreter's own flags bring -DNDEBUG
+
+
+def usable_processors(root: Path = Path("/")) -> int:
+    """Return the number of processors that this process may use, by its affinity and its control groups' quotas.
+
+    Each worker takes about 200 MB, so one for each processor of a large host would exceed a container's memory. The
+    Makefile calls this too. It cannot share the code of nokv/env/processor.py, because nokv is not built yet.
+    """
+
+    def words(path: Path) -> list[str]:
+        try:
+            return path.read_text("utf-8", "surrogateescape").split()
+        except OSError:
+            return []
+
+    counts = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    for line in words(root / "proc/self/cgroup"):
+        controllers, _, name = line.partition(":")[2].partition(":")
+        own = Path(name.lstrip("/"))
+        for group in (root / "sys/fs/cgroup" / controllers / folder for folder in (own, *own.parents)):
+            quota = words(group / "cpu.max") or words(group / "cpu.cfs_quota_us") + words(group / "cpu.cfs_period_us")
+            if len(quota) == 2 and all(word.isdigit() and int(word) for word in quota):
+                counts.append(math.ceil(int(quota[0]) / int(quota[1])))
+    return min(counts)
 
 
 def optimization(name: str, *, gcc: bool) -> list[str]:
@@ -163,7 +187,7 @@ class BuildExtensions(build_ext):
 
     def finalize_options(self) -> None:
         super().finalize_options()
-        self.parallel = self.parallel or PROCESSORS
+        self.parallel = self.parallel or usable_processors()
         self._numbers = itertools.count(1)
 
     def build_extensions(self) -> None:
@@ -174,7 +198,7 @@ class BuildExtensions(build_ext):
         multiprocessing.set_start_method("fork" if can_fork else "spawn", force=True)
         translated = cythonize(
             self.extensions,
-            nthreads=PROCESSORS,
+            nthreads=self.parallel,
             shared_utility_qualified_name=RUNTIME,
             compiler_directives=DIRECTIVES,
         )

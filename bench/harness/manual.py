@@ -14,7 +14,6 @@ import argparse
 import datetime
 import html
 import math
-import os
 import platform
 import re
 import sys
@@ -23,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import nokv
+from nokv.env.processor import usable_processors
 
 ROOT = Path(__file__).resolve().parents[2]
 APPENDIX = "docs/reference/benchmarks.md"
@@ -110,7 +110,7 @@ def machine() -> str:
     model = re.search(r"(?m)^model name\s*: (.+)", info.read_text()) if info.exists() else None
     return (
         f"Measured with NoKV {nokv.__version__} on {datetime.date.today()}: "
-        f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}."
+        f"{model[1] if model else platform.machine()}, {usable_processors()} cores, Python {platform.python_version()}."
     )
 
 

@@ -1,15 +1,16 @@
-"""Measures how close a thread is to the processor time that it can get."""
+"""Finds out how many processors a process may use, and how close a thread is to the time that it can get."""
 
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 from nokv._platform import LINUX
 
-__all__ = ["BusyClock"]
+__all__ = ["BusyClock", "usable_processors"]
 
 QUOTA_READINGS = 10
 """The quota of a running process can change, so it is looked up again after this many readings of the clock."""
@@ -35,7 +36,7 @@ class BusyClock:
 
     def __call__(self) -> int:
         if self._readings % QUOTA_READINGS == 0:
-            self._cores = min(map(_quota, _control_groups(self._root)), default=math.inf)
+            self._cores = _cores(self._root)
         self._readings += 1
         ran_ns, process_ns = time.thread_time_ns(), time.process_time_ns()
         fields = _read(self._root / "proc/thread-self/schedstat").split()
@@ -47,6 +48,16 @@ class BusyClock:
         self._busy_ns += max(busy_ns, int((process_ns - self._process_ns) / self._cores))
         self._ran_ns, self._waited_ns, self._process_ns = ran_ns, waited_ns, process_ns
         return self._busy_ns
+
+
+def usable_processors(root: Path = Path("/")) -> int:
+    """Return the number of processors that this process may use, by its affinity and its control groups' quotas."""
+    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return math.ceil(min(allowed, _cores(root)))
+
+
+def _cores(root: Path) -> float:
+    return min(map(_quota, _control_groups(root)), default=math.inf)
 
 
 def _control_groups(root: Path) -> Iterator[Path]:

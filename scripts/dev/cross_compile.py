@@ -1,6 +1,6 @@
 """Compile the generated C files for the platforms that the gate does not run on, with `zig cc`.
 
-    python scripts/dev/cross_compile.py [TARGET ...]
+    python scripts/dev/cross_compile.py [--jobs N] [TARGET ...]
 
 This needs the package `ziglang`, and the C files that `make build` generates. It uses each target's own C library
 headers, but the Python headers of this machine. Nothing is linked or run.
@@ -48,12 +48,13 @@ def compiles(target: str, source: Path) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("targets", nargs="*", default=TARGETS, metavar="TARGET", help="a target as zig names it")
-    targets = parser.parse_args().targets
+    parser.add_argument("--jobs", type=int, default=2, help="number of files to compile at once")
+    options = parser.parse_args()
     sources = [path.with_suffix(".c") for path in sorted(EXTENSIONS.glob("*/*.pyx"))]
     sources.append(EXTENSIONS / "runtime" / "utility.c")
     failed = False
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for target in targets:
+    with ThreadPoolExecutor(options.jobs) as pool:
+        for target in options.targets:
             compiled = sum(pool.map(partial(compiles, target), sources))
             print(f"{target}: {compiled} of {len(sources)} files compile", flush=True)
             failed |= compiled < len(sources)

@@ -8,7 +8,6 @@ python -m tests.sim lease [--states 200000]
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,6 +17,7 @@ from itertools import repeat
 from multiprocessing import get_context
 from typing import Any
 
+from nokv.env.processor import usable_processors
 from tests.sim.lease import SETTINGS, VARIANTS, Setting, explore
 from tests.sim.seeds import SYSTEMS, first_found, run_seed
 
@@ -122,7 +122,7 @@ def main(arguments: list[str] | None = None) -> int:
         "--mutants", action="store_true", help="how many seeds does each planted bug (or the one named) survive?"
     )
     parser.add_argument("--twice", action="store_true", help="run each seed twice and compare the traces")
-    parser.add_argument("--processes", type=int, default=min(2, os.cpu_count() or 1), help="run seeds side by side")
+    parser.add_argument("--processes", type=int, default=min(2, usable_processors()), help="run seeds side by side")
     parser.add_argument("--states", type=int, default=200_000, help="lease: look at so many states per setting")
     options = parser.parse_args(arguments)
     if options.system == "lease":

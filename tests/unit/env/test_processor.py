@@ -1,5 +1,8 @@
-"""The busy clock, on imitations of the kernel's files."""
+"""The busy clock and the number of processors, on imitations of the kernel's files."""
 
+import ast
+import math
+import os
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -7,7 +10,7 @@ import pytest
 
 from nokv._platform import LINUX
 from nokv.env import processor
-from nokv.env.processor import QUOTA_READINGS, BusyClock
+from nokv.env.processor import QUOTA_READINGS, BusyClock, usable_processors
 
 pytestmark = pytest.mark.skipif(not LINUX, reason="needs Linux")
 
@@ -45,3 +48,28 @@ def test_the_busy_time_of_a_thread_that_ran_for_100_ns(tmp_path, monkeypatch, li
         write(tmp_path / "sys/fs/cgroup" / name, text)
     monkeypatch.setattr(processor, "time", SimpleNamespace(thread_time_ns=lambda: 100, process_time_ns=lambda: 150))
     assert [clock(), clock()] == [busy, busy]
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"pod/store/cpu.max": "max 100000\n"}, 8),
+        ({"pod/store/cpu.max": "1600000 100000\n"}, 8),
+        ({"pod/store/cpu.max": "400000 100000\n", "pod/cpu.max": "250000 100000\n"}, 3),
+        (VERSION_1, 1),
+        (VERSION_1 | {"cpu,cpuacct/cpu.cfs_quota_us": "-1\n"}, 8),
+    ],
+)
+def test_the_build_and_the_tools_count_only_usable_processors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], expected: int
+) -> None:
+    kernel = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in {"proc/self/cgroup": "3:cpu,cpuacct:/docker/1\n0::/pod/store\n", **kernel}.items():
+        write(tmp_path / name, text)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _pid: set(range(8)))
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)
+    setup = ast.parse((Path(__file__).parents[3] / "setup.py").read_text())  # Running all of it has side effects.
+    setup.body = [node for node in setup.body if getattr(node, "name", "") == "usable_processors"]
+    of_the_build = {"Path": Path, "math": math, "os": os}
+    exec(compile(setup, "setup.py", "exec"), of_the_build)  # noqa: S102
+    assert of_the_build["usable_processors"](tmp_path) == usable_processors(tmp_path) == expected
