@@ -20,7 +20,7 @@ from typing import Any
 
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
-from tests.sim.etcd_world import Faults, World
+from tests.sim.etcd_world import EtcdWorld, Faults
 from tests.sim.outsiders import strike
 from tests.support.etcd_history import Workload
 
@@ -29,7 +29,7 @@ RECOVERY_S = 5.0
 SERVED_S = 10.0
 
 
-async def _every_call(world: World, node_id: int) -> None:
+async def _every_call(world: EtcdWorld, node_id: int) -> None:
     key, events = b"core/%d" % node_id, []
 
     async def requests() -> AsyncIterator[Any]:
@@ -49,7 +49,7 @@ async def _every_call(world: World, node_id: int) -> None:
     assert not world.members[node_id].server.waits_for()
 
 
-async def _served(world: World, node_id: int) -> None:
+async def _served(world: EtcdWorld, node_id: int) -> None:
     """Return when the member has served every kind of call, or is cut off from the leader."""
     while True:
         leader = world.leader()
@@ -61,7 +61,7 @@ async def _served(world: World, node_id: int) -> None:
         await asyncio.sleep(0.1)
 
 
-def _has_majority(world: World, leader: int) -> bool:
+def _has_majority(world: EtcdWorld, leader: int) -> bool:
     linked = [other for other in world.ids if not {(leader, other), (other, leader)} & world.links.blocked]
     return 2 * len(linked) > len(world.ids)
 
@@ -69,7 +69,7 @@ def _has_majority(world: World, leader: int) -> bool:
 def simulate(seed: int) -> Counter[str]:
     rng, struck = random.Random(seed), []
 
-    async def scenario(world: World) -> Counter[str]:
+    async def scenario(world: EtcdWorld) -> Counter[str]:
         await world.whole()
         workload = Workload(world, seed, pause_s=0.2)
         faults = Faults(world, workload)
@@ -97,7 +97,7 @@ def simulate(seed: int) -> Counter[str]:
         return workload.seen + Counter(for_good=len(outsiders))
 
     try:
-        return World(seed, rng.choice([3, 3, 5])).run(scenario)
+        return EtcdWorld(seed, rng.choice([3, 3, 5])).run(scenario)
     except Exception as error:
         error.add_note(f"{'; '.join(struck)}\nagain: python -m tests.sim.etcd_liveness {seed} 1")
         raise

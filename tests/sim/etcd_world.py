@@ -69,7 +69,7 @@ class SlowLinks(SimNetwork):
 class MemberProcess(Process):
     server: EtcdServer
 
-    def __init__(self, world: World, config: EtcdConfig, machine_id: int) -> None:
+    def __init__(self, world: EtcdWorld, config: EtcdConfig, machine_id: int) -> None:
         rng = random.Random(world.rng.getrandbits(64))
         super().__init__(f"member-{machine_id}", machine_id, world.loop, world.rpc, SimClock(world.loop), rng)
         self.world = world
@@ -139,7 +139,7 @@ class MemberProcess(Process):
                 db.close()
 
 
-class World:
+class EtcdWorld:
     """A simulated etcd cluster. `options` are fields of each member's EtcdConfig."""
 
     def __init__(self, seed: int = 0, size: int = 3, **options: Any) -> None:
@@ -164,7 +164,7 @@ class World:
         self.members[machine_id] = MemberProcess(self, config, machine_id)
         return self.members[machine_id]
 
-    def run(self, scenario: Callable[[World], Coroutine[Any, Any, Any]]) -> Any:
+    def run(self, scenario: Callable[[EtcdWorld], Coroutine[Any, Any, Any]]) -> Any:
         loop, life = self.loop, Life(self.loop, "clients", 0)
         with loop.running(), watched_log(loop.problems):
             try:
@@ -271,7 +271,7 @@ class Faults:
     KINDS = ("crash", "crash_in_write", "power_cut", "stop", "pause", "isolate", "cut_one_way", "jump", "move", "disk")
     DELAYS = ("lag", "slow_successor", "backlog")
 
-    def __init__(self, world: World, workload: Workload) -> None:
+    def __init__(self, world: EtcdWorld, workload: Workload) -> None:
         self.world, self.rng, self.workload = world, world.rng, workload
         self.backups: dict[int, CrashFiles] = {}
 
@@ -366,7 +366,7 @@ class Faults:
 def simulate(seed: int, seconds: float = 12.0) -> Counter[str]:
     rng = random.Random(seed)
 
-    async def scenario(world: World) -> Counter[str]:
+    async def scenario(world: EtcdWorld) -> Counter[str]:
         await world.whole()
         world.timeout_s = rng.choice([0.3, 2.0])
         world.network.loss, world.network.duplication = rng.choice([0, 0.02, 0.1]), rng.choice([0, 0.2])
@@ -391,7 +391,9 @@ def simulate(seed: int, seconds: float = 12.0) -> Counter[str]:
 
     try:
         size, log_bytes_max = rng.choice([1, 3, 3, 3, 5]), rng.choice([3000, 3000, 1 << 20])
-        return World(seed, size, log_bytes_max=log_bytes_max, apply_slice_cost=1 if seed % 2 else 1000).run(scenario)
+        return EtcdWorld(seed, size, log_bytes_max=log_bytes_max, apply_slice_cost=1 if seed % 2 else 1000).run(
+            scenario
+        )
     except Exception as error:
         error.add_note(f"again: python -m tests.sim.etcd_world {seed} 1")
         raise

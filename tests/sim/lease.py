@@ -44,7 +44,7 @@ from nokv.metaroot.events import (
 )
 from nokv.metaroot.state import Lease, RootState
 
-__all__ = ["VARIANTS", "Broken", "Exploration", "Protocol", "Setting", "World", "explore"]
+__all__ = ["VARIANTS", "Broken", "Exploration", "LeaseWorld", "Protocol", "Setting", "explore"]
 
 TTL_MS = 1_000
 QUANTUM_NS = 240_000_000
@@ -125,7 +125,7 @@ class Process:
 
 
 @dataclass(slots=True)
-class World:
+class LeaseWorld:
     """One state of the search. Worlds share their parts, so a move must replace a part instead of changing it."""
 
     setting: Setting
@@ -141,7 +141,7 @@ class World:
     flights: tuple[Flight, ...] = ()
 
     @classmethod
-    def fresh(cls, setting: Setting, protocol: Protocol) -> World:
+    def fresh(cls, setting: Setting, protocol: Protocol) -> LeaseWorld:
         world = cls(setting, protocol, protocol.root(), [])
         for n in range(setting.coordinators):
             world.processes.append(world._process(n))
@@ -154,7 +154,7 @@ class World:
             self.protocol.competitor(name, name, str(self.incarnations), LeaseTerms(TTL_MS, 300)), IdAllocator(window=2)
         )
 
-    def copy(self) -> World:
+    def copy(self) -> LeaseWorld:
         return replace(self, processes=list(self.processes))
 
     def clock(self, n: int) -> int:
@@ -223,7 +223,7 @@ class World:
                 yield "restart", n
         yield "tick", 0
 
-    def play(self, move: tuple[str, int]) -> tuple[World, str] | None:
+    def play(self, move: tuple[str, int]) -> tuple[LeaseWorld, str] | None:
         """Return the world after `move` with a description, or None if the move is impossible or changes nothing.
 
         Raise Broken if the move violates a guarantee.
@@ -413,8 +413,8 @@ class Exploration:
     levels: list[int] = field(default_factory=list)
 
 
-def _start(setting: Setting, protocol: Protocol) -> tuple[World, list[str]]:
-    world, trace = World.fresh(setting, protocol), []
+def _start(setting: Setting, protocol: Protocol) -> tuple[LeaseWorld, list[str]]:
+    world, trace = LeaseWorld.fresh(setting, protocol), []
 
     def play(*moves: tuple[str, int]) -> None:
         nonlocal world
@@ -449,7 +449,7 @@ def explore(
     frontier = [(0, start)]
     try:
         for level in range(1, depth + 1):
-            following: list[tuple[int, World]] = []
+            following: list[tuple[int, LeaseWorld]] = []
             for number, world in frontier:
                 for move in world.moves():
                     found.transitions += 1

@@ -28,7 +28,7 @@ from nokv.rpc.http2.status import RpcError
 from nokv.testing.files import CrashFiles
 from tests.counts import count
 from tests.sim.control.disks import copied
-from tests.sim.etcd_world import SLOW_WRITE, World, simulate
+from tests.sim.etcd_world import SLOW_WRITE, EtcdWorld, simulate
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, ETCD, RAFT_LOG
 
@@ -80,20 +80,20 @@ def scenario(size: int = 3, **options: Any) -> Callable[[Any], Callable[[], None
     """Decorate a test so that it runs in a healthy cluster that contains the key `k`."""
 
     def decorate(steps: Any) -> Callable[[], None]:
-        async def prepared(world: World) -> None:
+        async def prepared(world: EtcdWorld) -> None:
             await world.whole()
             await world.call(1, "Put", key=b"k", value=b"v")
             await steps(world)
 
         def test() -> None:
-            World(0, size, **options).run(prepared)
+            EtcdWorld(0, size, **options).run(prepared)
 
         return test
 
     return decorate
 
 
-async def value(world: World, node_id: int, key: bytes = b"k", **fields: Any) -> bytes | None:
+async def value(world: EtcdWorld, node_id: int, key: bytes = b"k", **fields: Any) -> bytes | None:
     return next((kv.value for kv in (await world.call(node_id, "Range", key=key, **fields)).kvs), None)
 
 
@@ -109,7 +109,7 @@ async def each(*requests: Any, pause_s: float = 0.0) -> Any:
 
 
 @scenario(1)
-async def test_one_member_grows_to_three_and_shrinks_to_another_one(world: World) -> None:
+async def test_one_member_grows_to_three_and_shrinks_to_another_one(world: EtcdWorld) -> None:
     assert (await world.call(1, "MemberAdd", peerURLs=["http://m2:2379"])).member.ID == 2
     await refused("already exists", world.call(1, "MemberAdd", peerURLs=["http://m2:2379"]))
     await refused("not enough started", world.call(1, "MemberRemove", ID=1))
@@ -138,7 +138,7 @@ async def test_one_member_grows_to_three_and_shrinks_to_another_one(world: World
 
 
 @scenario()
-async def test_a_removal_that_would_cost_the_majority_is_refused(world: World) -> None:
+async def test_a_removal_that_would_cost_the_majority_is_refused(world: EtcdWorld) -> None:
     world.members[3].kill()
     await refused("unhealthy", world.call(1, "MemberRemove", ID=2))
     await world.call(1, "MemberRemove", ID=3)
@@ -147,7 +147,7 @@ async def test_a_removal_that_would_cost_the_majority_is_refused(world: World) -
 
 
 @scenario()
-async def test_strangers_and_twins_are_refused(world: World) -> None:
+async def test_strangers_and_twins_are_refused(world: EtcdWorld) -> None:
     stranger, twin, empty = world.machine(4, 4, joins=True), world.machine(5, 2), world.machine(6, 2)
     twin.files = copied(world.members[2].files, 1)
     for one, text in ((stranger, "and not 4"), (twin, "runs at m2:2379"), (empty, "runs at m2:2379")):
@@ -158,7 +158,7 @@ async def test_strangers_and_twins_are_refused(world: World) -> None:
 
 @pytest.mark.long(ci=True)
 @scenario()
-async def test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write(world: World) -> None:
+async def test_an_old_copy_and_a_lagging_member_do_not_outvote_a_write(world: EtcdWorld) -> None:
     old = copied(world.members[2].files, 1)
     await asyncio.sleep(RENEW_S + 2)  # A newer copy looks like the disk after a power cut.
     world.members[3].kill()
@@ -182,7 +182,7 @@ def test_the_old_copy_does_harm_if_incarnations_are_forgotten(monkeypatch: pytes
 
 
 @scenario()
-async def test_two_empty_disks_found_no_new_cluster(world: World) -> None:
+async def test_two_empty_disks_found_no_new_cluster(world: EtcdWorld) -> None:
     for node_id in (1, 2, 3):
         world.members[node_id].kill()
     for node_id in (2, 3):
@@ -195,7 +195,7 @@ async def test_two_empty_disks_found_no_new_cluster(world: World) -> None:
 
 
 @scenario()
-async def test_all_directories_are_moved_together(world: World) -> None:
+async def test_all_directories_are_moved_together(world: EtcdWorld) -> None:
     for member in world.members.values():
         member.kill()
         member.files = copied(member.files, member.node_id)
@@ -204,14 +204,14 @@ async def test_all_directories_are_moved_together(world: World) -> None:
 
 
 @scenario()
-async def test_a_write_at_a_follower_survives_the_leader(world: World) -> None:
+async def test_a_write_at_a_follower_survives_the_leader(world: EtcdWorld) -> None:
     leader = world.leader()
     world.members[leader].kill()
     assert (await world.call(leader % 3 + 1, "Put", key=b"k")).header.revision == 3
 
 
 @scenario()
-async def test_a_stalled_leader_revokes_no_lease_that_is_renewed(world: World) -> None:
+async def test_a_stalled_leader_revokes_no_lease_that_is_renewed(world: EtcdWorld) -> None:
     leader, answers = world.leader(), []
     await world.call(1, "LeaseGrant", ID=7, TTL=2)
     await world.call(1, "Put", key=b"k", value=b"held", lease=7)
@@ -224,18 +224,18 @@ async def test_a_stalled_leader_revokes_no_lease_that_is_renewed(world: World) -
     assert await value(world, leader) is None
 
 
-async def renewed(world: World, node_id: int, lease_id: int = 7) -> int:
+async def renewed(world: EtcdWorld, node_id: int, lease_id: int = 7) -> int:
     answers = []
     await world.watch(node_id, each(pb.LeaseKeepAliveRequest(ID=lease_id)), answers.append, "LeaseKeepAlive")
     return answers[0].TTL
 
 
-def logged(world: World) -> int:
+def logged(world: EtcdWorld) -> int:
     return world.members[world.leader()].server.node.machine.counts[Op.RENEW]
 
 
 @scenario()
-async def test_only_the_first_renewal_of_a_term_is_logged(world: World) -> None:
+async def test_only_the_first_renewal_of_a_term_is_logged(world: EtcdWorld) -> None:
     await world.call(1, "LeaseGrant", ID=7, TTL=2)
     for node_id in world.ids * 5:
         assert await renewed(world, node_id) == 2
@@ -246,7 +246,7 @@ async def test_only_the_first_renewal_of_a_term_is_logged(world: World) -> None:
 
 
 @scenario()
-async def test_the_next_leader_honours_renewals_that_it_has_not_seen(world: World) -> None:
+async def test_the_next_leader_honours_renewals_that_it_has_not_seen(world: EtcdWorld) -> None:
     old = world.leader()
     for lease_id, ttl_s in ((7, 10), (8, 14)):
         await world.call(1, "LeaseGrant", ID=lease_id, TTL=ttl_s)
@@ -263,14 +263,14 @@ async def test_the_next_leader_honours_renewals_that_it_has_not_seen(world: Worl
     assert await value(world, old % 3 + 1, b"7") is None
 
 
-async def hold(world: World, node_id: int, ttl_s: int) -> None:
+async def hold(world: EtcdWorld, node_id: int, ttl_s: int) -> None:
     """Attach `k` to lease 7, and renew that until the leader does so in memory."""
     await world.call(node_id, "LeaseGrant", ID=7, TTL=ttl_s)
     await world.call(node_id, "Put", key=b"k", value=b"held", lease=7)
     assert [await renewed(world, node_id) for _ in range(2)] == [ttl_s] * 2
 
 
-async def keep_alive(world: World, node_id: int, times: int, pause_s: float) -> list[int]:
+async def keep_alive(world: EtcdWorld, node_id: int, times: int, pause_s: float) -> list[int]:
     """Renew lease 7 as a client that waits for each answer, and that tries again after an error."""
     ttls = []
     while len(ttls) < times:
@@ -281,7 +281,7 @@ async def keep_alive(world: World, node_id: int, times: int, pause_s: float) -> 
 
 
 @scenario()
-async def test_a_leader_that_cannot_commit_yet_expires_nothing(world: World) -> None:
+async def test_a_leader_that_cannot_commit_yet_expires_nothing(world: EtcdWorld) -> None:
     old = world.leader()
     await hold(world, old, 10)
     await keep_alive(world, old, 4, 3.0)
@@ -296,7 +296,7 @@ async def test_a_leader_that_cannot_commit_yet_expires_nothing(world: World) -> 
 @pytest.mark.parametrize("at_leader", [True, False])
 @pytest.mark.parametrize("seconds", [8, pytest.param(24, marks=pytest.mark.long(ci=True))])
 def test_a_renewal_behind_a_backlog_keeps_its_lease(at_leader: bool, seconds: int) -> None:
-    async def steps(world: World) -> None:
+    async def steps(world: EtcdWorld) -> None:
         node_id = world.leader() if at_leader else world.leader() % 3 + 1
         await asyncio.sleep(LEASE_GRACE_S)
         await hold(world, node_id, 2)
@@ -310,7 +310,7 @@ def test_a_renewal_behind_a_backlog_keeps_its_lease(at_leader: bool, seconds: in
 
 @pytest.mark.long(ci=True)
 @scenario(1, apply_slice_cost=1)
-async def test_a_backlog_costs_no_lease_of_a_stream_that_has_many(world: World) -> None:
+async def test_a_backlog_costs_no_lease_of_a_stream_that_has_many(world: EtcdWorld) -> None:
     async def at_once() -> Any:
         for lease_id in ids:
             yield pb.LeaseKeepAliveRequest(ID=lease_id)
@@ -326,7 +326,7 @@ async def test_a_backlog_costs_no_lease_of_a_stream_that_has_many(world: World) 
 
 
 @scenario(1, apply_slice_cost=1)
-async def test_a_lease_without_renewals_expires_during_a_lasting_backlog(world: World) -> None:
+async def test_a_lease_without_renewals_expires_during_a_lasting_backlog(world: EtcdWorld) -> None:
     async def load() -> None:
         while world.members[1].server.node.machine.leases.live:
             await world.call(1, "Txn", SLOW_WRITE)
@@ -342,7 +342,7 @@ async def test_a_lease_without_renewals_expires_during_a_lasting_backlog(world: 
 
 
 @scenario(election_ticks=100)
-async def test_a_leader_that_hears_no_majority_expires_nothing(world: World) -> None:
+async def test_a_leader_that_hears_no_majority_expires_nothing(world: EtcdWorld) -> None:
     leader = world.leader()
     await asyncio.sleep(25)  # until the grace of a new leader is over
     await hold(world, leader % 3 + 1, 2)
@@ -354,7 +354,7 @@ async def test_a_leader_that_hears_no_majority_expires_nothing(world: World) -> 
 
 
 @scenario()
-async def test_a_follower_that_is_behind_passes_renewals_on(world: World) -> None:
+async def test_a_follower_that_is_behind_passes_renewals_on(world: EtcdWorld) -> None:
     follower = world.leader() % 3 + 1
     world.network.lag(follower, 6)
     await hold(world, world.leader(), 2)
@@ -363,7 +363,7 @@ async def test_a_follower_that_is_behind_passes_renewals_on(world: World) -> Non
 
 
 @scenario()
-async def test_a_leader_that_was_replaced_meanwhile_renews_nothing(world: World) -> None:
+async def test_a_leader_that_was_replaced_meanwhile_renews_nothing(world: EtcdWorld) -> None:
     old = world.leader()
     await world.call(1, "LeaseGrant", ID=7, TTL=5)
     assert [await renewed(world, old) for _ in range(2)] == [5, 5]
@@ -375,7 +375,7 @@ async def test_a_leader_that_was_replaced_meanwhile_renews_nothing(world: World)
 
 
 @scenario()
-async def test_members_of_a_release_before_0_4_are_refused(world: World) -> None:
+async def test_members_of_a_release_before_0_4_are_refused(world: EtcdWorld) -> None:
     leader, follower = world.members[world.leader()], world.members[world.leader() % 3 + 1]
     with pytest.raises(RpcError, match="stop every process of the cluster"):
         await leader.server.membership.status(Introduction(follower.config.node_id, "", ""))
@@ -387,7 +387,7 @@ async def test_members_of_a_release_before_0_4_are_refused(world: World) -> None
 
 
 @scenario(progress_interval_s=1.0)
-async def test_a_watch_that_needs_a_leader_ends_without_one(world: World) -> None:
+async def test_a_watch_that_needs_a_leader_ends_without_one(world: EtcdWorld) -> None:
     caller, responses = Caller(needs_leader=True), []
     world.loop.call_later(2, world.isolate, 1)
     request = pb.WatchRequest(create_request={"key": b"k", "progress_notify": True})
@@ -398,7 +398,7 @@ async def test_a_watch_that_needs_a_leader_ends_without_one(world: World) -> Non
 
 
 @scenario(quota_bytes=50_000)
-async def test_the_quota_raises_an_alarm_until_space_is_freed(world: World) -> None:
+async def test_the_quota_raises_an_alarm_until_space_is_freed(world: EtcdWorld) -> None:
     for _ in range(4):
         await world.call(1, "Put", key=b"large", value=bytes(10_000))
     await refused("space exceeded", world.call(1, "Put", key=b"large", value=bytes(10_000)))
@@ -412,7 +412,7 @@ async def test_the_quota_raises_an_alarm_until_space_is_freed(world: World) -> N
 
 
 @scenario(1, keep_revisions=10)
-async def test_old_revisions_are_compacted_if_asked(world: World) -> None:
+async def test_old_revisions_are_compacted_if_asked(world: EtcdWorld) -> None:
     await asyncio.gather(*(world.call(1, "Put", key=b"k", value=b"v") for _ in range(28)))
     await asyncio.sleep(3)
     assert await value(world, 1, revision=20) == b"v"
@@ -420,7 +420,7 @@ async def test_old_revisions_are_compacted_if_asked(world: World) -> None:
 
 
 @scenario(1, keep_revisions=10, keep_revisions_interval_s=30)
-async def test_compaction_by_revision_waits_for_its_interval(world: World) -> None:
+async def test_compaction_by_revision_waits_for_its_interval(world: EtcdWorld) -> None:
     await asyncio.gather(*(world.call(1, "Put", key=b"k", value=b"v") for _ in range(28)))
     await asyncio.sleep(20)
     assert await value(world, 1, revision=3) == b"v"
@@ -430,7 +430,7 @@ async def test_compaction_by_revision_waits_for_its_interval(world: World) -> No
 
 
 @scenario()
-async def test_tokens_hold_at_every_member_and_guard_watches(world: World) -> None:
+async def test_tokens_hold_at_every_member_and_guard_watches(world: EtcdWorld) -> None:
     await world.call(1, "UserAdd", name="root", password="secret")
     await world.call(1, "UserGrantRole", user="root", role="root")
     await world.call(1, "AuthEnable")
@@ -451,7 +451,7 @@ async def test_tokens_hold_at_every_member_and_guard_watches(world: World) -> No
 
 
 def test_a_restarted_follower_tells_the_time_that_a_lease_has_left() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: EtcdWorld) -> None:
         await world.whole()
         follower = next(node_id for node_id in world.ids if node_id != world.leader())
         await world.call(world.leader(), "LeaseGrant", ID=5, TTL=60)
@@ -460,7 +460,7 @@ def test_a_restarted_follower_tells_the_time_that_a_lease_has_left() -> None:
         await world.whole()
         assert 20 <= (await world.call(follower, "LeaseTimeToLive", ID=5)).TTL <= 30
 
-    World().run(scenario)
+    EtcdWorld().run(scenario)
 
 
 @pytest.mark.parametrize("reads", [True, False])
@@ -471,7 +471,7 @@ def test_a_compaction_waits_for_a_watcher_that_was_up_to_date(
     def on_disk(*_arguments: Any) -> None:
         raise NotInMemory
 
-    async def steps(world: World) -> None:
+    async def steps(world: EtcdWorld) -> None:
         node, keys = world.members[1].server.node, [b"k%d" % number for number in range(5)]
         for key in keys:
             await world.call(1, "Put", key=key, value=b"old")

@@ -23,7 +23,7 @@ from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
 from tests.sim.cluster.status import status
 from tests.sim.control.disks import copied
 from tests.sim.control.mutants import planted
-from tests.sim.etcd_world import World
+from tests.sim.etcd_world import EtcdWorld
 from tests.sim.outsiders import stutter
 from tests.sim.values import Violation
 
@@ -544,16 +544,16 @@ def test_a_meta_root_catches_up_with_one_snapshot_beside_writes_and_is_not_ready
 
 # -- etcd --------------------------------------------------------------------------------------------------------------
 def in_etcd(script: Any, size: int = 3, **options: Any) -> None:
-    async def prepared(world: World) -> None:
+    async def prepared(world: EtcdWorld) -> None:
         await world.whole()
         await world.call(1, "Put", key=b"k", value=b"v")
         await asyncio.sleep(2)
         await script(world)
 
-    World(0, size, **options).run(prepared)
+    EtcdWorld(0, size, **options).run(prepared)
 
 
-async def stop(world: World, *node_ids: int) -> None:
+async def stop(world: EtcdWorld, *node_ids: int) -> None:
     for node_id in node_ids:
         world.members[node_id].stop()
         await world.until(lambda node_id=node_id: not world.members[node_id].up)
@@ -561,7 +561,7 @@ async def stop(world: World, *node_ids: int) -> None:
 
 @pytest.mark.long(ci=True)
 def test_a_member_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_before() -> None:
-    async def script(world: World) -> None:
+    async def script(world: EtcdWorld) -> None:
         leader = world.leader()
         late = world.members[leader % 3 + 1]
         late.kill()
@@ -579,7 +579,7 @@ def test_a_member_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_be
 
 @pytest.mark.long(ci=True)
 def test_the_log_that_is_kept_for_a_member_has_a_bound() -> None:
-    async def script(world: World) -> None:
+    async def script(world: EtcdWorld) -> None:
         leader = world.leader()
         world.members[leader % 3 + 1].life.pause()
         sizes = []
@@ -595,7 +595,7 @@ def test_the_log_that_is_kept_for_a_member_has_a_bound() -> None:
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("others_run", [1, 2])
 def test_a_member_that_was_moved_file_by_file_keeps_its_vote(others_run: int, clean: bool) -> None:
-    async def script(world: World) -> None:
+    async def script(world: EtcdWorld) -> None:
         await stop(world, *[3][: 2 - others_run], *[2][:clean])
         world.members[2].kill()
         world.members[2].files = copied(world.members[2].files, 1)
@@ -612,7 +612,7 @@ def test_a_member_that_was_moved_file_by_file_keeps_its_vote(others_run: int, cl
 def test_a_disk_that_was_rolled_back_as_a_whole_does_not_outvote_a_write(age: str) -> None:
     """Only the memory of member 3 reveals the copy."""
 
-    async def script(world: World) -> None:
+    async def script(world: EtcdWorld) -> None:
         second = world.members[2]
         if age == "a restart":
             await stop(world, 2)
@@ -639,7 +639,7 @@ def test_a_disk_that_was_rolled_back_as_a_whole_does_not_outvote_a_write(age: st
 
 @pytest.mark.parametrize("leader_runs", [False, True])
 def test_a_copy_that_is_too_new_to_be_recognised_undoes_no_write_that_another_member_has(leader_runs: bool) -> None:
-    async def script(world: World) -> None:
+    async def script(world: EtcdWorld) -> None:
         leader = world.leader()
         restored, third = (world.members[one] for one in world.ids if one != leader)
         old = restored.files.crash_clone("process", seed=1)
@@ -662,7 +662,7 @@ def test_a_copy_that_is_too_new_to_be_recognised_undoes_no_write_that_another_me
 
 
 def test_all_disks_are_rolled_back_to_different_times() -> None:
-    async def script(world: World) -> None:
+    async def script(world: EtcdWorld) -> None:
         old = {}
         for node_id in world.ids:
             old[node_id] = copied(world.members[node_id].files, 1)
@@ -682,12 +682,12 @@ def test_all_disks_are_rolled_back_to_different_times() -> None:
 def test_distant_members_form_a_cluster(tick_s: float, one_way_s: float) -> None:
     """A question takes several round trips on a new connection, which the delay of `links` stands for."""
 
-    async def script(world: World) -> None:
+    async def script(world: EtcdWorld) -> None:
         world.links.delay_s, world.network.delay_s = (one_way_s, one_way_s), (0.2, 0.2)
         await world.whole()
         await world.call(1, "Put", key=b"k")
 
-    World(0, 3, tick_interval_s=tick_s).run(script)
+    EtcdWorld(0, 3, tick_interval_s=tick_s).run(script)
 
 
 # -- the liveness modes -----------------------------------------------------------------------------------------------

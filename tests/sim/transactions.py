@@ -67,7 +67,7 @@ class LiveRegion:
     collected_ts: int = 0
 
 
-class World:
+class TransactionWorld:
     def __init__(self, loop: VirtualLoop, seed: int) -> None:
         self.loop = loop
         self.rng = random.Random(seed)
@@ -293,7 +293,7 @@ def _route(region: Region) -> Route:
 class Bank:
     """The workload of the clients, and its checks."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: TransactionWorld) -> None:
         self.world = world
         self.rng = world.rng
         self.transfers = 0
@@ -396,7 +396,7 @@ class Bank:
         assert not locks, f"{len(locks)} locks are left after everything was read"
 
 
-async def _run(world: World, seconds: float) -> Bank:
+async def _run(world: TransactionWorld, seconds: float) -> Bank:
     bank = Bank(world)
     await bank.open()
     world.faults = True
@@ -419,7 +419,7 @@ def run(seed: int, *, seconds: float = 8.0, bug: str = "") -> Bank:
     print(f"python -m tests.sim.transactions {seed}{f' --bug {bug}' if bug else ''}")
     loop = VirtualLoop()
     with BUGS[bug]() if bug else contextlib.nullcontext():
-        return loop.run(_run(World(loop, seed), seconds), seconds + LAST_S)
+        return loop.run(_run(TransactionWorld(loop, seed), seconds), seconds + LAST_S)
 
 
 # -- planted bugs -----------------------------------------------------------------------------------------------------

@@ -13,14 +13,14 @@ from nokv.raftstore.hosting.loads import told_rate
 from nokv.region import Region
 from tests import counts
 from tests.counts import sampled
-from tests.unit.coordinator.test_replicas import MB, World
+from tests.unit.coordinator.test_replicas import MB, PlacementWorld
 
 CAPACITY = 10_000
 """The operations per second of a store that does nothing but lead."""
 
 
 @dataclass
-class LoadedWorld(World):
+class LoadedWorld(PlacementWorld):
     shares: dict[int, float] = field(default_factory=dict)  # region -> its share of the operations
     demand: float = 1e9
     follower_cost: float = 0.45

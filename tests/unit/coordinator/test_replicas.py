@@ -171,7 +171,7 @@ def test_a_recovered_region_gets_replicas_again():
 
 # -- whole clusters ---------------------------------------------------------------------------------------------------
 @dataclass
-class World:
+class PlacementWorld:
     """Stores and regions that usually obey the scheduler. Each step of the world is one second."""
 
     rng: random.Random
@@ -389,7 +389,7 @@ class World:
 def test_a_cluster_comes_to_rest_with_everything_in_its_place(seed: int) -> None:
     """Stores join, die and drain, data grows, coordinators are replaced, and messages are lost."""
     rng = random.Random(seed)
-    world = World(
+    world = PlacementWorld(
         rng, wanted=rng.choice([3, 3, 5]), zones=() if seed % 3 else ("a", "b", "c", "d", "e"), format_v4=seed % 4 != 1
     )
     for _ in range(world.wanted):
@@ -421,7 +421,7 @@ def test_a_cluster_comes_to_rest_with_everything_in_its_place(seed: int) -> None
 
 @pytest.mark.long(ci=True)
 def test_a_fourth_store_gets_its_share_and_no_replica_moves_twice() -> None:
-    world = World(random.Random(1))
+    world = PlacementWorld(random.Random(1))
     for _ in range(3):
         world.join()
     world.bootstrap(40, 60 * MB)
@@ -440,7 +440,7 @@ def test_small_idle_neighbours_come_together_and_stay(zones: tuple[str, ...]) ->
     def homes() -> set[frozenset[int]]:
         return {frozenset(peer.store_id for peer in region.peers) for region in world.regions()}
 
-    world = World(random.Random(1), zones=zones)
+    world = PlacementWorld(random.Random(1), zones=zones)
     for _ in range(6):
         world.join()
     world.bootstrap(8, MB)
@@ -456,7 +456,7 @@ def test_small_idle_neighbours_come_together_and_stay(zones: tuple[str, ...]) ->
 @pytest.mark.parametrize("seed", range(3))
 def test_a_small_disk_takes_what_fits_and_gives_it_away_when_the_data_grows(seed):
     rng = random.Random(seed)
-    world = World(rng)
+    world = PlacementWorld(rng)
     for _ in range(3):
         world.join()
     world.bootstrap(20, 100 * MB)
@@ -477,7 +477,7 @@ def test_a_small_disk_takes_what_fits_and_gives_it_away_when_the_data_grows(seed
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("hosts", ["aab", "aabbcc"])
 def test_stores_that_share_machines_are_spread_and_still_balanced(hosts):
-    world = World(random.Random(1), hosts=tuple(hosts))
+    world = PlacementWorld(random.Random(1), hosts=tuple(hosts))
     for _ in range(6):
         world.join()
     world.bootstrap(20, 60 * MB)
@@ -489,7 +489,7 @@ def test_stores_that_share_machines_are_spread_and_still_balanced(hosts):
 
 
 def test_a_store_that_has_left_in_the_truth_is_emptied_too() -> None:
-    world = World(random.Random(2))
+    world = PlacementWorld(random.Random(2))
     for _ in range(4):
         world.join()
     world.bootstrap(10, 60 * MB)
@@ -500,7 +500,7 @@ def test_a_store_that_has_left_in_the_truth_is_emptied_too() -> None:
 
 
 def test_a_lost_store_is_replaced_without_a_grace_period() -> None:
-    world = World(random.Random(2))
+    world = PlacementWorld(random.Random(2))
     world.scheduler = Scheduler(replicas=3, grace_ms=3_600_000)
     for _ in range(4):
         world.join()
@@ -511,16 +511,16 @@ def test_a_lost_store_is_replaced_without_a_grace_period() -> None:
     assert all({peer.store_id for peer in region.peers} == {2, 3, 4} for region in world.regions())
 
 
-def manual_world(*, format_v4: bool = True) -> World:
+def manual_world(*, format_v4: bool = True) -> PlacementWorld:
     """Return a world with one region on three of five stores, whose coordinator runs without `--replicas`."""
-    world = World(random.Random(1), automatic=False, format_v4=format_v4, copy_s=(20, 20))
+    world = PlacementWorld(random.Random(1), automatic=False, format_v4=format_v4, copy_s=(20, 20))
     for _ in range(5):
         world.join()
     world.bootstrap(1, 60 * MB)
     return world
 
 
-def roles(world: World) -> str:
+def roles(world: PlacementWorld) -> str:
     (region,) = world.regions()
     return " ".join(sorted(f"{peer.store_id}{'l' * (peer.role is PeerRole.LEARNER)}" for peer in region.peers))
 
@@ -549,7 +549,7 @@ def test_an_interrupted_move_ends_and_the_learner_of_an_expansion_is_left_alone(
 
 
 @dataclass
-class LargeWorld(World):
+class LargeWorld(PlacementWorld):
     """A world of large regions, whose copies and measurements take long, and whose replicas differ in size."""
 
     copy_s: tuple[int, int] = (10, 40)

@@ -24,7 +24,7 @@ from tests.counts import sampled
 SECOND = 1_000_000_000
 
 
-class Cluster:
+class HeartbeatCluster:
     """A view with simulated heartbeats, which carries out the scheduler's operations on request."""
 
     def __init__(self, stores: int, regions: int, *, replicas: int = 3, **options: int) -> None:
@@ -88,7 +88,7 @@ class Cluster:
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize(("stores", "regions"), [(3, 9), (3, 10), (5, 101), (2, 1)])
 def test_all_leaders_on_one_store_spread_to_within_one(stores: int, regions: int) -> None:
-    cluster = Cluster(stores, regions, replicas=stores)
+    cluster = HeartbeatCluster(stores, regions, replicas=stores)
     for _ in range(regions * 3):
         for store in cluster.stores:
             cluster.carry_out(cluster.beat(store))
@@ -104,7 +104,7 @@ def test_all_leaders_on_one_store_spread_to_within_one(stores: int, regions: int
 
 
 def test_bursts_and_what_is_under_way_are_bounded() -> None:
-    cluster = Cluster(3, 90, burst=4, pending_max=6)
+    cluster = HeartbeatCluster(3, 90, burst=4, pending_max=6)
     first = cluster.beat(1)
     assert len(first) == 4
     assert cluster.beat(1)[:4] == first  # sent again until it has ended
@@ -115,7 +115,7 @@ def test_bursts_and_what_is_under_way_are_bounded() -> None:
 
 
 def test_an_operation_ends_in_one_of_five_ways() -> None:
-    cluster = Cluster(3, 9, burst=1, deadline_ms=10_000, cooldown_ms=30_000)
+    cluster = HeartbeatCluster(3, 9, burst=1, deadline_ms=10_000, cooldown_ms=30_000)
     (one,) = cluster.beat(1)
     assert one.deadline_ms == 15_000
     cluster.now += 10 * SECOND
@@ -143,13 +143,13 @@ def test_an_operation_ends_in_one_of_five_ways() -> None:
 
 
 def test_only_voters_on_living_stores_are_asked_to_lead() -> None:
-    cluster = Cluster(3, 6, burst=1)
+    cluster = HeartbeatCluster(3, 6, burst=1)
     cluster.now += 30 * SECOND  # stores 2 and 3 fall silent
     assert cluster.beat(1) == []
     cluster.beat(2)
     (operation,) = cluster.beat(1)
     assert operation.target_store == 2
-    lonely = Cluster(3, 0)
+    lonely = HeartbeatCluster(3, 0)
     for r in range(1, 5):
         learners = [Peer(r * 100 + s, s, PeerRole.LEARNER) for s in (2, 3)]
         region = Region(r, b"%d" % r, b"%d" % (r + 1), peers=(Peer(r * 100 + 1, 1), *learners))
@@ -160,7 +160,7 @@ def test_only_voters_on_living_stores_are_asked_to_lead() -> None:
 
 
 def test_a_leaving_store_hands_everything_over_and_gets_nothing() -> None:
-    cluster = Cluster(3, 6)
+    cluster = HeartbeatCluster(3, 6)
     for r, store in zip(range(1, 7), (1, 1, 2, 2, 3, 3), strict=True):
         cluster.lead[r] = store
     cluster.term += 1
@@ -175,7 +175,7 @@ def test_a_leaving_store_hands_everything_over_and_gets_nothing() -> None:
 
 
 def test_a_region_under_change_is_left_alone() -> None:
-    cluster = Cluster(3, 2)
+    cluster = HeartbeatCluster(3, 2)
     for region in list(cluster.view.truth.regions.values()):
         after = region.with_peers(region.peers[:2])
         cluster.truth(PeerRemovalPlanned(f"t{region.region_id}", region.peers[2], after))
@@ -183,7 +183,7 @@ def test_a_region_under_change_is_left_alone() -> None:
 
 
 def test_a_new_era_starts_from_nothing() -> None:
-    cluster = Cluster(3, 9)
+    cluster = HeartbeatCluster(3, 9)
     before = {o.operation_id for o in cluster.beat(1)}
     cluster.scheduler.begin(8)
     assert cluster.scheduler.pending == []
@@ -195,7 +195,7 @@ def test_a_new_era_starts_from_nothing() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_random_placements_settle(seed: int) -> None:
     rng = random.Random(seed)
-    cluster = Cluster(4, 40, replicas=4)
+    cluster = HeartbeatCluster(4, 40, replicas=4)
     for region in cluster.lead:
         cluster.lead[region] = rng.choice(list(cluster.stores))
     cluster.term += 1
@@ -208,11 +208,11 @@ def test_random_placements_settle(seed: int) -> None:
     assert max(cluster.counts()) - min(cluster.counts()) <= 1, f"seed {seed}"
 
 
-def work(cluster: Cluster) -> list[int]:
+def work(cluster: HeartbeatCluster) -> list[int]:
     return [sum(cluster.loads.get(r, 0) for r, s in cluster.lead.items() if s == store) for store in cluster.stores]
 
 
-def settle(cluster: Cluster, rounds: int) -> int:
+def settle(cluster: HeartbeatCluster, rounds: int) -> int:
     """Run `rounds` rounds of heartbeats, and return the number of leaders that moved."""
     before = cluster.scheduler.issued
     for _ in range(rounds):
@@ -224,7 +224,7 @@ def settle(cluster: Cluster, rounds: int) -> int:
 
 
 def test_busy_leaders_do_not_share_a_store() -> None:
-    cluster = Cluster(3, 6)
+    cluster = HeartbeatCluster(3, 6)
     cluster.lead = {1: 1, 2: 1, 3: 2, 4: 2, 5: 3, 6: 3}
     cluster.loads = {1: 4_000, 2: 4_000, 5: 10}
     cluster.term += 1
@@ -236,7 +236,7 @@ def test_busy_leaders_do_not_share_a_store() -> None:
 
 
 def test_one_busy_region_stays_where_it_is() -> None:
-    cluster = Cluster(3, 4)
+    cluster = HeartbeatCluster(3, 4)
     cluster.lead = {1: 1, 2: 1, 3: 2, 4: 3}
     cluster.loads = {1: 9_000}
     cluster.term += 1
@@ -244,9 +244,9 @@ def test_one_busy_region_stays_where_it_is() -> None:
     assert settle(cluster, 50) == 0
 
 
-def measured(regions: int, load: int, **options: int) -> Cluster:
+def measured(regions: int, load: int, **options: int) -> HeartbeatCluster:
     """Return a cluster whose leaders are all on store 1, where 10,000 operations per second saturate the processor."""
-    cluster = Cluster(3, regions, **options)
+    cluster = HeartbeatCluster(3, regions, **options)
     cluster.us_per_op = 100
     cluster.loads = dict.fromkeys(cluster.lead, load)
     cluster.report()
@@ -309,7 +309,7 @@ def test_leaders_come_to_rest_under_any_steady_load(seed: int) -> None:
 def test_random_loads_come_nearer_to_each_other_and_then_rest(seed: int) -> None:
     rng = random.Random(seed)
     stores = rng.randint(2, 5)
-    cluster = Cluster(stores, rng.randint(1, 30), replicas=stores)
+    cluster = HeartbeatCluster(stores, rng.randint(1, 30), replicas=stores)
     for region in cluster.lead:
         cluster.lead[region] = rng.choice(list(cluster.stores))
     cluster.term += 1

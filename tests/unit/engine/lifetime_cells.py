@@ -23,7 +23,7 @@ from nokv.errors import NoKVError
 ALLOWED = (NoKVError, StopIteration, TypeError, ValueError, KeyError, RuntimeError, BufferError)
 
 
-class World:
+class OpenHandles:
     """A database and one of everything that can be made from it, each already in use."""
 
     def __init__(self, path: str) -> None:
@@ -47,9 +47,9 @@ class World:
         self.batch.put(b"b", b"b")
 
 
-def reader_cells(name: str) -> dict[str, Callable[[World], Any]]:
-    def of(world: World) -> Any:
-        return getattr(world, name)
+def reader_cells(name: str) -> dict[str, Callable[[OpenHandles], Any]]:
+    def of(handles: OpenHandles) -> Any:
+        return getattr(handles, name)
 
     return {
         f"{name}.get": lambda w: of(w).get(b"k001"),
@@ -60,9 +60,9 @@ def reader_cells(name: str) -> dict[str, Callable[[World], Any]]:
     }
 
 
-def writer_cells(name: str) -> dict[str, Callable[[World], Any]]:
-    def of(world: World) -> Any:
-        return getattr(world, name)
+def writer_cells(name: str) -> dict[str, Callable[[OpenHandles], Any]]:
+    def of(handles: OpenHandles) -> Any:
+        return getattr(handles, name)
 
     return {
         f"{name}.put": lambda w: of(w).put(b"p", b"q"),
@@ -72,9 +72,9 @@ def writer_cells(name: str) -> dict[str, Callable[[World], Any]]:
     }
 
 
-def walker_cells(name: str) -> dict[str, Callable[[World], Any]]:
-    def of(world: World) -> Any:
-        return getattr(world, name)
+def walker_cells(name: str) -> dict[str, Callable[[OpenHandles], Any]]:
+    def of(handles: OpenHandles) -> Any:
+        return getattr(handles, name)
 
     return {
         f"{name}.next": lambda w: next(of(w)),
@@ -84,9 +84,9 @@ def walker_cells(name: str) -> dict[str, Callable[[World], Any]]:
     }
 
 
-def iterator_cells(name: str) -> dict[str, Callable[[World], Any]]:
-    def of(world: World) -> Any:
-        return getattr(world, name)
+def iterator_cells(name: str) -> dict[str, Callable[[OpenHandles], Any]]:
+    def of(handles: OpenHandles) -> Any:
+        return getattr(handles, name)
 
     return {
         f"{name}.key": lambda w: of(w).key,
@@ -102,12 +102,12 @@ def iterator_cells(name: str) -> dict[str, Callable[[World], Any]]:
     }
 
 
-def write_with(world: World) -> None:
-    with world.db.write_batch() as batch:
+def write_with(handles: OpenHandles) -> None:
+    with handles.db.write_batch() as batch:
         batch.put(b"x", b"y")
 
 
-CELLS: dict[str, Callable[[World], Any]] = {
+CELLS: dict[str, Callable[[OpenHandles], Any]] = {
     **reader_cells("snapshot"),
     **reader_cells("snapshot_family"),
     **walker_cells("scan"),
@@ -149,10 +149,10 @@ CELLS: dict[str, Callable[[World], Any]] = {
 }
 
 
-def run(world: World, state: str) -> None:
+def run(handles: OpenHandles, state: str) -> None:
     for name, cell in CELLS.items():
         try:
-            cell(world)
+            cell(handles)
             outcome = "answer"
         except ALLOWED as error:
             outcome = type(error).__name__
@@ -170,41 +170,41 @@ def in_thread(step: Callable[[], None]) -> None:
 
 
 def main(state: str, directory: str) -> None:
-    world = World(f"{directory}/db")
+    handles = OpenHandles(f"{directory}/db")
     if state == "closed":
-        world.db.close()
+        handles.db.close()
     elif state == "closed elsewhere":
-        in_thread(world.db.close)
+        in_thread(handles.db.close)
     elif state == "dropped":
-        del world.db
+        del handles.db
         gc.collect()
     elif state == "children closed":
         for name in ("scan", "reverse", "iterator", "snapshot_iterator", "snapshot"):
-            getattr(world, name).close()
+            getattr(handles, name).close()
     elif state == "stress":
         gc.set_threshold(1)
     elif state == "forked":
         pid = os.fork()
         if pid:
             _, status = os.waitpid(pid, 0)
-            assert world.db.get(b"k001") == b"v" * 50  # the parent goes on
-            world.db.close()
+            assert handles.db.get(b"k001") == b"v" * 50  # the parent goes on
+            handles.db.close()
             sys.exit(0 if status == 0 else 1)
     elif state == "closing meanwhile":
-        thread = threading.Thread(target=world.db.close)
+        thread = threading.Thread(target=handles.db.close)
         thread.start()
-        run(world, state)
+        run(handles, state)
         thread.join()
         return
-    run(world, state)
+    run(handles, state)
     if state == "forked":
         sys.stdout.flush()
         os._exit(0)
     if state == "exit":  # Leave everything open and in a reference cycle when the interpreter exits.
-        world.db = nokv.open(f"{directory}/second")
-        world.db.put(b"a", b"b")
-        world.scan = world.db.scan()
-        world.cycle = world  # type: ignore[attr-defined]
+        handles.db = nokv.open(f"{directory}/second")
+        handles.db.put(b"a", b"b")
+        handles.scan = handles.db.scan()
+        handles.cycle = handles  # type: ignore[attr-defined]
 
 
 if __name__ == "__main__":

@@ -18,12 +18,10 @@ from nokv.engine.compaction import survey
 from nokv.engine.compaction.cleanup import FLUSH, MEMTABLES, Waste, is_due, pick_for_dead_entries, pick_for_garbage
 from nokv.engine.manifest.edit import FileMeta
 from nokv.errors import Corruption
-from nokv.testing.clock import FakeClock
-from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
 from tests.counts import count
 from tests.support.knobs import knobs
 from tests.support.waiting import until
+from tests.unit.engine.stepped_db import SteppedDB
 
 COUNT = 2000
 HOUR_MS = 3_600_000
@@ -194,38 +192,6 @@ def test_bad_expiry_times_are_damage(bad: bytes) -> None:
 
 
 # -- the engine -----------------------------------------------------------------------------------------------------
-class Store:
-    """A database on files in memory, whose background steps run when the test says so."""
-
-    def __init__(self, **options: int) -> None:
-        self.files, self.clock, self.executor = CrashFiles(), FakeClock(), StepExecutor()
-        self.db = nokv.open(
-            "db", files=self.files, clock=self.clock, executor=self.executor, durability="process", **options
-        )
-
-    def settle(self) -> int:
-        """Flush, let some seconds pass, and return how many compactions ran."""
-        before = self.db.stats()["compaction"]["count"]
-        self.db.flush()
-        self.executor.drain()
-        self.wait(5)
-        return int(self.db.stats()["compaction"]["count"] - before)
-
-    def wait(self, seconds: int) -> None:
-        for _ in range(seconds):
-            self.db._writable().reclaimer.tick(self.db, 1)
-            self.executor.drain()
-        self.db._versions.check()
-
-    def size(self) -> int:
-        return sum(
-            len(self.files.read_file(f"db/{name}"))
-            for name in self.files.listdir("db")
-            if name.endswith((".sst", ".val"))
-        )
-
-    def tables(self) -> int:
-        return sum(level["files"] for level in self.db.stats()["lsm"]["levels"])
 
 
 def key(i: int) -> bytes:
@@ -238,7 +204,7 @@ def fill(db: nokv.DB, ttl: int | None = None) -> None:
 
 
 def test_space_of_deleted_keys_comes_back_by_itself() -> None:
-    store = Store(upper_compression="none")
+    store = SteppedDB(upper_compression="none")
     fill(store.db)
     assert store.settle() == 0
     full = store.size()
@@ -255,7 +221,7 @@ def test_space_of_deleted_keys_comes_back_by_itself() -> None:
 
 @pytest.mark.long(ci=True)
 def test_garbage_is_surveyed_less_often_under_heavy_writing_and_at_once_after_it() -> None:
-    store = Store(table_garbage_percent=100)  # no clean-up, which would make surveys of its own
+    store = SteppedDB(table_garbage_percent=100)  # no clean-up, which would make surveys of its own
     fill(store.db)
     store.settle()
     with mock.patch.object(survey.Survey, "measure", autospec=True, side_effect=survey.Survey.measure) as surveys:
@@ -268,7 +234,7 @@ def test_garbage_is_surveyed_less_often_under_heavy_writing_and_at_once_after_it
 
 
 def test_a_round_gives_way_to_heavy_writing_until_its_garbage_is_old() -> None:
-    store = Store(upper_compression="none")
+    store = SteppedDB(upper_compression="none")
     fill(store.db)
     store.settle()
     store.db.delete_range(key(0), key(COUNT // 3))
@@ -289,7 +255,7 @@ def test_a_round_gives_way_to_heavy_writing_until_its_garbage_is_old() -> None:
 
 
 def test_a_few_deletes_cause_no_compaction() -> None:
-    store = Store()
+    store = SteppedDB()
     fill(store.db)
     store.settle()
     for i in range(COUNT // 20):
@@ -298,7 +264,7 @@ def test_a_few_deletes_cause_no_compaction() -> None:
 
 
 def test_a_snapshot_pins_deletes_but_causes_no_endless_picking() -> None:
-    store = Store(upper_compression="none")
+    store = SteppedDB(upper_compression="none")
     fill(store.db)
     store.settle()
     full = store.size()
@@ -320,7 +286,7 @@ def test_a_snapshot_pins_deletes_but_causes_no_endless_picking() -> None:
 
 @pytest.mark.parametrize("large", [False, True])
 def test_space_of_expired_values_comes_back_by_itself(large: bool) -> None:
-    store = Store(upper_compression="none", value_file_threshold=64 if large else 0)
+    store = SteppedDB(upper_compression="none", value_file_threshold=64 if large else 0)
     fill(store.db, ttl=HOUR_MS)
     for i in range(10):
         store.db.put(b"stays%d" % i, b"v" * 100)
@@ -340,7 +306,7 @@ def test_space_of_expired_values_comes_back_by_itself(large: bool) -> None:
 
 def test_half_of_the_values_expire_early() -> None:
     """Values that expire in a hundred years do not prevent the removal of the others."""
-    store = Store(upper_compression="none")
+    store = SteppedDB(upper_compression="none")
     for i in range(COUNT):
         store.db.put(key(i), b"v" * 100, ttl=100 * 365 * 24 * HOUR_MS if i % 4 == 0 else HOUR_MS)
     store.settle()
@@ -353,7 +319,7 @@ def test_half_of_the_values_expire_early() -> None:
 
 
 def test_an_open_view_keeps_what_expires_behind_it() -> None:
-    store = Store()
+    store = SteppedDB()
     fill(store.db, ttl=HOUR_MS)
     store.settle()
     with store.db.snapshot() as snapshot:
@@ -366,7 +332,7 @@ def test_an_open_view_keeps_what_expires_behind_it() -> None:
 
 
 def test_space_of_a_deleted_range_comes_back_by_itself() -> None:
-    store = Store(upper_compression="none")
+    store = SteppedDB(upper_compression="none")
     fill(store.db)
     store.db.put(b"z", b"stays")
     store.settle()
@@ -420,7 +386,7 @@ def test_picking_ends_and_changes_nothing_that_anyone_reads(
         "l0_files_trigger": 4,
         "value_file_threshold": 20,
     }
-    store = Store(table_garbage_percent=percent, **options)
+    store = SteppedDB(table_garbage_percent=percent, **options)
     compactor = store.db._writable().compactor
     expected: dict[bytes, bytes] = {}
     expiry: dict[bytes, int] = {}
@@ -464,7 +430,7 @@ def test_picking_ends_and_changes_nothing_that_anyone_reads(
 
 
 def test_a_survey_samples_an_unchanged_table_once() -> None:
-    store = Store()
+    store = SteppedDB()
     store.db.put_many((key(number), b"v" * 100) for number in range(1000))
     store.db.flush()
     version, one = store.db._versions.current, survey.Survey()

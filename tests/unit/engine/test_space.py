@@ -20,7 +20,7 @@ from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles
 from tests.support.knobs import knobs
 from tests.support.waiting import until
-from tests.unit.engine.test_garbage_compaction import Store
+from tests.unit.engine.stepped_db import SteppedDB
 
 MB = 1 << 20
 
@@ -41,7 +41,7 @@ def rest(store):
 def with_files(size, ttl=None):
     """Return a store with many small records, and 100 large values among them in a deep level."""
     store, rng = (
-        Store(value_file_threshold=20_000, level_base_bytes=20_000, compressed_block_bytes=4096),
+        SteppedDB(value_file_threshold=20_000, level_base_bytes=20_000, compressed_block_bytes=4096),
         random.Random(1),
     )
     store.db.put_many((b"%05d" % number, rng.randbytes(60)) for number in range(10_000))
@@ -79,7 +79,7 @@ def test_the_space_of_a_few_large_values_comes_back(how, share, size):
 @pytest.mark.long(ci=True)
 @pytest.mark.usefixtures("small_surveys")
 def test_overwritten_small_values_go():
-    store, rng = Store(write_buffer_bytes=200_000, level_base_bytes=MB, table_bytes=200_000), random.Random(1)
+    store, rng = SteppedDB(write_buffer_bytes=200_000, level_base_bytes=MB, table_bytes=200_000), random.Random(1)
     for _ in range(12):
         store.db.put_many((b"%04d" % rng.randrange(3000), rng.randbytes(400)) for _ in range(1000))
         store.settle()
@@ -396,7 +396,7 @@ def test_a_handle_whose_last_flush_has_failed_maps_no_file_after_the_close(tmp_p
 
 
 def test_value_files_are_collected_together_and_each_table_is_rewritten_once():
-    store, rng = Store(value_file_threshold=1000, value_file_bytes=20_000, table_bytes=20_000), random.Random(1)
+    store, rng = SteppedDB(value_file_threshold=1000, value_file_bytes=20_000, table_bytes=20_000), random.Random(1)
     keys = [rng.randbytes(8) for _ in range(2000)]
     for first in range(0, len(keys), 200):
         store.db.put_many((key, rng.randbytes(rng.choice((100, 2000)))) for key in keys[first : first + 200])

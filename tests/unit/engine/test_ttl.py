@@ -15,31 +15,12 @@ from nokv._ext.base.batch import EXPIRY_MS_LIMIT, TTL_MS_LIMIT, decode_batch
 from nokv.errors import Conflict, Corruption, UsageError
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
-from nokv.testing.files import CrashFiles
-
-
-class Store:
-    """A database on crashable files, with a clock that moves when told."""
-
-    def __init__(self) -> None:
-        self.files = CrashFiles()
-        self.clock = FakeClock()
-        self.open()
-
-    def open(self) -> nokv.DB:
-        self.db = nokv.open(
-            "db", files=self.files, clock=self.clock, executor=StepExecutor(), families=["other"], durability="process"
-        )
-        return self.db
-
-    def crash(self) -> nokv.DB:
-        self.files = self.files.crash_clone("process")
-        return self.open()
+from tests.unit.engine.stepped_db import SteppedDB
 
 
 @pytest.fixture
-def store() -> Store:
-    return Store()
+def store() -> SteppedDB:
+    return SteppedDB(families=["other"])
 
 
 def keys_in_tables(db: nokv.DB) -> list[tuple[bytes, int]]:
@@ -79,7 +60,7 @@ def reads(db: Any) -> list[list[bytes]]:
 
 
 @pytest.mark.parametrize("where", ["memtable", "table", "family", "batch", "transaction", "replayed"])
-def test_absent_from_its_expiry_time_on(store: Store, where: str) -> None:
+def test_absent_from_its_expiry_time_on(store: SteppedDB, where: str) -> None:
     db = store.db
     target: Any = db.family("other") if where == "family" else db
     target.put(b"a", b"1")
@@ -110,7 +91,7 @@ def test_absent_from_its_expiry_time_on(store: Store, where: str) -> None:
             db[b"b"]
 
 
-def test_a_view_judges_expiry_at_a_fixed_time(store: Store) -> None:
+def test_a_view_judges_expiry_at_a_fixed_time(store: SteppedDB) -> None:
     """A value that was alive when a snapshot, scan, iterator or transaction began stays visible across compactions."""
     db = store.db
     db.put(b"a", b"1", ttl=100)
@@ -131,7 +112,7 @@ def test_a_view_judges_expiry_at_a_fixed_time(store: Store) -> None:
     assert keys_in_tables(db) == [(b"b", 1)]
 
 
-def test_an_expired_value_hides_what_is_older(store: Store) -> None:
+def test_an_expired_value_hides_what_is_older(store: SteppedDB) -> None:
     db = store.db
     db.put(b"k", b"old")
     db.flush()
@@ -146,7 +127,7 @@ def test_an_expired_value_hides_what_is_older(store: Store) -> None:
     assert keys_in_tables(db) == [] and db.get(b"k") is None
 
 
-def test_a_new_put_ends_the_time_to_live(store: Store) -> None:
+def test_a_new_put_ends_the_time_to_live(store: SteppedDB) -> None:
     db = store.db
     db.put(b"k", b"1", ttl=10)
     db.put(b"k", b"2")
@@ -158,7 +139,7 @@ def test_a_new_put_ends_the_time_to_live(store: Store) -> None:
     assert db.get(b"k") == b"4"
 
 
-def test_the_clock_goes_back(store: Store) -> None:
+def test_the_clock_goes_back(store: SteppedDB) -> None:
     """A value that is still stored reappears. One that a compaction dropped does not, and no older value appears."""
     db = store.db
     db.put(b"a", b"older")
@@ -174,7 +155,7 @@ def test_the_clock_goes_back(store: Store) -> None:
     assert db.get(b"a") is None
 
 
-def test_a_transaction_sees_that_an_expiring_key_was_written(store: Store) -> None:
+def test_a_transaction_sees_that_an_expiring_key_was_written(store: SteppedDB) -> None:
     db = store.db
     db.put(b"k", b"1", ttl=10)
     txn = db.transaction()
@@ -198,7 +179,7 @@ def test_a_transaction_sees_that_an_expiring_key_was_written(store: Store) -> No
 
 
 @pytest.mark.parametrize("ttl", [0, -1, 1.5, True, "10", TTL_MS_LIMIT + 1, 1 << 64])
-def test_bad_ttl(store: Store, ttl: Any) -> None:
+def test_bad_ttl(store: SteppedDB, ttl: Any) -> None:
     db = store.db
     for put in (db.put, db.family("other").put):
         with pytest.raises(UsageError, match="not a valid time to live") as caught:
@@ -213,7 +194,7 @@ def test_bad_ttl(store: Store, ttl: Any) -> None:
     assert db.get(b"k") == b"v"
 
 
-def test_a_batch_of_its_own_has_no_clock(store: Store) -> None:
+def test_a_batch_of_its_own_has_no_clock(store: SteppedDB) -> None:
     batch = nokv.WriteBatch()
     with pytest.raises(UsageError, match="does not know the time"):
         batch.put(b"k", b"v", ttl=5)
@@ -231,12 +212,12 @@ def test_a_batch_of_its_own_has_no_clock(store: Store) -> None:
     assert store.db.get(b"k") is None
 
 
-def test_largest_value_may_expire(store: Store) -> None:
+def test_largest_value_may_expire(store: SteppedDB) -> None:
     with pytest.raises(UsageError, match="1073741824 bytes is too long"):
         store.db.put(b"k", bytes(1 << 30), ttl=5)
 
 
-def test_what_has_expired_does_not_travel(store: Store) -> None:
+def test_what_has_expired_does_not_travel(store: SteppedDB) -> None:
     """The export did not see the expired value, so the copy hides nothing in the target."""
     store.db.put(b"k", b"old", ttl=10)
     store.db.put(b"other", b"x")
@@ -249,7 +230,7 @@ def test_what_has_expired_does_not_travel(store: Store) -> None:
         assert dict(target) == {b"k": b"mine", b"other": b"x"}
 
 
-def test_expiry_travels_with_exported_tables(store: Store, tmp_path: Path) -> None:
+def test_expiry_travels_with_exported_tables(store: SteppedDB, tmp_path: Path) -> None:
     db = store.db
     db.put(b"a", b"1", ttl=100)
     db.put(b"b", b"2", ttl=10)
@@ -264,7 +245,7 @@ def test_expiry_travels_with_exported_tables(store: Store, tmp_path: Path) -> No
     target.close()
 
 
-def test_formats(store: Store) -> None:
+def test_formats(store: SteppedDB) -> None:
     """Tables without expiring values keep the first format version; with them an older reader refuses the file."""
     store.db.close()
     db = nokv.open(

@@ -29,7 +29,7 @@ from tests.support.knobs import knobs
 ALL = {"key": b"\0", "range_end": b"\0"}
 
 
-class Store:
+class MemberStorage:
     def __init__(self, path: Path) -> None:
         self.directory = Directory(str(path), 1, OsFiles(), None, {})
         self.close = self.directory.close
@@ -82,13 +82,13 @@ def drain(stream: WatchStream) -> list[Any]:
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[Store]:
-    with closing(Store(tmp_path / "store")) as made:
+def store(tmp_path: Path) -> Iterator[MemberStorage]:
+    with closing(MemberStorage(tmp_path / "store")) as made:
         yield made
 
 
 @pytest.mark.long(ci=True)
-def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: Store, tmp_path: Path) -> None:
+def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: MemberStorage, tmp_path: Path) -> None:
     rng = random.Random(0)
 
     def command() -> tuple[Op, bytes]:
@@ -105,7 +105,7 @@ def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: Store, tmp_
             ]
         )
 
-    with closing(Store(tmp_path / "never-swept")) as other:
+    with closing(MemberStorage(tmp_path / "never-swept")) as other:
         for _ in range(120):
             commands = [command() for _ in range(10)]
             assert other.apply(*commands) == [store.apply(one)[0] for one in commands]
@@ -125,7 +125,7 @@ def test_batches_and_sweeps_change_no_answer_and_leave_no_row(store: Store, tmp_
 
 
 @pytest.mark.long(ci=True)
-def test_pages_of_the_past_equal_a_model(store: Store) -> None:
+def test_pages_of_the_past_equal_a_model(store: MemberStorage) -> None:
     rng, keys = random.Random(1), [b"%03d" % number for number in range(400)]
     store.apply(*map(put, keys[::2]))
     state = {key: revision for revision, key in enumerate(keys[::2], 2)}
@@ -153,7 +153,7 @@ def test_pages_of_the_past_equal_a_model(store: Store) -> None:
 @pytest.mark.parametrize(
     "fields", [{}, {"count_only": True}, {"sort_target": "MOD", "sort_order": "DESCEND"}, {"sort_target": "VALUE"}]
 )
-def test_no_step_of_a_long_read_is_long(store: Store, fields: dict[str, Any]) -> None:
+def test_no_step_of_a_long_read_is_long(store: MemberStorage, fields: dict[str, Any]) -> None:
     store.apply(*(put(b"%04d" % number, b"%04d" % -number) for number in range(4500)))
     request = pb.RangeRequest(**ALL, **fields)
     costs = list(store.machine.kv.range(request))
@@ -166,7 +166,7 @@ def test_no_step_of_a_long_read_is_long(store: Store, fields: dict[str, Any]) ->
 
 @pytest.mark.parametrize("command", [delete(**ALL), (Op.REVOKE, arguments(1, 0))])
 def test_an_unfinished_entry_is_invisible_and_a_crash_takes_it_back(tmp_path: Path, command: tuple[Op, bytes]) -> None:
-    with closing(Store(tmp_path / "data")) as store:
+    with closing(MemberStorage(tmp_path / "data")) as store:
         store.apply((Op.GRANT, arguments(1, 60)), *(put(b"%d" % number, lease=1) for number in range(450)))
         before, digest = dict(store.directory.db.scan()), store.hash()
         commands = [(op, "", data) for op, data in (put(b"new", lease=1), put(b"7"), command)]
@@ -178,11 +178,13 @@ def test_an_unfinished_entry_is_invisible_and_a_crash_takes_it_back(tmp_path: Pa
             assert len(store.directory.keyspace.heads(b"\0", b"\0")) == 450 and store.hash() == digest
         store.directory.db.flush()
         assert store.directory.db.count(b"k", b"l") < 200 and store.directory.flushed_index() == 1
-    with closing(Store(tmp_path / "data")) as store:
+    with closing(MemberStorage(tmp_path / "data")) as store:
         assert {row: value for row, value in store.directory.db.scan() if not row.startswith(b"d")} == before
 
 
-def test_resuming_watchers_share_one_reading_of_the_history(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resuming_watchers_share_one_reading_of_the_history(
+    store: MemberStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store.apply(*(put(b"%04d" % number) for number in range(3000)))
     history, read = store.keyspace.history, []
     monkeypatch.setattr(store.keyspace, "history", lambda *given: (read.append(one) or one for one in history(*given)))
@@ -195,7 +197,7 @@ def test_resuming_watchers_share_one_reading_of_the_history(store: Store, monkey
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("fragment", [False, True])
-def test_a_huge_revision_reaches_watchers_whole(store: Store, fragment: bool) -> None:
+def test_a_huge_revision_reaches_watchers_whole(store: MemberStorage, fragment: bool) -> None:
     keys = [b"%04d" % number for number in range(limits.PUBLISHED_EVENTS_MAX + 1)]
     store.apply(*(put(key, bytes(300)) for key in keys))
     stream = store.watch(prev_kv=True, fragment=fragment)
@@ -207,7 +209,7 @@ def test_a_huge_revision_reaches_watchers_whole(store: Store, fragment: bool) ->
     assert [event.prev_kv.key for one in responses for event in one.events] == keys
 
 
-def test_a_deletion_beyond_the_size_of_a_batch(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_deletion_beyond_the_size_of_a_batch(store: MemberStorage, monkeypatch: pytest.MonkeyPatch) -> None:
     store.apply(*(put(b"%d" % number) for number in range(200)))
     monkeypatch.setattr("nokv.etcd.member.directory.BATCH_BYTES_MAX", 1000)
     store.apply(delete(**ALL))
@@ -224,7 +226,7 @@ def test_slow_reads_give_the_loop_back() -> None:
     assert turns == [(True, 0), (False, 1), (False, 2), (True, 3)]
 
 
-def test_a_slow_watcher_holds_little_and_misses_nothing(store: Store) -> None:
+def test_a_slow_watcher_holds_little_and_misses_nothing(store: MemberStorage) -> None:
     slow, too_slow = store.watch(), store.watch()
     for _ in range(80):
         store.apply(put(b"k", bytes(100_000)))
@@ -237,7 +239,7 @@ def test_a_slow_watcher_holds_little_and_misses_nothing(store: Store) -> None:
     assert [(one.canceled, one.compact_revision) for one in drain(too_slow)] == [(True, 70)]
 
 
-def test_a_revision_is_divided_only_into_fragments(store: Store) -> None:
+def test_a_revision_is_divided_only_into_fragments(store: MemberStorage) -> None:
     store.apply(*(put(b"%d" % number, bytes(400_000)) for number in range(5)))
     whole, divided = store.watch(prev_kv=True), store.watch(prev_kv=True, fragment=True)
     store.apply(delete(**ALL))
@@ -245,14 +247,14 @@ def test_a_revision_is_divided_only_into_fragments(store: Store) -> None:
     assert [(len(one.events), one.fragment) for one in drain(divided)] == [(2, True), (2, True), (1, False)]
 
 
-def test_a_deletion_at_the_compacted_revision_can_be_watched(store: Store) -> None:
+def test_a_deletion_at_the_compacted_revision_can_be_watched(store: MemberStorage) -> None:
     store.apply(put(b"k"), delete(key=b"k"), (Op.COMPACT, arguments(3)))
     store.sweep()
     (response,) = drain(store.watch(start_revision=3, prev_kv=True))
     assert list(response.events) == [pb.Event(type="DELETE", kv={"key": b"k", "mod_revision": 3})]
 
 
-def test_a_renewal_defeats_an_expiry_that_is_on_its_way(store: Store) -> None:
+def test_a_renewal_defeats_an_expiry_that_is_on_its_way(store: MemberStorage) -> None:
     store.apply((Op.GRANT, arguments(1, 5)), put(b"k", lease=1))
     store.machine.leases.now_s = 5
     (expiry,) = store.machine.leases.due(10, 5, ())
@@ -266,7 +268,9 @@ def test_a_token_lasts_while_it_is_used() -> None:
     assert [tokens.use(b"t", TOKEN_IDLE_S * share) for share in (0.9, 1.8, 2.9)] == ["ann", "ann", None]
 
 
-def test_previous_values_count_for_a_step_through_the_history(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_previous_values_count_for_a_step_through_the_history(
+    store: MemberStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "CATCH_UP_COST", 10)
     keys = [b"%d" % n for n in range(50)]
     store.apply(*[put(key, bytes(10_000)) for key in keys])
@@ -282,7 +286,7 @@ def test_previous_values_count_for_a_step_through_the_history(store: Store, monk
 @pytest.mark.parametrize(("voters", "exported"), [((1,), [b"k"]), ((1, 2, 3), []), ((2,), [])])
 def test_an_export_after_a_power_loss(tmp_path: Path, voters: tuple[int, ...], exported: list[bytes]) -> None:
     """The entry was synced, and the commit index was not. Only the only voter knows that it is committed."""
-    with closing(Store(tmp_path / "data")) as store:
+    with closing(MemberStorage(tmp_path / "data")) as store:
         store.directory.begin_log(voters)
         op, data = put(b"k")
         entry = Entry(term=1, index=2, data=encode(Proposal(1, 1, 1, [(op, "", data)])))
@@ -291,7 +295,7 @@ def test_an_export_after_a_power_loss(tmp_path: Path, voters: tuple[int, ...], e
         assert [change.key for change in dump.changes] == exported
 
 
-def test_a_huge_change_leaves_the_watchers_of_few_of_its_keys_current(store: Store) -> None:
+def test_a_huge_change_leaves_the_watchers_of_few_of_its_keys_current(store: MemberStorage) -> None:
     store.apply(*(put(b"%04d" % number) for number in range(limits.PUBLISHED_EVENTS_MAX + 1)))
     wanted = {
         (b"other", b""): [],
@@ -311,7 +315,7 @@ def test_a_huge_change_leaves_the_watchers_of_few_of_its_keys_current(store: Sto
 def test_deleting_keys_together_writes_the_rows_of_deleting_them_singly(tmp_path: Path) -> None:
     results = []
     for name, size in (("together", 50), ("singly", 1)):
-        with closing(Store(tmp_path / name)) as store:
+        with closing(MemberStorage(tmp_path / name)) as store:
             keyspace = store.keyspace
             for count in range(50):
                 keyspace.put(b"k" * count + b"!", b"v", (count % 3 - 1) << 8, None)
@@ -329,7 +333,7 @@ def test_deleting_keys_together_writes_the_same_rows_as_deleting_each(tmp_path: 
         rng = random.Random(1)
         with (
             knobs({"etcd.core.keyspace.DELETED_TOGETHER_MIN": together_min}),
-            closing(Store(tmp_path / str(together_min))) as store,
+            closing(MemberStorage(tmp_path / str(together_min))) as store,
         ):
             keyspace = store.keyspace
             for number in range(600):

@@ -98,7 +98,7 @@ class Staging(SnapshotStaging):
 
 
 class Node:
-    def __init__(self, cluster: Cluster, node_id: int, files: Files, path: str) -> None:
+    def __init__(self, cluster: HostCluster, node_id: int, files: Files, path: str) -> None:
         self.cluster = cluster
         self.node_id = node_id
         self.files = files
@@ -155,7 +155,7 @@ class Node:
         self.fatal = error
 
 
-class Cluster:
+class HostCluster:
     def __init__(
         self,
         seed: int = 1,

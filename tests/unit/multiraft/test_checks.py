@@ -6,12 +6,12 @@ import pytest
 
 from nokv._ext.cluster.checks import ANSWER, ITEMS_MAX, QUESTION, answer_check, decode_check
 from nokv.errors import Corruption
-from tests.unit.multiraft.cluster import TICK_S, Cluster
+from tests.unit.multiraft.cluster import TICK_S, HostCluster
 
 
 def led_by_one(nodes=3, groups=8, **options):
     """Return a cluster in which node 1 leads every group and knows which processes answer checks."""
-    cluster = Cluster(nodes=nodes, groups=groups, shared_checks=True, **options)
+    cluster = HostCluster(nodes=nodes, groups=groups, shared_checks=True, **options)
     for group_id in cluster.groups:
         cluster.nodes[1].host.campaign(group_id)
     for group_id in cluster.groups:

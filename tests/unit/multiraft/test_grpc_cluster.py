@@ -27,7 +27,7 @@ OPTIONS = TransportOptions(backoff_initial_s=0.01, backoff_max_s=0.1, retries_ma
 VOTERS = ConfState((1, 2, 3))
 
 
-class World:
+class GrpcCluster:
     def __init__(self, home: Path) -> None:
         self.home = home
         self.addresses: dict[int, str] = {}
@@ -71,16 +71,16 @@ class World:
 
 
 class Node(GroupCallbacks):
-    def __init__(self, world: World, node_id: int) -> None:
-        self.world = world
+    def __init__(self, cluster: GrpcCluster, node_id: int) -> None:
+        self.cluster = cluster
         self.node_id = node_id
         self.applied: list[bytes] = []
         self.applied_index = self.applied_term = 0
         self.dropped = 0
         self.staged = b""
-        self.wal = Wal(OsFiles(), str(world.home / str(node_id)), 64 << 10, retainers=("raft",))
+        self.wal = Wal(OsFiles(), str(cluster.home / str(node_id)), 64 << 10, retainers=("raft",))
         self.log = RaftLog.open(self.wal)
-        self.transport = RaftTransport(node_id, world.addresses.get, options=OPTIONS)
+        self.transport = RaftTransport(node_id, cluster.addresses.get, options=OPTIONS)
         self.host = MultiRaftHost(
             self.log, self.transport, asyncio.get_running_loop(), tick_interval_s=0.02, on_fatal=self._fatal
         )
@@ -89,7 +89,7 @@ class Node(GroupCallbacks):
         self.transport.register(self.server)
 
     async def start(self) -> None:
-        self.server.listen(split_address(self.world.addresses.setdefault(self.node_id, free_address())))
+        self.server.listen(split_address(self.cluster.addresses.setdefault(self.node_id, free_address())))
         await self.server.start()
         storage = self.log.group(1)
         if not self.log.has_group(1):
@@ -103,7 +103,7 @@ class Node(GroupCallbacks):
 
     async def stop(self) -> None:
         """Stop as abruptly as is possible within one process, without flushing or notifying the other nodes."""
-        del self.world.nodes[self.node_id]
+        del self.cluster.nodes[self.node_id]
         self.host.stop()
         await self.transport.close()
         await self.server.stop(None)
@@ -115,14 +115,14 @@ class Node(GroupCallbacks):
             self.applied_index, self.applied_term = entry.index, entry.term
             if entry.data:
                 self.applied.append(entry.data)
-        self.world.changed.set()
+        self.cluster.changed.set()
 
     def on_soft_state(self, state: SoftState) -> None:
-        self.world.changed.set()
+        self.cluster.changed.set()
 
     def on_dropped(self, proposals: list[bytes]) -> None:
         self.dropped += len(proposals)
-        self.world.changed.set()
+        self.cluster.changed.set()
 
     def on_snapshot(self, snapshot: RaftSnapshot) -> bool:
         """Install the snapshot in a later iteration of the event loop, as a store would."""
@@ -133,7 +133,7 @@ class Node(GroupCallbacks):
         self.applied = self.staged.split(b"\n")
         self.applied_index, self.applied_term = snapshot.metadata.index, snapshot.metadata.term
         self.host.snapshot_installed(1)
-        self.world.changed.set()
+        self.cluster.changed.set()
 
     def snapshot_payload(self, message: Message) -> SnapshotPayload:
         data = b"\n".join(self.applied)
@@ -160,8 +160,8 @@ class Node(GroupCallbacks):
 
 
 @asynccontextmanager
-async def world(home: Path) -> AsyncIterator[World]:
-    made = World(home)
+async def running_cluster(home: Path) -> AsyncIterator[GrpcCluster]:
+    made = GrpcCluster(home)
     try:
         for node_id in VOTERS.voters:
             await made.start(node_id)
@@ -172,7 +172,7 @@ async def world(home: Path) -> AsyncIterator[World]:
 
 
 async def test_elect_replicate_kill_and_reopen(tmp_path: Path) -> None:
-    async with world(tmp_path) as cluster:
+    async with running_cluster(tmp_path) as cluster:
         for i in range(20):
             await cluster.propose(b"%d" % i)
         leader = cluster.leader()
@@ -193,7 +193,7 @@ async def test_elect_replicate_kill_and_reopen(tmp_path: Path) -> None:
 
 
 async def test_partition_with_blocked_peers_heals(tmp_path: Path) -> None:
-    async with world(tmp_path) as cluster:
+    async with running_cluster(tmp_path) as cluster:
         await cluster.propose(b"before")
         old = cluster.leader()
         assert old is not None
@@ -211,7 +211,7 @@ async def test_partition_with_blocked_peers_heals(tmp_path: Path) -> None:
 
 
 async def test_snapshot_over_the_wire(tmp_path: Path) -> None:
-    async with world(tmp_path) as cluster:
+    async with running_cluster(tmp_path) as cluster:
         await cluster.propose(b"first")
         leader = cluster.leader()
         assert leader is not None

@@ -14,11 +14,11 @@ from nokv.multiraft.host import MultiRaftHost
 from nokv.raft.confchange import ConfChange, ConfChangeKind
 from nokv.raft.types import Entry, MessageType, NodeRole
 from nokv.testing.files import CrashFiles
-from tests.unit.multiraft.cluster import Cluster, Machine, Node
+from tests.unit.multiraft.cluster import HostCluster, Machine, Node
 
 
 def test_elect_and_replicate() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     for i in range(20):
         cluster.propose(b"%d" % i)
     assert cluster.converge() == [b"%d" % i for i in range(20)]
@@ -26,7 +26,7 @@ def test_elect_and_replicate() -> None:
 
 
 def test_commits_long_before_the_next_tick() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     leader = cluster.elect()
     cluster.propose(b"warm")
     ticks = leader.host.ticks
@@ -36,7 +36,7 @@ def test_commits_long_before_the_next_tick() -> None:
 
 
 def test_one_cycle_and_one_sync_for_all_groups_and_proposals() -> None:
-    cluster = Cluster(groups=20)
+    cluster = HostCluster(groups=20)
     for node in cluster.nodes.values():
         for group_id in cluster.groups:
             node.host.campaign(group_id) if node.node_id == 1 else None
@@ -56,7 +56,7 @@ def test_one_cycle_and_one_sync_for_all_groups_and_proposals() -> None:
 
 @pytest.mark.long(ci=True)
 def test_idle_groups_cost_no_cycle_no_record_no_sync() -> None:
-    cluster = Cluster(nodes=1, groups=2000)
+    cluster = HostCluster(nodes=1, groups=2000)
     node = cluster.nodes[1]
     for group_id in cluster.groups:
         node.host.campaign(group_id)
@@ -73,7 +73,7 @@ def test_idle_groups_cost_no_cycle_no_record_no_sync() -> None:
 
 
 def test_busy_group_does_not_touch_the_idle_ones() -> None:
-    cluster = Cluster(nodes=1, groups=500)
+    cluster = HostCluster(nodes=1, groups=500)
     node = cluster.nodes[1]
     for group_id in cluster.groups:
         node.host.campaign(group_id)
@@ -89,7 +89,7 @@ def test_kill_all_and_reopen_from_the_log(disk: str, tmp_path: Path) -> None:
     def files(node_id: int) -> tuple[Files, str]:
         return OsFiles(), str(tmp_path / f"{node_id}")
 
-    cluster = Cluster(files=files if disk == "files" else None, groups=3)
+    cluster = HostCluster(files=files if disk == "files" else None, groups=3)
     for i in range(10):
         for group_id in cluster.groups:
             cluster.propose(b"%d" % i, group_id)
@@ -106,7 +106,7 @@ def test_kill_all_and_reopen_from_the_log(disk: str, tmp_path: Path) -> None:
 
 
 def test_partition_minority_commits_nothing_and_converges() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     cluster.propose(b"before")
     old = cluster.elect()
     others = tuple(n for n in cluster.voters if n != old.node_id)
@@ -120,7 +120,7 @@ def test_partition_minority_commits_nothing_and_converges() -> None:
 
 
 def test_partition_asymmetric_leader_cannot_hear() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     cluster.propose(b"a")
     old = cluster.elect()
     others = tuple(n for n in cluster.voters if n != old.node_id)
@@ -136,7 +136,7 @@ def test_partition_asymmetric_leader_cannot_hear() -> None:
 @pytest.mark.parametrize("seed", range(6))
 def test_message_loss_duplication_and_crashes(seed: int) -> None:
     rng = random.Random(seed)
-    cluster = Cluster(seed, loss=0.1, duplication=0.2)
+    cluster = HostCluster(seed, loss=0.1, duplication=0.2)
     expected = []
     for i in range(30):
         cluster.propose(b"%d" % i)
@@ -155,7 +155,7 @@ def test_message_loss_duplication_and_crashes(seed: int) -> None:
 @pytest.mark.parametrize("step", range(0, 60, 3))
 def test_crash_between_each_pair_of_steps(step: int) -> None:
     """The leader loses power after `step` more events, and every entry that it had acknowledged survives."""
-    cluster = Cluster(seed=step + 1)
+    cluster = HostCluster(seed=step + 1)
     cluster.propose(b"acked")
     leader = cluster.elect()
     for i in range(4):
@@ -173,7 +173,7 @@ def test_crash_between_each_pair_of_steps(step: int) -> None:
 
 def test_same_seed_same_trace() -> None:
     def run() -> int:
-        cluster = Cluster(7, loss=0.1, duplication=0.1)
+        cluster = HostCluster(7, loss=0.1, duplication=0.1)
         for i in range(5):
             cluster.propose(b"%d" % i)
         return cluster.network.trace_hash
@@ -181,7 +181,7 @@ def test_same_seed_same_trace() -> None:
     assert run() == run()
 
 
-def _lagging(cluster: Cluster) -> int:
+def _lagging(cluster: HostCluster) -> int:
     """Return a follower that needs a snapshot because it was partitioned while the others compacted their logs."""
     leader = cluster.elect()
     behind = next(n for n in cluster.voters if n != leader.node_id)
@@ -197,7 +197,7 @@ def _lagging(cluster: Cluster) -> int:
 
 
 def test_snapshot_brings_a_lagging_follower_up_and_survives_restart() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     behind = _lagging(cluster)
     cluster.network.heal()
     assert cluster.converge() == [b"%d" % i for i in range(30)]
@@ -211,7 +211,7 @@ def test_snapshot_brings_a_lagging_follower_up_and_survives_restart() -> None:
 
 
 def test_first_snapshot_is_lost_and_sent_again() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     behind = _lagging(cluster)
     cluster.network.heal()
     sent = cluster.elect().host.snapshots_failed
@@ -230,7 +230,7 @@ def test_first_snapshot_is_lost_and_sent_again() -> None:
 
 
 def test_group_waits_for_its_snapshot_while_others_go_on() -> None:
-    cluster = Cluster(groups=2)
+    cluster = HostCluster(groups=2)
     behind = _lagging(cluster)
     node = cluster.nodes[behind]
     node.machines[1].slow_install = True
@@ -248,7 +248,7 @@ def test_group_waits_for_its_snapshot_while_others_go_on() -> None:
 
 
 def test_a_new_peer_joins_through_a_snapshot_as_learner() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     _lagging(cluster)
     cluster.network.heal()
     cluster.converge()
@@ -266,7 +266,7 @@ def test_a_new_peer_joins_through_a_snapshot_as_learner() -> None:
 
 
 def test_removed_group_stays_away() -> None:
-    cluster = Cluster(groups=2)
+    cluster = HostCluster(groups=2)
     cluster.propose(b"x")
     node = cluster.nodes[3]
     node.host.remove_group(1)
@@ -281,7 +281,7 @@ def test_removed_group_stays_away() -> None:
 
 
 def test_proposals_without_a_leader_come_back() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     node = cluster.nodes[1]
     node.host.propose(1, b"early")
     cluster.loop.run_until(lambda: bool(node.machines[1].dropped), timeout_s=0.005)
@@ -289,7 +289,7 @@ def test_proposals_without_a_leader_come_back() -> None:
 
 
 def test_read_index_answers_after_a_quorum() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     cluster.propose(b"x")
     leader = cluster.elect()
     leader.host.read_index(1, b"r1")
@@ -304,7 +304,7 @@ def test_read_index_answers_after_a_quorum() -> None:
 
 
 def test_failing_apply_stops_the_host_loudly(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     leader = cluster.elect()
 
     def broken(self: Machine, entries: list[Entry]) -> None:
@@ -324,7 +324,7 @@ def test_failing_apply_stops_the_host_loudly(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_failing_tick_stops_the_host_loudly() -> None:
     """The whole host must stop, because the groups after the failing one would never tick again."""
-    cluster = Cluster()
+    cluster = HostCluster()
     victim = cluster.elect()
     victim.host.node(1).state.election_elapsed = None  # type: ignore[assignment]
     cluster.loop.run_until(lambda: victim.fatal is not None)
@@ -333,7 +333,7 @@ def test_a_failing_tick_stops_the_host_loudly() -> None:
 
 
 def test_failed_sync_stops_before_anything_is_promised() -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     cluster.propose(b"x")
     leader = cluster.elect()
     victim = next(n for n in cluster.nodes.values() if n is not leader)
@@ -355,7 +355,7 @@ def test_failed_sync_stops_before_anything_is_promised() -> None:
 
 
 def test_leader_appends_leave_before_its_own_sync_and_votes_after(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     order: list[tuple[str, object]] = []
     for node in cluster.nodes.values():
         network, log = node.host._network, node.log
@@ -390,7 +390,7 @@ def test_leader_appends_leave_before_its_own_sync_and_votes_after(monkeypatch: p
 
 
 def test_a_leader_applies_durable_entries_before_the_sync_of_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
+    cluster = HostCluster()
     leader = cluster.elect()
     cluster.loop.run_for(0.05)
     machine, receive = leader.machines[1], leader.host.receive
@@ -417,7 +417,7 @@ def test_a_leader_applies_durable_entries_before_the_sync_of_later_ones(monkeypa
 
 
 def test_sync_on_another_thread_gathers_the_next_cycle() -> None:
-    cluster = Cluster(nodes=1)
+    cluster = HostCluster(nodes=1)
     node = cluster.nodes[1]
     pending = []
     node.host._offload = lambda work, done: pending.append((work, done))
@@ -438,7 +438,7 @@ def test_sync_on_another_thread_gathers_the_next_cycle() -> None:
 
 
 def test_options_are_checked() -> None:
-    cluster = Cluster(nodes=1)
+    cluster = HostCluster(nodes=1)
     with pytest.raises(UsageError):
         MultiRaftHost(cluster.nodes[1].log, cluster.network.endpoint(9), cluster.loop, tick_interval_s=0)
     with pytest.raises(UsageError):
@@ -446,7 +446,7 @@ def test_options_are_checked() -> None:
 
 
 def test_a_thrifty_leader_spares_syncs_and_needs_no_tick_to_catch_up() -> None:
-    cluster = Cluster(thrifty=True)
+    cluster = HostCluster(thrifty=True)
     leader = cluster.elect()
     cluster.propose(b"warm")
     for node in cluster.nodes.values():

@@ -11,19 +11,19 @@ from nokv.multiraft.elections import SLOTS
 from nokv.multiraft.liveness import BEAT_GROUP_ID
 from nokv.multiraft.wire import GroupMessage
 from nokv.raft.types import Message, MessageType, NodeRole
-from tests.unit.multiraft.cluster import TICK_S, Cluster, Node
+from tests.unit.multiraft.cluster import TICK_S, HostCluster, Node
 
 AFTER = 5
 ELECTION = 10
 
 
-def quiet(cluster: Cluster) -> bool:
+def quiet(cluster: HostCluster) -> bool:
     return all(node.host.stats()["groups_quiet"] == len(node.host.group_ids()) for node in cluster.nodes.values())
 
 
-def resting(groups: int = 1, nodes: int = 3, seed: int = 1) -> Cluster:
+def resting(groups: int = 1, nodes: int = 3, seed: int = 1) -> HostCluster:
     """Return a cluster in which node 1 leads every group and every group is quiet."""
-    cluster = Cluster(seed, nodes=nodes, groups=groups, quiet_after_ticks=AFTER)
+    cluster = HostCluster(seed, nodes=nodes, groups=groups, quiet_after_ticks=AFTER)
     for group_id in cluster.groups:
         cluster.nodes[1].host.campaign(group_id)
     cluster.loop.run_until(lambda: quiet(cluster))
@@ -31,11 +31,11 @@ def resting(groups: int = 1, nodes: int = 3, seed: int = 1) -> Cluster:
     return cluster
 
 
-def ticks(cluster: Cluster, count: int) -> None:
+def ticks(cluster: HostCluster, count: int) -> None:
     cluster.loop.run_for(count * TICK_S)
 
 
-def record(cluster: Cluster) -> list[tuple[int, int, GroupMessage]]:
+def record(cluster: HostCluster) -> list[tuple[int, int, GroupMessage]]:
     """Return a list that collects (from, to, message) for every message that is sent from now on."""
     sent: list[tuple[int, int, GroupMessage]] = []
     for node in cluster.nodes.values():
@@ -87,7 +87,7 @@ def test_an_active_group_ticks_alone() -> None:
 
 def test_heartbeats_of_one_tick_travel_together() -> None:
     """Groups that are awake share one batch per pair of processes and tick, however many groups there are."""
-    cluster = Cluster(groups=50)
+    cluster = HostCluster(groups=50)
     for group_id in cluster.groups:
         cluster.nodes[1].host.campaign(group_id)
     cluster.loop.run_until(lambda: all(cluster.leader(g) is not None for g in cluster.groups))
@@ -99,7 +99,7 @@ def test_heartbeats_of_one_tick_travel_together() -> None:
     assert per_tick <= 4  # to two others, and back
 
 
-WAKERS: dict[str, Callable[[Cluster], None]] = {
+WAKERS: dict[str, Callable[[HostCluster], None]] = {
     "proposal": lambda c: c.nodes[1].host.propose(1, b"y"),
     "read": lambda c: c.nodes[1].host.read_index(1, b"r"),
     "campaign": lambda c: c.nodes[2].host.campaign(1),
@@ -270,7 +270,7 @@ def test_loss_and_crashes_with_quiet_groups(seed: int) -> None:
     import random
 
     rng = random.Random(seed)
-    cluster = Cluster(seed, loss=0.1, duplication=0.2, quiet_after_ticks=AFTER)
+    cluster = HostCluster(seed, loss=0.1, duplication=0.2, quiet_after_ticks=AFTER)
     expected = []
     for i in range(20):
         if rng.random() < 0.5:
@@ -315,7 +315,7 @@ def test_hostile_beats_are_counted_and_change_nothing() -> None:
 
 
 def test_group_zero_is_taken() -> None:
-    cluster = Cluster(nodes=1)
+    cluster = HostCluster(nodes=1)
     node: Node = cluster.nodes[1]
     with pytest.raises(UsageError, match="begin at 1"):
         node.add_group(0, (1,))

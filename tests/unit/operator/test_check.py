@@ -31,7 +31,7 @@ def test_the_last_write_reaches_a_follower_after_the_first_question(monkeypatch:
 def test_a_digest_is_awaited_while_its_store_answers(monkeypatch: pytest.MonkeyPatch, answers: bool) -> None:
     probed = threading.Event()
 
-    class Store(admin_pb2_grpc.AdminServicer):
+    class SlowDigestServicer(admin_pb2_grpc.AdminServicer):
         def RegionDigest(self, request, context):
             assert context.time_remaining() > 3600 and probed.wait(60)
             return admin_pb2.RegionDigestResponse(digest="d")
@@ -45,7 +45,7 @@ def test_a_digest_is_awaited_while_its_store_answers(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(check, "PROBE_EVERY_S", 0.01)
     with ThreadPoolExecutor(2) as pool:
         server = grpc.server(pool)
-        admin_pb2_grpc.add_AdminServicer_to_server(Store(), server)
+        admin_pb2_grpc.add_AdminServicer_to_server(SlowDigestServicer(), server)
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:

@@ -21,7 +21,7 @@ LEFT, RIGHT = RegionSplit.of(WHOLE, b"m", 7).apply_to(WHOLE)
 
 
 @dataclass
-class Cluster:
+class ElectingCluster:
     """Three stores, whose addresses are their ids. Store 1 leads every region, and the routes name store 2."""
 
     regions: list[Region] = field(default_factory=lambda: [WHOLE])
@@ -47,7 +47,7 @@ class Cluster:
             raise error
 
     def gather(self, _coordinators: list[str], tls: None) -> Facts:
-        statuses = (Store(self, "1").region_status(region.region_id) for region in self.regions)
+        statuses = (FakeStoreAdmin(self, "1").region_status(region.region_id) for region in self.regions)
         leaders = {status.region.region_id: status for status in statuses if status.is_leader}
         stores = {number: StoreFacts(number, str(number)) for number in (1, 2, 3, 4)}
         return Facts(0, stores=stores, regions=self.regions, leaders=leaders)
@@ -57,12 +57,12 @@ class Cluster:
 
 
 @dataclass
-class Store:
-    cluster: Cluster
+class FakeStoreAdmin:
+    cluster: ElectingCluster
     address: str
     tls: None = None
 
-    def __enter__(self) -> Store:
+    def __enter__(self) -> FakeStoreAdmin:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -98,29 +98,29 @@ class Store:
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    made = Cluster()
+def cluster(monkeypatch: pytest.MonkeyPatch) -> ElectingCluster:
+    made = ElectingCluster()
     for module in (leader, move):
-        monkeypatch.setattr(module, "AdminClient", lambda address, tls: Store(made, address))
+        monkeypatch.setattr(module, "AdminClient", lambda address, tls: FakeStoreAdmin(made, address))
     for module in (split, merge):
         monkeypatch.setattr(module, "_route", made.route)
     monkeypatch.setattr(move, "gather", made.gather)
     return made
 
 
-def test_a_split_does_not_ask_a_lagging_follower_for_the_new_region(cluster: Cluster) -> None:
+def test_a_split_does_not_ask_a_lagging_follower_for_the_new_region(cluster: ElectingCluster) -> None:
     cluster.behind[2] = [WHOLE]
     assert split.split_region(COORDINATORS, b"m", 0, cluster.waiter())["child"]["id"] == RIGHT.region_id
 
 
 @pytest.mark.parametrize("key", [b"m", b""])
-def test_a_split_with_an_unknown_outcome_happens_once(cluster: Cluster, key: bytes) -> None:
+def test_a_split_with_an_unknown_outcome_happens_once(cluster: ElectingCluster, key: bytes) -> None:
     cluster.error = Indeterminate("the leader has changed")
     assert split.split_region(COORDINATORS, key, 0, cluster.waiter())["split_key"] == b"m"
     assert cluster.changes == 1
 
 
-def test_a_merge_with_an_unknown_outcome_happens_once(cluster: Cluster) -> None:
+def test_a_merge_with_an_unknown_outcome_happens_once(cluster: ElectingCluster) -> None:
     cluster.regions, cluster.error = [LEFT, RIGHT], Indeterminate("the leader has changed")
     assert merge.merge_regions(COORDINATORS, 1, RIGHT.region_id, cluster.waiter())["region"]["end_key"] == b""
     assert cluster.changes == 1
@@ -135,36 +135,36 @@ def test_a_merge_with_an_unknown_outcome_happens_once(cluster: Cluster) -> None:
         pytest.param(lambda waiter: leader.leader_soon("2", 1, waiter), id="status"),
     ],
 )
-def test_an_election_is_waited_for(cluster: Cluster, command: Callable[[Waiter], object]) -> None:
+def test_an_election_is_waited_for(cluster: ElectingCluster, command: Callable[[Waiter], object]) -> None:
     cluster.regions, cluster.electing_s = [LEFT, RIGHT], 3.0
     command(cluster.waiter())
     assert cluster.now_s == 3.0
 
 
-def test_a_move_does_not_wait_long_for_a_region_without_a_majority(cluster: Cluster) -> None:
+def test_a_move_does_not_wait_long_for_a_region_without_a_majority(cluster: ElectingCluster) -> None:
     cluster.electing_s = float("inf")
     with pytest.raises(PreconditionFailed, match="no leader of region 1 answers"):
         move.move_region(COORDINATORS, 1, {1, 2, 3}, cluster.waiter())
     assert cluster.now_s == move.ELECTION_S
 
 
-def test_a_move_goes_on_if_a_coordinator_has_taken_its_step(cluster: Cluster) -> None:
+def test_a_move_goes_on_if_a_coordinator_has_taken_its_step(cluster: ElectingCluster) -> None:
     cluster.regions = [replace(WHOLE, peers=(*WHOLE.peers, Peer(401, 4)))]
     cluster.error = PreconditionFailed("peer 401 is not a member of region 1")
     assert move.move_region(COORDINATORS, 1, {1, 2, 3}, cluster.waiter()) == WHOLE
 
 
-def test_a_step_that_is_refused_ends_a_move(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_step_that_is_refused_ends_a_move(cluster: ElectingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PreconditionFailed("no majority would be left")
 
     cluster.regions = [replace(WHOLE, peers=(*WHOLE.peers, Peer(401, 4)))]
-    monkeypatch.setattr(Store, "remove_peer", refuse)
+    monkeypatch.setattr(FakeStoreAdmin, "remove_peer", refuse)
     with pytest.raises(PreconditionFailed, match="no majority"):
         move.move_region(COORDINATORS, 1, {1, 2, 3}, cluster.waiter())
 
 
-def test_a_hint_at_a_lost_leader_means_that_an_election_is_due(cluster: Cluster) -> None:
+def test_a_hint_at_a_lost_leader_means_that_an_election_is_due(cluster: ElectingCluster) -> None:
     cluster.behind[1] = []
     with pytest.raises(NoLeader, match="no longer hosts it"):
         leader.leader_status("2", 1)

@@ -103,7 +103,7 @@ class Member:
         return self.raw.state.term
 
 
-class Cluster:
+class RaftGroup:
     def __init__(self, size: int, *, learners: int = 0, spare: int = 0, **options: Any) -> None:
         voters = tuple(range(1, size + 1))
         learning = tuple(range(size + 1, size + learners + 1))
@@ -189,5 +189,5 @@ class Cluster:
 
 
 @pytest.fixture
-def make_cluster() -> type[Cluster]:
-    return Cluster
+def make_cluster() -> type[RaftGroup]:
+    return RaftGroup

@@ -238,7 +238,7 @@ async def test_writers_are_refused_when_too_little_of_their_data_can_be_evicted(
 
 
 # -- a cluster --------------------------------------------------------------------------------------------------------
-class Cluster:
+class ClusterQuota:
     def __init__(self, db):
         async def ask_no_peers(_words):
             return []
@@ -269,7 +269,7 @@ class Cluster:
 
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_cluster_evicts_about_what_it_must(db, seed):
-    mix, cluster, limit = Mix(seed), Cluster(db), LIMIT // 2
+    mix, cluster, limit = Mix(seed), ClusterQuota(db), LIMIT // 2
     await cluster.set_limit(limit, POLICIES[seed % len(POLICIES)])
     for _ in range(3):
         while cluster.quota.used_bytes() <= RECLAIM_FROM * limit:
@@ -291,7 +291,7 @@ async def test_the_recorded_size_is_exact_after_random_commands(db, seed):
             if (found := find_command(words)) is not None and found.direct:
                 call.attempt(found, words)
 
-    cluster, requests = Cluster(db), differential.Requests(seed)
+    cluster, requests = ClusterQuota(db), differential.Requests(seed)
     small = {"_ext.redis.keyspace.DELETED_AT_ONCE_MAX": 0, "redis.storage.sizes.PIECE_BYTES_MAX": 1}
     small["redis.storage.sizes.COMPARED_AT_ONCE_MAX"] = 3
     with knobs(small) if seed % 2 else contextlib.nullcontext():
@@ -311,7 +311,7 @@ async def test_keys_that_another_gateway_writes_during_an_eviction_stay(db):
         await run_all(other.database, [[b"SET", b"new%d" % number, b"1"] for number in range(20)])
         return []
 
-    cluster, other = Cluster(db), Cluster(db)
+    cluster, other = ClusterQuota(db), ClusterQuota(db)
     await cluster.set_limit(100_000, "allkeys-lru")
     await run_all(cluster.database, [[b"SET", b"old%d" % number, bytes(1000)] for number in range(95)])
     cluster.quota._ask_peers = answer_and_write
@@ -325,11 +325,11 @@ def words_of(request):
 
 
 async def test_a_cluster_reads_its_members_again_only_after_an_earlier_release_has_run(db):
-    cluster = Cluster(db)
+    cluster = ClusterQuota(db)
     await command(cluster.database, "RPUSH queue " + "job " * 3000)
     await cluster.set_limit(LIMIT)
 
-    now_ms, cluster = cluster.client.now_ms, Cluster(db)  # a restart
+    now_ms, cluster = cluster.client.now_ms, ClusterQuota(db)  # a restart
     cluster.client.now_ms = now_ms
     await cluster.database.run_alone(lambda call: Relay(call, call.state).next_gateway_number())
     await cluster.set_limit(100_000, "volatile-lru")
@@ -344,7 +344,7 @@ async def test_a_cluster_reads_its_members_again_only_after_an_earlier_release_h
 
 
 async def test_writes_during_the_count_are_counted_once(db):
-    cluster = Cluster(db)
+    cluster = ClusterQuota(db)
     await command(cluster.database, "RPUSH queue " + "job " * 3000)
     counting = asyncio.create_task(cluster.set_limit(LIMIT))
     while not counting.done():
