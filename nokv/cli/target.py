@@ -164,7 +164,7 @@ def load_cluster(directory: str) -> LocalCluster:
     cluster = LocalCluster.load(directory)
     ctx = click.get_current_context(silent=True)
     if ctx is not None:
-        ctx.meta[_LOCAL_CLUSTER] = cluster
+        ctx.meta[_LOCAL_CLUSTER] = cluster if cluster.outside is None else None
         if cluster.client_tls_dir is not None:
             ctx.meta.setdefault(_TLS_DIR, cluster.client_tls_dir)
     _remember_coordinators(cluster.coordinator_addresses)

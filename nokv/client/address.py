@@ -51,7 +51,7 @@ def locate(address: AddressLike, *, names_are_paths: bool = False) -> Address | 
         return path
     folder = os.path.abspath(path)
     description = read_description(folder)
-    return Address("nokv", coordinators_in(description, folder), tls_dir=client_tls_dir(description.get("tls_dir")))
+    return Address("nokv", coordinators_in(description, folder), tls_dir=client_tls_dir(description, folder))
 
 
 def _path_in(text: str, names_are_paths: bool) -> str | None:

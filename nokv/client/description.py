@@ -1,4 +1,7 @@
-"""Reads cluster.json, the description of a local cluster, as far as a client needs it. `nokv/local` writes it."""
+"""Reads cluster.json as far as a client needs it. `nokv/local` writes it.
+
+The file describes a local cluster, or names the coordinators of a cluster on several machines.
+"""
 
 from __future__ import annotations
 
@@ -42,12 +45,12 @@ def read_description(folder: str) -> dict[str, Any]:
 
 
 def coordinators_in(description: dict[str, Any], folder: str) -> tuple[str, ...]:
-    """Return the addresses of the coordinators of the local cluster in `folder`. Raise UsageError if it has none."""
+    """Return the addresses of the coordinators that `folder` describes. Raise UsageError if it has none."""
     try:
         if "outside" in description:
-            hint = f"connect to {','.join(description['outside']['coordinators'])}"
-            raise UsageError(f"{folder} has only this machine's part of a cluster", hint=hint)
-        found = tuple(str(each["address"]) for each in description["processes"] if each["role"] == "coordinator")
+            found = tuple(map(str, description["outside"]["coordinators"]))
+        else:
+            found = tuple(str(each["address"]) for each in description["processes"] if each["role"] == "coordinator")
     except (KeyError, TypeError) as error:
         raise UsageError(f"{os.path.join(folder, DESCRIPTION)} is not a cluster description: {error}") from None
     if not found:
@@ -55,6 +58,10 @@ def coordinators_in(description: dict[str, Any], folder: str) -> tuple[str, ...]
     return found
 
 
-def client_tls_dir(authority: object) -> str | None:
-    """Return the folder of the clients' certificate, given that of the cluster's authority, or None without TLS."""
+def client_tls_dir(description: dict[str, Any], folder: str) -> str | None:
+    """Return the folder of the clients' certificate, or None without TLS. A relative path starts at `folder`."""
+    if "outside" in description:
+        own = description["outside"].get("tls_dir")
+        return os.path.normpath(os.path.join(folder, str(own))) if own else None
+    authority = description.get("tls_dir")
     return os.path.join(str(authority), CLIENT) if authority else None

@@ -138,7 +138,10 @@ class ProcessRecord:
 
 @dataclass(slots=True, frozen=True)
 class Outside:
-    """The cluster on several machines to which the processes belong. They all use the certificate in `tls_dir`."""
+    """The cluster on several machines to which the processes belong. They all use the certificate in `tls_dir`.
+
+    A relative `tls_dir` starts at the folder of cluster.json. A folder without processes only serves clients.
+    """
 
     coordinators: list[str]
     tls_dir: str = ""
@@ -198,7 +201,7 @@ class LocalCluster:
     @property
     def client_tls_dir(self) -> str | None:
         """The certificate directory for clients of this cluster, or None without TLS."""
-        return client_tls_dir(self.tls_dir) if self.outside is None else self.outside.tls_dir or None
+        return client_tls_dir(self._document(), str(self.directory))
 
     # -- description -------------------------------------------------------------------------------------------------
     @classmethod
@@ -390,7 +393,11 @@ class LocalCluster:
             raise UsageError(f"{file} is not a cluster description: {error}") from None
 
     def save(self) -> None:
-        document = {
+        text = json.dumps(self._document(), indent=2) + "\n"
+        replace_file(str(self.directory / "cluster.json"), text.encode(), OsFiles())
+
+    def _document(self) -> dict[str, object]:
+        document: dict[str, object] = {
             "format": FORMAT,
             "tls_dir": self.tls_dir,
             "options": self.options,
@@ -399,8 +406,7 @@ class LocalCluster:
         for name, part in (("outside", self.outside), ("promotion", self.promotion)):
             if part is not None:
                 document[name] = asdict(part)
-        text = json.dumps(document, indent=2) + "\n"
-        replace_file(str(self.directory / "cluster.json"), text.encode(), OsFiles())
+        return document
 
     @contextlib.contextmanager
     def locked(self, *, wait: bool = False) -> Iterator[None]:

@@ -69,12 +69,10 @@ def _running_or_stopped(function: _F) -> _F:
 
 
 def _addresses(addr: tuple[str, ...], directory: str | None, coordinator: tuple[str, ...]) -> list[str]:
-    if directory is not None:
-        cluster = load_cluster(directory)
-        cluster.check_has_coordinator()
-        return [*addr, *(r.address for r in cluster.role("meta-root"))]
     found = list(addr)
-    if not found and (coordinators := coordinators_of(coordinator)):
+    if directory is not None:
+        found += [record.address for record in load_cluster(directory).role("meta-root")]
+    if not found and (coordinators := coordinators_of(coordinator, directory)):
         from nokv.operator import views
 
         found = [member["address"] for member in views.cluster(coordinators, current_tls())["meta_roots"]]

@@ -30,6 +30,8 @@ def stats(
     output: str,
 ) -> None:
     """Print the internal counters and sizes of a directory, or of each process of a cluster."""
+    from nokv.local.cluster import LocalCluster
+
     if sum(x is not None for x in (workdir, expvar, directory, coordinator or None)) != 1:
         raise UsageError("stats needs one target", hint="give exactly one of --db and --expvar")
     payload: dict[str, Any]
@@ -40,19 +42,16 @@ def stats(
             payload = {"source": "workdir", "workdir": workdir, "mode": db.mode, "stats": dict(db.stats())}
     elif expvar is not None:
         payload = {"source": "expvar", "url": expvar, "stats": _fetch(expvar)}
-    elif coordinator:
+    elif directory is None or not (records := LocalCluster.load(directory).records):
         from nokv.operator import diagnostics
 
-        found = diagnostics.survey(coordinators_of(coordinator), current_tls(), diagnostics.stats)
+        found = diagnostics.survey(coordinators_of(coordinator, directory), current_tls(), diagnostics.stats)
         payload = {"source": "coordinator", **found}
         for text in found["missing"] if output == "table" else ():
             note(f"warning  {text}")
     else:
-        from nokv.local.cluster import LocalCluster
-
-        assert directory is not None
         answers = {}
-        for record in LocalCluster.load(directory).records:
+        for record in records:
             if record.state == "running":
                 answers[record.name] = _fetch(record.metrics_address)
         payload = {"source": "cluster", "directory": directory, "stats": answers}
