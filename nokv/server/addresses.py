@@ -12,7 +12,16 @@ from collections.abc import Iterable
 from nokv.errors import UsageError
 from nokv.rpc.tls import split_address
 
-__all__ = ["advertised_address", "check_listen", "is_loopback", "is_loopback_host", "is_own_interface", "is_wildcard"]
+__all__ = [
+    "advertised_address",
+    "check_listen",
+    "is_loopback",
+    "is_loopback_host",
+    "is_own_interface",
+    "is_wildcard",
+    "loopback_behind",
+    "loopback_warning",
+]
 
 logger = logging.getLogger("nokv.server")
 
@@ -26,6 +35,25 @@ def is_loopback_host(host: str) -> bool:
     with contextlib.suppress(ValueError):
         return ipaddress.ip_address(host).is_loopback
     return host == "localhost"
+
+
+def loopback_behind(host: str) -> str:
+    """Return the address behind a name other than localhost that resolves only to loopback, and otherwise ""."""
+    try:
+        found = [str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+    except (OSError, UnicodeError):  # The attempt to listen on it reports that.
+        return ""
+    return found[0] if not is_loopback_host(host) and all(map(is_loopback_host, found)) else ""
+
+
+def loopback_warning(host: str) -> str:
+    """Return a warning if a server that listens on this name cannot be reached under it, and otherwise ""."""
+    if not (address := loopback_behind(host)):
+        return ""
+    return (
+        f"{host} is the loopback address {address} here, so no other machine can reach a server that listens on it; "
+        "give the name its real address in /etc/hosts, or use that address instead"
+    )
 
 
 def is_wildcard(address: str, option: str = "--addr") -> bool:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from nokv.errors import UsageError
 from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX, Limits
-from nokv.rpc.tls import Tls, load_tls
-from nokv.server.addresses import check_listen
+from nokv.rpc.tls import Tls, load_tls, split_address
+from nokv.server.addresses import check_listen, loopback_warning
 from nokv.server.descriptors import room_for_connections
 
 __all__ = ["DaemonOptions", "tls_of"]
@@ -55,6 +56,9 @@ class DaemonOptions:
         if metrics_addr is not None:
             check_listen(metrics_addr, insecure_listen, "--metrics-addr")
         configure_logging(log_level)
+        for address in filter(None, (addr, metrics_addr)):
+            if warning := loopback_warning(split_address(address)[0]):
+                logging.getLogger("nokv.server").warning("%s", warning)
         others = {label: other for label, other in (other_tls or {}).items() if other is not None and other is not tls}
         return cls(metrics_addr, tls, Limits(room_for_connections(max_connections), max_streams), workdir, others)
 
