@@ -67,6 +67,8 @@ class CoordinatorConfig:
     """The address that is advertised to other processes, if it differs from `address`."""
     replicas_up_to: bool = False
     """If True, the status does not miss replicas in a cluster that has never had `replicas` stores."""
+    coordinators: tuple[str, ...] = ()
+    """The addresses of all coordinators, as far as they are configured. The status reports them."""
     introduces_itself: bool = False
     """Call the stores that send no heartbeats, so that they learn this address. `nokv coordinator` always does."""
 
@@ -150,7 +152,12 @@ class CoordinatorServer:
         )
         roots = config.root_peers or {1: self.address}
         service = CoordinatorService(
-            self.node, ports.clock, roots, self._channels, replicas_up_to=config.replicas_up_to
+            self.node,
+            ports.clock,
+            roots,
+            self._channels,
+            replicas_up_to=config.replicas_up_to,
+            coordinators=config.coordinators,
         )
         coordinator_pb2_grpc.add_CoordinatorServicer_to_server(service, self._server)
         await add_common_services(self._server, *names)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
@@ -108,6 +108,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         channels: Channels,
         *,
         replicas_up_to: bool = False,
+        coordinators: Sequence[str] = (),
     ) -> None:
         """`roots` maps ids to the meta-root addresses to report while the truth names none, as after an upgrade.
 
@@ -115,6 +116,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         """
         self._channels = channels
         self._replicas_up_to = replicas_up_to
+        self._coordinators = coordinators
         self._roots = [RootPeer(number, number, address, "") for number, address in roots.items()]
         self._node = node
         self._clock = clock
@@ -446,4 +448,5 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             replicas_up_to=self._replicas_up_to,
             plans_repairs=True,
             rooted_replicas=truth.replicas,
+            coordinators=self._coordinators,
         )

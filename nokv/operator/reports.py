@@ -361,6 +361,7 @@ class CoordinatorStatus(_Answer, total=False):
     replicas_up_to: bool
     plans_repairs: bool
     rooted_replicas: int
+    coordinators: list[str]
     reach: dict[str, int]
 
 

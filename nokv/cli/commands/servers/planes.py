@@ -351,11 +351,14 @@ def coordinator(
         lease_ttl_s = EARLIER_LEASE_TTL_S
     if renew_s >= lease_ttl_s:
         raise UsageError("--lease-renew-before must be smaller than --lease-ttl")
-    options = {"lease_ttl_s": lease_ttl_s, "lease_renew_before_s": renew_s, "id_start": id_start, "ts_start": ts_start}
+    options: dict[str, Any] = {"lease_ttl_s": lease_ttl_s, "lease_renew_before_s": renew_s}
+    options |= {"id_start": id_start, "ts_start": ts_start}
     options |= {"replicas": replicas, "store_grace_s": store_grace_s, "spread_leaders": spread_leaders}
     options["replicas_up_to"] = bool(os.environ.get(LOCAL_VARIABLE))  # `cluster up` asks for 3 even with one store.
     options["watch_retention_s"] = watch_retention_s
     options["introduces_itself"] = True
+    if topology is not None and topology.coordinator.standbys:
+        options["coordinators"] = (topology.coordinator.addr, *topology.coordinator.standbys)
     daemon = settle(addr, workdir)
     address = {"advertise_address": advertised_address(addr, advertise_addr, roots.values())}
     with ExitStack() as stack:
