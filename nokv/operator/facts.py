@@ -203,6 +203,10 @@ async def collect(
     )
     await _ask_coordinators(connections, list(coordinators), facts, insist=stores is None)
     living = [store for store in facts.stores.values() if store.state != "tombstone"]
+    # The caller's list of coordinators may be older than the replacement of a machine.
+    retired = {host_of(store.address) for store in facts.stores.values() if store.state == "tombstone"}
+    retired -= {host_of(member.address) for members in (living, facts.meta_roots) for member in members}
+    facts.coordinators = [one for one in facts.coordinators if not (one.error and host_of(one.address) in retired)]
     asked = [_ask_store(connections, store) for store in living]
     asked += [_ask_root(connections, root) for root in facts.meta_roots]
     await connections.each(asked)

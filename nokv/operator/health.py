@@ -60,6 +60,8 @@ _BASES = {
     Basis.REMOVED_STORE: "after a store was removed",
     Basis.OTHER_REGIONS: "while others have {wanted}",
 }
+START_IT = "...  # start it on its machine"
+"""The end of each command that starts a server which does not answer."""
 _NEW_STORE = "nokv serve --store-id NEW_ID ...  # start another store"
 _READVERTISE = "nokv coordinator --advertise-addr HOST:PORT ...  # restart it with an address that all can reach"
 
@@ -192,7 +194,7 @@ def _judge_meta_roots(found: list[RootFacts], target: str) -> Iterator[Finding]:
     causes = [f"{_listed([_name(root) for root in silent])} {_do(silent)} not answer"] if silent else []
     causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in idle]
     details = [f"nokv root status {target}"]
-    starts = [f"nokv meta-root --node-id {root.node_id} ...  # start it on its machine" for root in silent]
+    starts = [f"nokv meta-root --node-id {root.node_id} {START_IT}" for root in silent]
     spare = _spare(len(found), len(silent) + len(idle))
     stops = "scans, snapshots and changes of the cluster"
     if spare < 0:
@@ -216,7 +218,7 @@ def _judge_coordinators(facts: Facts, target: str) -> Iterator[Finding]:
     answering = [c for c in facts.coordinators if not c.error]
     has_holder = lease_witness(facts.coordinators) is not None
     missing = f"{_coordinators(silent)} {_do(silent)} not answer" if silent else ""
-    starts = [f"nokv coordinator --addr {shlex.quote(address)} ...  # start it on its machine" for address in silent]
+    starts = [f"nokv coordinator --addr {shlex.quote(address)} {START_IT}" for address in silent]
     if missing and not answering:
         yield Finding(
             Severity.STOPS, f"{missing}: without one, scans, snapshots and new clients fail", starts, is_cause=True
@@ -347,7 +349,7 @@ def _judge_silence(store: StoreFacts, now_ms: int, target: str) -> Finding:
         commands = [inspect, _show_load(target)]
     else:
         text = f"{name} is silent{since}"
-        start = f"nokv serve --store-id {store.store_id} ...  # start it on its machine"
+        start = f"nokv serve --store-id {store.store_id} {START_IT}"
         commands = [start, f"{rebuild}  # if it is lost for good"]
     return Finding(Severity.WEAKENS, text, commands, is_cause=True)
 

@@ -6,6 +6,8 @@ The `nokv` commands print these values as tables or JSON, and the shell runs the
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Collection
 from typing import TYPE_CHECKING, cast
 
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 
 __all__ = ["cluster", "execution", "hosted_regions", "leases", "regions", "stores"]
 
+_DIRECT_CALL = re.compile(r"^nokv execution --addr \S+")
+
 
 def cluster(
     coordinators: list[str],
@@ -49,12 +53,14 @@ def cluster(
     Unavailable if no process answers and `stores` was not given. `target` is the option that names the cluster in
     the suggested commands. `stopped` has the ids of the stores whose processes are known to have ended.
     """
+    certificate = f" --tls-dir {shlex.quote(str(tls.directory))}" if tls is not None and tls.directory else ""
+    target = target or f"--db {shlex.quote(','.join(coordinators))}{certificate}"
     found = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True, stopped=stopped), target)
     return {
         "healthy": found["healthy"],
         "problems": found["problems"],
         "warnings": found["warnings"],
-        "next": found["next"],
+        "next": [_DIRECT_CALL.sub(lambda call: call[0] + certificate, command) for command in found["next"]],
         "root_leader": found["root_leader"],
         "lease_holder": found["lease_holder"],
         "meta_roots": found["meta_roots"],
