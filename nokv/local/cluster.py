@@ -43,7 +43,16 @@ from nokv.server.partition import LOCAL_VARIABLE
 if TYPE_CHECKING:
     from nokv.local.reports import ProcessRow, RunReport
 
-__all__ = ["LocalCluster", "Outside", "ProcessRecord", "ProcessSpec", "Promotion", "free_ports"]
+__all__ = [
+    "LocalCluster",
+    "Machine",
+    "Outside",
+    "ProcessRecord",
+    "ProcessSpec",
+    "Promotion",
+    "free_ports",
+    "last_error",
+]
 
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]
@@ -148,6 +157,20 @@ class Outside:
 
 
 @dataclass(slots=True, frozen=True)
+class Machine:
+    """The machine to which a folder belongs. Other machines call it as `host`."""
+
+    host: str
+    listen: str = ""
+    """The host on which its servers listen, if that is not `host`."""
+    zone: str = ""
+    topology: str = ""
+    """The file from which its processes are planned at every start. A relative path starts at the folder."""
+    number: int = 0
+    """The id of all its processes, if `nokv cluster init` has made the folder."""
+
+
+@dataclass(slots=True, frozen=True)
 class Promotion:
     """The record of the promotion from which a cluster grows (docs/internals/formats/migration_checkpoint.md)."""
 
@@ -193,6 +216,7 @@ class LocalCluster:
         self.tls_dir = tls_dir
         self.options: Options = options or {}
         self.outside: Outside | None = None
+        self.machine: Machine | None = None
         self.promotion: Promotion | None = None
         self.monotonic: Callable[[], float] = time.monotonic
         """The clock for the timeout of `wait_ready`."""
@@ -274,7 +298,7 @@ class LocalCluster:
             cluster.records.append(record)
         cluster.issue_certificates()
         for record in cluster.records:
-            record.arguments = cluster._arguments(record)
+            record.arguments = cluster.arguments(record)
         cluster.save()
         return cluster
 
@@ -298,14 +322,15 @@ class LocalCluster:
         paths = (self.directory / f"{name}{f'.{number}' * (number > 1)}.log" for number in itertools.count(1))
         return str(next(path for path in paths if not os.path.lexists(path)))
 
-    def _arguments(self, record: ProcessRecord) -> list[str]:
+    def arguments(self, record: ProcessRecord) -> list[str]:
+        """Return the command line that follows from the present description, without the leading `nokv`."""
         roots = [f"{root.id}={root.address}" for root in self.role("meta-root")]
         common = ["--addr", record.address, "--metrics-addr", record.metrics_address]
         common += self.options.get(record.role, [])
         if self.tls_dir:
             common += ["--tls-dir", str(Path(self.tls_dir) / record.name)]
         if self.outside is not None:
-            return _arguments_in(self.outside, record) + common
+            return _arguments_in(self.outside.coordinators, self.client_tls_dir, record) + common
         if record.role == "meta-root":
             peers = [option for root in roots for option in ("--peer", root)]
             return ["meta-root", "--node-id", str(record.id), "--workdir", record.workdir, *peers, *common]
@@ -321,15 +346,19 @@ class LocalCluster:
 
     def add_store(self, *, workdir: str | Path | None = None, store_id: int = 0) -> ProcessRecord:
         """Add a store to the description without starting it."""
+        return self.add("store", workdir=workdir, number=store_id)
+
+    def add(self, role: str, *, workdir: str | Path | None = None, number: int = 0) -> ProcessRecord:
+        """Add a store or a coordinator to the description without starting it."""
         self.check_has_coordinator()
-        number = store_id or max((r.id for r in self.role("store")), default=0) + 1
-        if any(r.id == number for r in self.role("store")):
-            raise PreconditionFailed(f"store {number} is already part of {self.directory}")
-        name = f"store-{number}"
-        address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
+        number = number or max((r.id for r in self.role(role)), default=0) + 1
+        if any(r.id == number for r in self.role(role)):
+            raise PreconditionFailed(f"{role} {number} is already part of {self.directory}")
+        name = f"{role}-{number}"
+        address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2, self._ports()))
         directory = _whole(workdir) if workdir is not None else self.directory / name
-        record = ProcessRecord(name, "store", number, address, metrics, str(directory), self.new_log(name))
-        record.arguments = self._arguments(record)
+        record = ProcessRecord(name, role, number, address, metrics, str(directory), self.new_log(name))
+        record.arguments = self.arguments(record)
         self.records.append(record)
         self.issue_certificates()
         self.save()
@@ -345,10 +374,28 @@ class LocalCluster:
                 ProcessRecord(path.name, "etcd", number, next(addresses), next(addresses), str(path), log)
             )
         for record in self.role("etcd"):
-            record.arguments = self._arguments(record)
+            record.arguments = self.arguments(record)
         self.issue_certificates()
         self.save()
         return [record.name for record in self.role("etcd")]
+
+    def redescribe(self, records: list[ProcessRecord]) -> list[str]:
+        """Replace the records. Stop the processes that are left out or get another command line, and name them.
+
+        The description is saved only at the end, so that it never has a command line that is not in effect.
+        """
+        wanted = {record.name: record.arguments for record in records}
+        outdated = [record for record in self.records if record.arguments != wanted.get(record.name)]
+        stopped = [record.name for record in outdated if record.state == "running"]
+        for record in reversed(outdated):
+            _terminate(record)
+        before = {record.name: record for record in self.records}
+        for record in records:
+            if record.name in before:
+                record.pid, record.identity = before[record.name].pid, before[record.name].identity
+        self.records = records
+        self.save()
+        return stopped
 
     def _ports(self) -> set[int]:
         """Return the ports of all processes, including the stopped ones."""
@@ -380,6 +427,7 @@ class LocalCluster:
             options = document.get("options", {})
             cluster = cls(path, records, tls_dir=str(document.get("tls_dir", "")), options=options)
             cluster.outside = Outside(**document["outside"]) if "outside" in document else None
+            cluster.machine = Machine(**document["machine"]) if "machine" in document else None
             cluster.promotion = Promotion(**document["promotion"]) if "promotion" in document else None
             return cluster
         except FileNotFoundError:
@@ -403,17 +451,18 @@ class LocalCluster:
             "options": self.options,
             "processes": [asdict(record) for record in self.records],
         }
-        for name, part in (("outside", self.outside), ("promotion", self.promotion)):
+        for name, part in (("outside", self.outside), ("machine", self.machine), ("promotion", self.promotion)):
             if part is not None:
                 document[name] = asdict(part)
         return document
 
     @contextlib.contextmanager
     def locked(self, *, wait: bool = False) -> Iterator[None]:
-        """Take the lock for changing the cluster, and reload the records, which another command may have changed."""
+        """Take the lock for changing the cluster, and reload its description, which another command may change."""
         with self.exclusive("cluster.lock", "another command is changing", wait=wait):
             stored = LocalCluster.load(self.directory)
-            self.records, self.promotion = stored.records, stored.promotion
+            self.records, self.options, self.tls_dir = stored.records, stored.options, stored.tls_dir
+            self.outside, self.machine, self.promotion = stored.outside, stored.machine, stored.promotion
             yield
 
     @contextlib.contextmanager
@@ -485,7 +534,9 @@ class LocalCluster:
             self.wait_ready([name])
         return record
 
-    def start_all(self, *, wait: bool = True) -> None:
+    def start_all(self, *, wait: bool = True) -> list[str]:
+        """Start the processes that do not run, and return their names."""
+        started = []
         for record in self.records:  # a drill that was killed may have left one paused
             processes.send_signal(record.pid, record.identity, signal.SIGCONT)
         for role in (*START_ORDER, DASHBOARD):
@@ -494,6 +545,8 @@ class LocalCluster:
                 self.start(name, wait=False)
             if wait:
                 self.wait_ready(names)
+            started += names
+        return started
 
     def is_run_by_others(self, record: ProcessRecord) -> bool:
         """Return True for the store of a joined directory that a service manager, for example, has taken over."""
@@ -517,7 +570,7 @@ class LocalCluster:
                     processes.wait_gone(one.pid, one.identity, 0.0)
                     if one.state != "running":
                         raise Unavailable(
-                            f"{one.name} stopped while starting: {_tail(one.log)}", hint=f"read {one.log}"
+                            f"{one.name} stopped while starting: {last_error(one.log)}", hint=f"read {one.log}"
                         )
                 waits_for = probe(record.role, record.address)
                 if not waits_for:
@@ -542,16 +595,7 @@ class LocalCluster:
 
     def stop(self, name: str) -> bool:
         """Send SIGTERM, and SIGKILL if the process does not exit in time. Return False if it had to be killed."""
-        record = self.get(name)
-        orderly = True
-        processes.send_signal(record.pid, record.identity, signal.SIGCONT)  # a drill may have paused it
-        if processes.send_signal(record.pid, record.identity, signal.SIGTERM) and not processes.wait_gone(
-            record.pid, record.identity, STOP_TIMEOUT_S
-        ):
-            orderly = False
-            processes.send_signal(record.pid, record.identity, signal.SIGKILL)
-            processes.wait_gone(record.pid, record.identity, STOP_TIMEOUT_S)
-        record.pid, record.identity = 0, ""
+        orderly = _terminate(self.get(name))
         self.save()
         return orderly
 
@@ -580,15 +624,28 @@ class LocalCluster:
         ]
 
 
-def _arguments_in(outside: Outside, record: ProcessRecord) -> list[str]:
+def _terminate(record: ProcessRecord) -> bool:
+    orderly = True
+    processes.send_signal(record.pid, record.identity, signal.SIGCONT)  # a drill may have paused it
+    if processes.send_signal(record.pid, record.identity, signal.SIGTERM) and not processes.wait_gone(
+        record.pid, record.identity, STOP_TIMEOUT_S
+    ):
+        orderly = False
+        processes.send_signal(record.pid, record.identity, signal.SIGKILL)
+        processes.wait_gone(record.pid, record.identity, STOP_TIMEOUT_S)
+    record.pid, record.identity = 0, ""
+    return orderly
+
+
+def _arguments_in(coordinators: list[str], tls_dir: str | None, record: ProcessRecord) -> list[str]:
     """Return the beginning of the command line for a process of a cluster on several machines."""
-    tls = ["--tls-dir", outside.tls_dir] if outside.tls_dir else []
+    tls = ["--tls-dir", tls_dir] if tls_dir else []
     if record.role == "meta-root":
         return ["meta-root", "--node-id", str(record.id), "--workdir", record.workdir, *tls]
     if record.role == "coordinator":
         return ["coordinator", "--coordinator-id", record.name, *tls]
-    coordinators = ["--coordinator-addr", ",".join(outside.coordinators)]
-    return ["serve", "--store-id", str(record.id), "--workdir", record.workdir, *coordinators, *tls]
+    store = ["--store-id", str(record.id), "--workdir", record.workdir]
+    return ["serve", *store, "--coordinator-addr", ",".join(coordinators), *tls]
 
 
 def _listens(address: str) -> bool:
@@ -613,7 +670,8 @@ def _default_probe(tls_dir: str | None, *, needs_quorum: bool) -> Probe:
     return partial(probe, tls=load_tls(tls_dir), needs_quorum=needs_quorum)
 
 
-def _tail(path: str, size: int = 600) -> str:
+def last_error(path: str, size: int = 600) -> str:
+    """Return the last error near the end of a log, or else its last line."""
     try:
         text = Path(path).read_bytes()[-size:].decode("utf-8", "replace")
     except FileNotFoundError:

@@ -1,19 +1,24 @@
-"""Turns the options of `nokv cluster up` into the description of a new local cluster."""
+"""Turns the options of `nokv cluster up` into the description of a local cluster, or into changes of it."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+from nokv.env.paths import local_path
 from nokv.errors import UsageError
-from nokv.local.cluster import LocalCluster, Outside, Promotion
+from nokv.local.cluster import DASHBOARD, LocalCluster, Options, Promotion
 from nokv.local.topology import first_region, load_topology, process_specs
 from nokv.migrate.status import status as migrate_status
-from nokv.rpc.tls import load_tls, split_address
-from nokv.server.addresses import check_listen
+from nokv.rpc.tls import load_tls
 
-__all__ = ["plan_cluster", "plan_machine"]
+__all__ = ["REPLICAS", "check_unchanged", "plan_cluster", "replan_cluster", "with_flag", "with_server_options"]
 
+SERVER_OPTIONS = {"replicas": "coordinator", "auto_split": "store", "auto_split_busy": "store", "read_lease": "store"}
+"""The options of `up` that are passed on to the servers, and the role that gets each."""
 REPLICAS = 3
 """Default number of replicas per region."""
 
@@ -29,21 +34,16 @@ def plan_cluster(
     replicas: int | None,
     topology: str | None,
     tls_dir: str | None,
-    auto_split: int | None = None,
-    auto_split_busy: int | None = None,
-    read_lease: bool = False,
+    **others: Any,
 ) -> tuple[LocalCluster, list[tuple[int, int]]]:
     """Describe a new cluster without starting it. Return it with (store id, peer id) of each replica of region 1.
 
     The seed's replica comes first. `given` names the options that the user set explicitly; only these override a
-    topology file.
+    topology file. `others` may have options for the servers.
     """
     if given - {"tls_dir"} == {"etcd"}:  # a cluster of etcd members only
         return LocalCluster.describe_new(Path(directory).absolute(), [], tls_dir=tls_dir), []
-    options = {
-        "coordinator": ["--replicas", str(replicas or REPLICAS)],
-        "store": _store_options(auto_split, auto_split_busy, read_lease),
-    }
+    options = with_server_options({}, {**others, "replicas": replicas or REPLICAS})
     counts = {"meta-root": meta_roots, "coordinator": coordinators, "store": stores}
     if topology is not None:
         if seed is not None or replicas is not None:
@@ -76,41 +76,71 @@ def plan_cluster(
     return found, [(number, number * 100 + 1) for number in range(1, min(size, stores) + 1)]
 
 
-def plan_machine(
-    directory: str,
-    host: str,
-    *,
-    topology: str,
-    tls_dir: str | None,
-    insecure_listen: bool,
-    replicas: int | None,
-    auto_split: int | None,
-    auto_split_busy: int | None,
-    read_lease: bool,
-) -> LocalCluster:
-    """Describe the processes that a topology file places on `host`. Their cluster waits for a promoted directory."""
-    everywhere = process_specs(load_topology(topology))
-    plan = [spec for spec in everywhere if split_address(spec.address)[0] == host]
-    if not plan:
-        hosts = ", ".join(dict.fromkeys(split_address(spec.address)[0] for spec in everywhere))
-        raise UsageError(f"{topology} has no process on {host}", hint=f"one of: {hosts}")
-    check_listen(plan[0].address, load_tls(tls_dir) is not None or insecure_listen)
-    stores = sum(spec.role == "store" for spec in everywhere)
-    common = ["--config", os.path.abspath(topology), *["--insecure-listen"] * insecure_listen]
-    options = {
-        "meta-root": common,
-        "coordinator": [*common, "--replicas", str(replicas or min(REPLICAS, stores))],
-        "store": common + _store_options(auto_split, auto_split_busy, read_lease),
-    }
-    coordinators = [spec.address for spec in everywhere if spec.role == "coordinator"]
-    outside = Outside(coordinators, os.path.abspath(tls_dir) if tls_dir else "")
-    return LocalCluster.describe_new(Path(directory).absolute(), plan, options=options, outside=outside)
+def check_unchanged(found: LocalCluster, given: Mapping[str, Any]) -> None:
+    """Raise UsageError if an option that the user has given asks for a change that an existing cluster cannot make."""
+
+    def refuse(fact: str, option: str) -> UsageError:
+        hint = f"leave out {option}, or name a new directory with --db"
+        return UsageError(f"the cluster in {found.directory} {fact}, and {option} cannot change that", hint=hint)
+
+    for name, role in (("meta_roots", "meta-root"), ("coordinators", "coordinator"), ("stores", "store")):
+        has = len(found.role(role))
+        if (wanted := given.get(name, has)) < has or (wanted > has and role == "meta-root"):
+            raise refuse(f"has {has} {role}{'s' * (has != 1)}", f"--{role}s {wanted}")
+    if (members := len(found.role("etcd"))) and int(given.get("etcd", members)) != members:
+        raise refuse(f"has {members} etcd member{'s' * (members != 1)}", f"--etcd {given['etcd']}")
+    served = [os.path.realpath(record.workdir) for record in found.role("store")]
+    if "seed" in given and os.path.realpath(local_path(given["seed"])) not in served:
+        raise refuse(f"does not serve {given['seed']}", "--seed")
+    stores = given.get("stores", len(served))
+    if "replicas" in given and not 1 <= given["replicas"] <= max(stores, 1):
+        raise UsageError(f"--replicas {given['replicas']} does not fit {stores} stores")
+    for spec in process_specs(load_topology(given["topology"])) if "topology" in given else ():
+        record = next((record for record in found.role(spec.role) if record.id == spec.id), None)
+        if record is None:
+            if f"{spec.role.replace('-', '_')}s" not in given:  # A number overrides the file.
+                raise refuse(f"has no {spec.role}-{spec.id}", "--config")
+        elif record.address != spec.address:
+            raise refuse(f"runs {record.name} at {record.address}", "--config")
+        elif os.path.isabs(spec.workdir) and os.path.realpath(spec.workdir) != os.path.realpath(record.workdir):
+            raise refuse(f"keeps {record.name} in {record.workdir}", "--config")
 
 
-def _store_options(auto_split: int | None, auto_split_busy: int | None, read_lease: bool) -> list[str]:
-    limits = {"--auto-split": auto_split, "--auto-split-busy": auto_split_busy}
-    split = [text for name, limit in limits.items() if limit is not None for text in (name, str(limit))]
-    return split + ["--read-lease"] * read_lease
+def replan_cluster(found: LocalCluster, given: Mapping[str, Any]) -> list[str]:
+    """Give the processes of a locked cluster the user's options. Return those that had to be stopped for that."""
+    before = found.options, found.tls_dir, found.outside
+    found.options = with_server_options(found.options, given)
+    if "tls_dir" in given:
+        tls_dir = os.path.abspath(local_path(given["tls_dir"]))
+        if found.outside is not None:
+            load_tls(tls_dir)
+            found.outside = replace(found.outside, tls_dir=tls_dir)
+        elif not found.tls_dir or os.path.realpath(tls_dir) != os.path.realpath(found.tls_dir):
+            found.tls_dir = tls_dir
+            found.issue_certificates()
+    if "replicas" in given and found.promotion is not None and not found.promotion.finished:
+        found.promotion = replace(found.promotion, replicas=given["replicas"])
+    if (found.options, found.tls_dir, found.outside) == before:
+        return []
+    return found.redescribe(
+        [one if one.role == DASHBOARD else replace(one, arguments=found.arguments(one)) for one in found.records]
+    )
+
+
+def with_server_options(options: Options, given: Mapping[str, Any]) -> Options:
+    """Return the options of each role, after setting those of SERVER_OPTIONS that have a value in `given`."""
+    for name, role in SERVER_OPTIONS.items():
+        if given.get(name) is not None:
+            options = {**options, role: with_flag(options.get(role, []), f"--{name.replace('_', '-')}", given[name])}
+    return options
+
+
+def with_flag(words: list[str], flag: str, value: object) -> list[str]:
+    """Return a command line in which `flag` has this value. True and False add and remove a flag without a value."""
+    at = words.index(flag) if flag in words else len(words)
+    if isinstance(value, bool):
+        return [*words[:at], *[flag] * value, *words[at + 1 :]]
+    return [*words[:at], flag, str(value), *words[at + 2 :]]
 
 
 def _check_seed(seed: str) -> None:

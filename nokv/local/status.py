@@ -7,7 +7,7 @@ import time
 
 from nokv.local.cluster import LocalCluster
 from nokv.local.reports import ClusterStatus
-from nokv.operator.health import disruptions
+from nokv.operator.health import START_IT, disruptions
 from nokv.operator.views import cluster
 from nokv.rpc.tls import load_tls
 
@@ -17,10 +17,11 @@ SETTLE_S = 10.0
 POLL_S = 0.1
 
 
-def cluster_status(found: LocalCluster) -> ClusterStatus:
+def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterStatus:
     """Return the cluster's processes, its problems, and the commands that fix them.
 
-    A value that no process reports is None or empty.
+    A value that no process reports is None or empty. For a cluster on several machines, `tls_dir` replaces the
+    folder's certificate.
     """
     directory = shlex.quote(str(found.directory))
     payload: ClusterStatus = {
@@ -32,7 +33,12 @@ def cluster_status(found: LocalCluster) -> ClusterStatus:
         "warnings": [],
     }
     if found.outside is not None:
-        payload = {**payload, **cluster(found.coordinator_addresses, load_tls(found.client_tls_dir))}
+        tls_dir = tls_dir or found.client_tls_dir
+        option = "" if tls_dir == found.client_tls_dir else f" --tls-dir {shlex.quote(str(tls_dir))}"
+        overview = cluster(found.coordinator_addresses, load_tls(tls_dir), target=f"--db {directory}{option}")
+        payload = {**payload, **overview, "coordinators": found.coordinator_addresses}
+        if found.promotion is None:  # The source of a move does not know how the other machines are run.
+            payload["next"] = list(dict.fromkeys(map(_for_machines, payload["next"])))
     elif found.role("coordinator"):
         overview = cluster(
             found.coordinator_addresses,
@@ -59,6 +65,13 @@ def cluster_status(found: LocalCluster) -> ClusterStatus:
         payload["problems"] = ["no process of this cluster runs"]
         payload["next"] = [f"nokv cluster up --db {directory}"]
     return payload
+
+
+def _for_machines(command: str) -> str:
+    """Replace the advice to start a single server, on machines that `nokv cluster up` runs."""
+    if command.endswith(START_IT):
+        return "nokv cluster up --db FOLDER  # on the machine that does not answer; if it runs, read the logs there"
+    return command
 
 
 def settled_status(found: LocalCluster) -> ClusterStatus:

@@ -6,10 +6,13 @@ recorded ports. `retrying` runs an idempotent operation, and repeats it if a res
 
 Only the thread that created the supervisor may call `retrying`, `kill`, `start` and `sleep`. While the supervisor is
 watching, other code must hold the cluster's lock to start or stop a process.
+
+`Supervisor` gives up on a process that keeps dying, because its operation has to end. `MachineSupervisor` never does.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,13 +21,15 @@ from typing import TypeVar
 
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
-from nokv.local.cluster import LocalCluster, ProcessRecord
+from nokv.local.cluster import LocalCluster, ProcessRecord, last_error
 
-__all__ = ["Disturbed", "Supervisor"]
+__all__ = ["Disturbed", "MachineSupervisor", "Supervisor"]
 
 POLL_S = 0.1
 RESTARTS_MAX = 10  # per process and window; beyond this, the process itself is assumed to be broken
 RESTARTS_WINDOW_S = 3600.0
+PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 10.0
+STEADY_S = 60.0  # a process that has run for this long is restarted without a pause
 AFTERMATH_S = 20.0  # operations may still fail during the election and lease change after a restart
 
 _T = TypeVar("_T")
@@ -141,3 +146,46 @@ class Supervisor:
                 self.check()
         except BaseException as error:  # re-raised by `check`
             self._failure = error
+
+
+class MachineSupervisor:
+    """Keeps the processes of a machine running. One that keeps dying gets ever longer pauses, and delays no other."""
+
+    def __init__(
+        self, cluster: LocalCluster, say: Callable[[str], None], monotonic: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._cluster = cluster
+        self._say = say
+        self._monotonic = monotonic
+        self._last_starts: dict[str, tuple[float, float]] = {}  # by name: its time, and the least pause after it
+
+    def run(self) -> None:
+        """Supervise until another command has stopped all processes."""
+        while any(record.pid for record in self._cluster.records):
+            time.sleep(POLL_S)
+            try:
+                self.check()
+            except OSError as error:  # The disk may be full, and the other processes still need their supervisor.
+                self._say(f"cannot restart a process: {error}")
+                time.sleep(PAUSE_S_MAX)
+
+    def check(self) -> None:
+        """Restart the dead processes whose pause is over."""
+        if any(map(self._is_due, self._cluster.records)):
+            with self._cluster.locked(wait=True):  # Another command may have stopped or restarted them.
+                for record in filter(self._is_due, self._cluster.records):
+                    self._restart(record)
+
+    def _is_due(self, record: ProcessRecord) -> bool:
+        started, pause_s = self._last_starts.get(record.name, (-math.inf, 0.0))
+        is_dead = bool(record.pid) and processes.wait_gone(record.pid, record.identity, 0.0)
+        return is_dead and self._monotonic() >= started + pause_s
+
+    def _restart(self, record: ProcessRecord) -> None:
+        started, pause_s = self._last_starts.get(record.name, (-math.inf, 0.0))
+        is_repeated = self._monotonic() - started < STEADY_S
+        pause_s = min(2 * pause_s, PAUSE_S_MAX) if is_repeated else PAUSE_S_MIN
+        self._last_starts[record.name] = self._monotonic(), pause_s
+        reason = f" again ({last_error(record.log)})" if is_repeated else ""
+        self._say(f"{record.name} died{reason}: starting it again")
+        self._cluster.start(record.name, wait=False)

@@ -390,7 +390,7 @@ def test_options_override_the_file(topology: Path, tmp_path: Path) -> None:
         assert [r.name for r in found.records] == ["meta-root-1", "coordinator-1", "coordinator-2", "store-7"]
         assert found.get("store-7").workdir == str(tmp_path / "store")
         again = call("cluster", "up", "--dir", tmp_path / "c", "--coordinators", "3", "--stores", "2", "--detach")
-        assert again.returncode == 0 and "ignoring --coordinators" in again.stderr
+        assert again.returncode == 0 and "adding coordinator-3, store-8" in again.stderr
         found = LocalCluster.load(tmp_path / "c")
         assert [r.name for r in found.role("store")] == ["store-7", "store-8"]
     finally:

@@ -1,12 +1,16 @@
-"""Ctrl-C in `nokv cluster up` stops what the command started. Real sleeping processes stand in for the servers."""
+"""`nokv cluster up` applies or refuses each option, and Ctrl-C stops what the command started."""
 
+import json
+import socket
 import subprocess
+import sys
 
 import pytest
 
 from nokv.local import processes
-from nokv.local.cluster import LocalCluster
-from tests.e2e.commands import call
+from nokv.local.cluster import LocalCluster, free_ports
+from tests.e2e.commands import ROOT, call, ok
+from tests.support.waiting import until
 
 
 @pytest.mark.e2e
@@ -32,3 +36,60 @@ def test_ctrl_c_while_the_cluster_settles(tmp_path, monkeypatch, was_running, op
         finally:
             server.kill()
     assert state == ("running" if was_running else "stopped")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ["--meta-roots", 3],
+        ["--stores", 1],
+        ["--coordinators", 0],
+        ["--replicas", 3],
+        ["--seed", "other"],
+        ["--config", ROOT / "raft_config.example.json"],
+    ],
+    ids=lambda options: options[0],
+)
+def test_a_change_that_an_existing_cluster_cannot_make_is_refused(tmp_path, options):
+    cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, stores=2)
+    refused = call("cluster", "up", "--db", cluster.directory, "--detach", "--read-lease", *options)
+    assert refused.returncode == 2 and options[0] in refused.stderr
+    assert LocalCluster.load(cluster.directory).records == cluster.records
+
+
+@pytest.mark.e2e
+@pytest.mark.long(ci=False)
+def test_a_running_cluster_gets_tls_and_more_replicas(tmp_path):
+    up = ("cluster", "up", "--db", tmp_path / "c", "--meta-roots", 1, "--stores", 2, "--detach", "--json")
+    try:
+        address = json.loads(ok(*up, "--replicas", 1))["coordinators"][0]
+        ok("put", "key", "value", "--db", address)
+        again = (*up, "--replicas", 2, "--tls-dir", tmp_path / "ca")
+        status = json.loads(ok(*again))
+        assert [len(region["peers"]) for region in status["regions"]] == [2]
+        assert "TLS" in call("status", "--db", address).stderr
+        assert ok("get", "key", "--db", tmp_path / "c").strip() == "value"
+        assert json.loads(ok(*again))["processes"] == status["processes"]
+    finally:
+        ok("cluster", "down", "--db", tmp_path / "c")
+
+
+@pytest.mark.e2e
+@pytest.mark.long(ci=False)
+def test_a_machine_keeps_running_while_its_store_cannot_start(tmp_path):
+    root, coordinator, store = (f"127.0.0.1:{port}" for port in free_ports(3))
+    topology = {"meta_root": {"peers": [{"node_id": 1, "addr": root}]}, "coordinator": {"addr": coordinator}}
+    (tmp_path / "t.json").write_text(json.dumps({**topology, "stores": [{"store_id": 1, "addr": store}]}))
+    up = [sys.executable, "-m", "nokv.cli", "cluster", "up", "--db", "m", "--config", "t.json", "--host", "127.0.0.1"]
+    with (
+        socket.create_server(("127.0.0.1", int(store.partition(":")[2]))) as other,
+        subprocess.Popen(up, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as machine,
+    ):
+        try:
+            assert any("store-1 died again" in line and "cannot listen" in line for line in machine.stderr)
+            other.close()
+            until(lambda: call("execution", "--addr", store).returncode == 0, "the store runs")
+        finally:
+            machine.terminate()
+            machine.communicate()
+    assert machine.returncode == 0

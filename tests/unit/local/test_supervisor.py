@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster
-from nokv.local.supervisor import RESTARTS_MAX, Disturbed, Supervisor
+from nokv.local.supervisor import PAUSE_S_MAX, RESTARTS_MAX, STEADY_S, Disturbed, MachineSupervisor, Supervisor
 
 
 class FakeCluster(LocalCluster):
@@ -83,3 +84,27 @@ def test_a_process_that_always_dies_is_given_up(tmp_path: Path) -> None:
     cluster.die("store-1")
     with pytest.raises(Unavailable, match="not started again"):
         supervisor.check()
+
+
+def test_a_machine_pauses_only_for_the_process_that_keeps_dying(tmp_path: Path) -> None:
+    cluster, now, starts = FakeCluster(tmp_path / "c"), 0.0, []
+    supervisor = MachineSupervisor(cluster, lambda _line: starts.append(now), lambda: now)
+    cluster.die("store-1")
+    while len(starts) < RESTARTS_MAX + 2:
+        supervisor.check()
+        if starts[-1] == now:
+            cluster.die("store-1")
+        now += 0.5
+    assert [after - before for before, after in pairwise(starts)] == [0.5, 1, 2, 4, 8, *[PAUSE_S_MAX] * 6]
+
+    cluster.started.clear()
+    cluster.die("coordinator-1")
+    supervisor.check()
+    assert cluster.started == ["coordinator-1"]
+
+    now += STEADY_S
+    for _ in range(2):
+        cluster.die("store-1")
+        supervisor.check()
+        now += 0.5
+    assert cluster.started == ["coordinator-1", "store-1", "store-1"]

@@ -1,12 +1,12 @@
-"""`nokv cluster up | status | kill | start | down`: a local cluster of real processes."""
+"""`nokv cluster up | status | kill | start | down`: a local cluster, or one machine's part of a larger one."""
 
 from __future__ import annotations
 
 import functools
 import importlib
+import os
 import signal
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -18,9 +18,9 @@ from nokv.cli.locations import use_target
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound, emit, note, output_option, quoted, table
 from nokv.cli.paths import TargetPath
-from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
-from nokv.errors import UsageError
-from nokv.local.cluster import DASHBOARD, LocalCluster
+from nokv.cli.target import coordinators_of, current_tls, current_tls_dir, db_option, load_cluster, tls_option
+from nokv.errors import Unavailable, UsageError
+from nokv.local.cluster import DASHBOARD, READY_TIMEOUT_S, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ COMMANDS = {
 }
 DESCRIPTION = "cluster.json"
 LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed"})
-"""The options of `up` that --host excludes."""
+"""The options of `up` that a folder with only a part of a cluster refuses."""
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -91,7 +91,7 @@ def cluster() -> None:
     help="Split regions that serve more than this many operations per second.",
 )
 @click.option(
-    "--read-lease", is_flag=True, help="Let leaders serve reads under a lease, without contacting their followers."
+    "--read-lease/--no-read-lease", help="Let leaders serve reads under a lease, without contacting their followers."
 )
 @click.option(
     "--config",
@@ -120,40 +120,43 @@ def up(
 ) -> None:
     """Create a cluster in a directory and start it. If the cluster exists, start its stopped processes.
 
-    A larger --stores adds stores to an existing cluster. Without --seed, store-1 starts with one empty region that
-    covers all keys, and the region is expanded to --replicas. The authority and the certificates in --tls-dir are
-    created if they are missing. Without --detach, the cluster runs until Ctrl-C, and with --host its processes are
-    restarted if they die.
+    Without --seed, store-1 starts with one empty region that covers all keys, and the region is expanded to --replicas.
+    The authority and the certificates in --tls-dir are created if they are missing. Without --detach, the cluster runs
+    until Ctrl-C. With --host, or a machine's folder from `nokv cluster init`, processes that die are restarted.
+
+    An existing cluster keeps the options that are left out. A larger --stores or --coordinators adds processes, and
+    other new values restart the processes that they concern, or are refused.
     """
     sigterm_is_interrupt()
     if dashboard or drills:
         importlib.import_module("nokv.dashboard.server")  # a missing extra is reported before anything starts
-    given = {name for name in options if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
-    if (machine := _machine(directory, given, options, dashboard=dashboard or drills)) is not None:
+    given = {name: options[name] for name in options if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
+    if (machine := _machine(directory, given, dashboard=dashboard or drills)) is not None:
         _run_machine(machine, output, detach=detach)
         return
-    del options["host"], options["insecure_listen"]
-    etcd = int(options.pop("etcd") or 0)
+    from nokv.local.plan import check_unchanged, plan_cluster
     from nokv.local.status import settled_status
 
-    members = None
+    etcd, members = int(options["etcd"] or 0), None
     if (Path(directory) / DESCRIPTION).exists():
         found = LocalCluster.load(directory)
         if dashboard or drills:
             found.check_has_coordinator()
+        check_unchanged(found, given)
     else:
-        from nokv.local.plan import plan_cluster
-
-        if dashboard or drills:
-            given.discard("etcd")  # the dashboard shows the three planes, so they must run too
-        found, members = plan_cluster(directory, given=given, **options)
+        # The dashboard shows the three planes, so they must run even beside etcd members.
+        names = set(given) - {"etcd"} if dashboard or drills else set(given)
+        found, members = plan_cluster(directory, given=names, **options)
     was_running = any(record.state == "running" for record in found.records)
     try:
+        if members is None:
+            _replan(found, given)
         if found.promotion is not None and not found.promotion.finished:
             _promote(found, found.promotion.workdir, detach=detach)
-            _start_missing(found, given & {"stores", "etcd"}, options["stores"], etcd)
+            _start_missing(found, given)
         elif members is None:
-            _start_missing(found, given, options["stores"], etcd)
+            _start_missing(found, given)
+            _replicate(found, given.get("replicas", 1))
         else:
             _start_new(found, members, etcd, seeded=options["seed"] is not None)
         page = _dashboard(found, start=dashboard or drills, drills=drills)
@@ -185,44 +188,70 @@ def _promote(found: LocalCluster, seed: str, *, detach: bool) -> None:
         MigrationRun(Path(seed), found.directory, summary, MigrationGoal(), command=command).run()
 
 
-def _machine(directory: str, given: set[str], options: dict[str, Any], *, dashboard: bool) -> LocalCluster | None:
+def _machine(directory: str, given: dict[str, Any], *, dashboard: bool) -> LocalCluster | None:
     """Return this machine's part of a larger cluster, or None if the command is about a local cluster."""
     found = LocalCluster.load(directory) if (Path(directory) / DESCRIPTION).exists() else None
-    if options["host"] is None and (found is None or found.outside is None):
-        if options["insecure_listen"]:
+    if "host" not in given and (found is None or found.outside is None):
+        if "insecure_listen" in given:
             raise UsageError("--insecure-listen needs --host")
         return None
-    if wrong := sorted(given & LOCAL_ONLY) or ["dashboard"] * dashboard:
-        raise UsageError(f"--{wrong[0].replace('_', '-')} is for a whole cluster on this machine")
+    if wrong := sorted(given.keys() & LOCAL_ONLY) or ["dashboard"] * dashboard:
+        raise UsageError(f"{_flag(wrong[0])} is for a whole cluster on this machine")
     if found is not None and found.outside is None:
         raise UsageError(f"{directory} holds a whole cluster", hint="leave out --host, or name a new directory")
-    if found is None and options["topology"] is None:
+    if found is None and "topology" not in given:
         raise UsageError("--host needs the topology file", hint="--config FILE")
-    from nokv.local.plan import plan_machine
+    from nokv.local.machine import machine_of, plan_machine
 
-    return found or plan_machine(directory, **{name: options[name] for name in options.keys() - LOCAL_ONLY})
+    if found is None or machine_of(found) is not None:
+        return plan_machine(directory, given, note)
+    if found.promotion is None and not found.records:
+        raise UsageError(f"{directory} is no machine's folder", hint="name one of the folders node-1, node-2 and so on")
+    if wrong := sorted(given.keys() & {"host", "topology", "insecure_listen", "replicas"}):
+        raise UsageError(f"{directory} only has the store of a moved directory", hint=f"leave out {_flag(wrong[0])}")
+    _replan(found, given)
+    return found
+
+
+def _flag(parameter: str) -> str:
+    return "--config" if parameter == "topology" else f"--{parameter.replace('_', '-')}"
 
 
 def _run_machine(found: LocalCluster, output: str, *, detach: bool) -> None:
     """Start the processes without waiting for other machines. Unless `detach`, keep them running until a signal."""
-    from nokv.local.supervisor import POLL_S, Supervisor
+    from nokv.local.supervisor import MachineSupervisor
+    from nokv.local.units import refresh_unit
 
     try:
         with found.locked():
-            found.start_all()
+            failures = _start_each(found)
+        if failures and (detach or all(record.state != "running" for record in found.records)):
+            raise failures[0]
         payload = {"directory": str(found.directory), "processes": found.describe()}
         emit("cluster-machine", payload, output, lambda _: _processes_text(found.describe()))
-        if detach:
-            return
-        note("Ctrl-C stops this machine's processes")
-        supervisor = Supervisor(found, say=note)
-        while any(record.pid for record in found.records):  # `nokv cluster down` clears them.
-            time.sleep(POLL_S)
-            supervisor.check()
+        for failure in failures:
+            note(f"warning  {failure}; {failure.hint}")
+        if (unit := refresh_unit(found)) is not None and "INVOCATION_ID" not in os.environ:  # systemd sets that
+            note(f"\nto run it at boot, stop it, and then as root:\n  cp {quoted(unit)} /etc/systemd/system/")
+            note(f"  systemctl enable --now {unit.name}\n")
+        if not detach:
+            note("Ctrl-C stops this machine's processes")
+            MachineSupervisor(found, note).run()
     except KeyboardInterrupt:
         if detach:
             raise
         _stop(found)
+
+
+def _start_each(found: LocalCluster) -> list[Unavailable]:
+    """Start all stopped processes even if some fail, and return the errors of those."""
+    failures = []
+    for name in found.start_all(wait=False):
+        try:
+            found.wait_ready([name])
+        except Unavailable as error:
+            failures.append(error)
+    return failures
 
 
 def _start_new(found: LocalCluster, members: list[tuple[int, int]], etcd: int, *, seeded: bool) -> None:
@@ -238,24 +267,36 @@ def _start_new(found: LocalCluster, members: list[tuple[int, int]], etcd: int, *
             raise
 
 
-def _start_missing(found: LocalCluster, given: set[str], stores: int, etcd: int) -> None:
-    """Start the stopped processes of an existing cluster, after adding the stores and etcd members that it lacks."""
-    new = stores - len(found.role("store")) if "stores" in given else 0
-    if new >= 0:
-        given = given - {"stores"}
-    if len(found.role("etcd")) in (0, etcd):
-        given = given - {"etcd"}
-    if given:
-        ignored = ", ".join(sorted(f"--{'config' if n == 'topology' else n.replace('_', '-')}" for n in given))
-        note(f"the cluster in {found.directory} exists and keeps its configuration: ignoring {ignored}")
+def _replan(found: LocalCluster, given: dict[str, Any]) -> None:
+    from nokv.local.plan import replan_cluster
+
     with found.locked():
-        added = [found.add_store().name for _ in range(new)]
-        added += found.add_etcd(etcd) if etcd and not found.role("etcd") else []
+        if stopped := replan_cluster(found, given):
+            note(f"stopped for the new settings: {', '.join(stopped)}")
+
+
+def _start_missing(found: LocalCluster, given: dict[str, Any]) -> None:
+    """Start the stopped processes of an existing cluster, after adding those that the options ask for."""
+    with found.locked():
+        added = []
+        for role in ("coordinator", "store"):
+            added += [found.add(role).name for _ in range(given.get(f"{role}s", 0) - len(found.role(role)))]
+        added += found.add_etcd(int(given["etcd"])) if "etcd" in given and not found.role("etcd") else []
         if added:
             note(f"adding {', '.join(added)}")
         if any(record.state != "running" for record in found.records):
             note(f"starting the stopped processes of the cluster in {found.directory}")
         found.start_all()
+
+
+def _replicate(found: LocalCluster, replicas: int) -> None:
+    """Expand the regions that have a single replica, because the coordinators leave those alone."""
+    from nokv.cli.commands.cluster.stores import run_repair
+    from nokv.local.status import settled_status
+    from nokv.operator.repair import Goal
+
+    if replicas > 1 and any(len(region["peers"]) == 1 for region in settled_status(found).get("regions", ())):
+        run_repair(load_cluster(str(found.directory)).coordinator_addresses, Goal(replicas=replicas), READY_TIMEOUT_S)
 
 
 def _stop(found: LocalCluster) -> None:
@@ -270,11 +311,10 @@ def _dashboard(found: LocalCluster, *, start: bool, drills: bool) -> dict[str, s
     from nokv.dashboard.tokens import links, load_tokens
     from nokv.local.dashboard import start_dashboard, tokens_file
 
-    if start:
-        with found.locked():
-            start_dashboard(found, drills=drills)
-    if not found.role(DASHBOARD):
+    if not start and not found.role(DASHBOARD):
         return {}
+    with found.locked():  # An existing dashboard keeps its options, and follows a new --tls-dir.
+        start_dashboard(found, drills=drills if start else "--drills" in found.get(DASHBOARD).arguments)
     record, tokens = found.get(DASHBOARD), load_tokens(tokens_file(found))
     return links(f"http://{record.address}", tokens, drills="--drills" in record.arguments)
 
@@ -309,7 +349,7 @@ def status_text(payload: ClusterStatus) -> str:
     text = "\n".join(f"PROBLEM  {problem}" for problem in payload["problems"]) or "healthy"
     text += "".join(f"\n  next   {command}" for command in payload["next"])
     text += "".join(f"\nwarning  {risk}" for risk in risks(payload)) + "\n\n"
-    if "processes" in payload:
+    if payload.get("processes"):
         text += _processes_text(payload["processes"])
     else:
         stores = [(s["id"], s["state"], s["address"], s["regions"], s["leaders"]) for s in payload["stores"]]
@@ -331,7 +371,7 @@ def status_text(payload: ClusterStatus) -> str:
     if regions:
         text += "\n" + table(["region", "range", "leader", "replicas"], regions) + "\n"
     text += operations_text(payload["operations"]).removeprefix("\n")
-    if "directory" not in payload:
+    if not payload.get("processes"):
         return text.rstrip()
     text += "".join(f"\nwatch it: {link}  ({role})" for role, link in payload.get("dashboard", {}).items())
     directory = quoted(payload["directory"])
@@ -363,7 +403,7 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
         chosen = directory or path
         if chosen is None and not Path(DESCRIPTION).exists():
             raise UsageError("no cluster was named", hint="--db DIR, or --db HOST:PORT of a coordinator")
-        payload = cluster_status(LocalCluster.load(chosen or "."))
+        payload = cluster_status(LocalCluster.load(chosen or "."), current_tls_dir())
     emit("cluster-status", payload, output, status_text)
 
 

@@ -11,7 +11,7 @@ import click
 
 import nokv
 from nokv.cli.output import counted, emit, output_option, quoted, size_text
-from nokv.cli.target import Target, current_tls, load_cluster, target_options
+from nokv.cli.target import Target, current_tls, current_tls_dir, load_cluster, target_options
 from nokv.errors import NoKVError, Unavailable
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def cluster_view(target: Target) -> ClusterStatus:
     if target.directory is not None:
         from nokv.local.status import cluster_status
 
-        view = cluster_status(load_cluster(target.directory))
+        view = cluster_status(load_cluster(target.directory), current_tls_dir())
         short = quoted(view["directory"]), quoted(target.directory)  # the directory as the user named it
         return {**view, "next": [command.replace(*short) for command in view["next"]]}
     from nokv.local.reports import as_status

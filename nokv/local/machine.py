@@ -1,0 +1,160 @@
+"""Plans one machine's part of a cluster, from its topology file and the options of `nokv cluster up`.
+
+The plan is made again at every start, so an edited file, a new option and a moved folder all take effect. An option
+that is left out keeps its last value.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from nokv.env.paths import local_path
+from nokv.errors import PreconditionFailed, UsageError
+from nokv.local.cluster import LocalCluster, Machine, Outside, ProcessRecord, ProcessSpec, free_ports
+from nokv.local.plan import REPLICAS, with_flag, with_server_options
+from nokv.local.topology import load_topology, process_specs
+from nokv.rpc.tls import load_tls, split_address
+from nokv.server.addresses import check_listen, is_loopback_host, is_wildcard, loopback_behind, loopback_warning
+
+__all__ = ["join_address", "listen_host", "machine_of", "plan_machine"]
+
+METRICS_PORTS = {"meta-root": 9380, "coordinator": 9379, "store": 9160}
+
+
+def machine_of(found: LocalCluster) -> Machine | None:
+    """Return the machine whose topology file places the processes of this folder, or None if no file does."""
+    if found.machine is not None:
+        return found.machine if found.machine.topology else None
+    # Release 0.7.0 recorded the file only among the options.
+    topology = dict(pairwise(found.options.get("store", []))).get("--config")
+    if found.outside is None or topology is None or not found.records:
+        return None
+    return Machine(split_address(found.records[0].address)[0], topology=topology)
+
+
+def plan_machine(directory: str, given: Mapping[str, Any], say: Callable[[str], None]) -> LocalCluster:
+    """Describe this machine's processes, and stop those that run in another way. `given` has the user's options."""
+    path = Path(local_path(directory)).absolute()
+    if (path / "cluster.json").exists():
+        found = LocalCluster.load(path)
+        with found.locked():
+            if stopped := found.redescribe(_plan(found, given, say)):
+                say(f"stopped for the new settings: {', '.join(stopped)}")
+    else:
+        found = LocalCluster(path, [])
+        records = _plan(found, given, say)
+        LocalCluster.prepare_directory(path)
+        found.redescribe(records)
+    return found
+
+
+def _plan(found: LocalCluster, given: Mapping[str, Any], say: Callable[[str], None]) -> list[ProcessRecord]:
+    """Put the user's options into `found` without saving it, and return the records that follow from them."""
+    machine = machine_of(found) or Machine("")
+    if "topology" in given:
+        machine = replace(machine, topology=os.path.abspath(local_path(given["topology"])))
+    found.machine = machine = replace(machine, host=given.get("host", machine.host))
+    topology = str(found.directory / machine.topology)
+    everywhere = process_specs(load_topology(topology))
+    hosts = list(dict.fromkeys(split_address(spec.address)[0] for spec in everywhere))
+    if machine.host not in hosts:
+        raise UsageError(f"{topology} has no process on {machine.host}", hint=f"one of: {', '.join(hosts)}")
+    specs = [spec for spec in everywhere if split_address(spec.address)[0] == machine.host]
+    _check_same_machine(found, specs)
+
+    tls_dir = found.outside.tls_dir if found.outside is not None else ""
+    insecure = "--insecure-listen" in found.options.get("store", [])
+    if "tls_dir" in given or "insecure_listen" in given:  # One replaces the other.
+        tls_dir = os.path.abspath(local_path(given["tls_dir"])) if "tls_dir" in given else ""
+        insecure = "insecure_listen" in given
+    found.outside = Outside([spec.address for spec in everywhere if spec.role == "coordinator"], tls_dir)
+    has_tls = load_tls(found.client_tls_dir) is not None
+    listen = listen_host(machine, hosts, has_tls=has_tls, say=say)
+    check_listen(join_address(listen, split_address(specs[0].address)[1]), has_tls or insecure)
+
+    options = with_server_options(found.options, given)
+    found.options = {
+        role: with_flag(with_flag(options.get(role, []), "--config", topology), "--insecure-listen", insecure)
+        for role in METRICS_PORTS
+    }
+    stores = sum(spec.role == "store" for spec in everywhere)
+    return [_record(found, machine, spec, listen, stores) for spec in specs]
+
+
+def listen_host(machine: Machine, hosts: Sequence[str], *, has_tls: bool, say: Callable[[str], None]) -> str:
+    """Return the host on which a machine listens, in a cluster on `hosts`.
+
+    Debian maps a machine's own name to 127.0.1.1, where no other machine reaches it. It then listens on all interfaces,
+    but only with TLS, because one of them may lead to a network that is not trusted.
+    """
+    listen = machine.listen or machine.host
+    if not (loopback := loopback_behind(listen)):
+        return listen
+    if has_tls and not all(is_loopback_host(host) or loopback_behind(host) for host in hosts):
+        say(f"{listen} is the loopback address {loopback} here, so the servers listen on all interfaces")
+        return "0.0.0.0"
+    say(f"warning  {loopback_warning(listen)}")
+    return listen
+
+
+def join_address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _check_same_machine(found: LocalCluster, specs: list[ProcessSpec]) -> None:
+    had = {record.name for record in found.records if record.role != "coordinator"}
+    if had and had.isdisjoint(f"{spec.role}-{spec.id}" for spec in specs):
+        raise UsageError(
+            f"{found.directory} has the data of {' and '.join(sorted(had))}, and the topology gives this host neither",
+            hint="check --host and --config, or name a new directory with --db",
+        )
+
+
+def _record(found: LocalCluster, machine: Machine, spec: ProcessSpec, listen: str, stores: int) -> ProcessRecord:
+    # The position of a coordinator in the file changes when a machine is replaced, and its name must stay unique.
+    number = machine.number if machine.number and spec.role == "coordinator" else spec.id
+    name = f"{spec.role}-{number}"
+    before = next((record for record in found.records if record.name == name), None)
+    if machine.number:
+        metrics = join_address(listen if is_loopback_host(listen) else "127.0.0.1", METRICS_PORTS[spec.role])
+    else:  # A file of the user's may put several stores on one host.
+        metrics = before.metrics_address if before else f"127.0.0.1:{free_ports(1)[0]}"
+    log = str(found.directory / Path(before.log).name) if before else found.new_log(name)
+    bound = join_address(listen, split_address(spec.address)[1])
+    address = spec.address if is_wildcard(bound) else bound  # The commands on this machine call it there.
+    workdir = _workdir(spec.workdir, found.directory / name, before)
+    record = ProcessRecord(name, spec.role, number, address, metrics, workdir, log)
+    words = found.arguments(record)
+    if listen != machine.host:
+        words = [*with_flag(words, "--addr", bound), "--advertise-addr", spec.address]
+    if spec.role == "coordinator" and "--replicas" not in words:
+        words += ["--replicas", str(min(REPLICAS, stores))]
+    if spec.role == "store" and machine.zone:
+        words += ["--label", f"zone={machine.zone}"]
+    record.arguments = words
+    return record
+
+
+def _workdir(listed: str, default: Path, before: ProcessRecord | None) -> str:
+    """Return the data directory of a process. Refuse a new one while the data is still in the previous one."""
+    wanted = Path(local_path(listed)) if listed else default
+    if before is None:
+        return str(wanted.absolute())
+    if Path(before.workdir).parts[-len(wanted.parts) :] == wanted.parts:
+        return before.workdir  # A relative path starts at the current directory of the first start.
+    if _has_files(Path(before.workdir)) and not _has_files(wanted):
+        raise PreconditionFailed(
+            f"{before.name} is to use {wanted}, and its data is in {before.workdir}",
+            hint=f"stop it, and move the data: {shlex.join(['mv', '-T', before.workdir, str(wanted)])}",
+        )
+    return str(wanted.absolute())
+
+
+def _has_files(path: Path) -> bool:
+    return path.is_dir() and any(path.iterdir())
