@@ -42,6 +42,7 @@ __all__ = [
     "coordinators_at",
     "coordinators_of",
     "current_coordinators",
+    "current_folder",
     "current_processes",
     "current_tls",
     "current_tls_dir",
@@ -146,10 +147,17 @@ def current_coordinators() -> list[str]:
     return [] if ctx is None else list(ctx.meta.get(_COORDINATORS, ()))
 
 
+def current_folder() -> LocalCluster | None:
+    """Return the description of the running command's cluster, or None unless a folder has named it."""
+    folder: LocalCluster | None = click.get_current_context().meta.get(_LOCAL_CLUSTER)
+    return folder
+
+
 def current_processes(role: str) -> dict[int, str] | None:
     """Return the addresses of the stores or meta-roots by id, or None unless the target is a local cluster."""
-    cluster = click.get_current_context().meta.get(_LOCAL_CLUSTER)
-    return None if cluster is None else {record.id: record.address for record in cluster.role(role)}
+    if (cluster := current_folder()) is None or cluster.outside is not None:
+        return None
+    return {record.id: record.address for record in cluster.role(role)}
 
 
 def _remember_coordinators(coordinators: list[str]) -> None:
@@ -164,7 +172,7 @@ def load_cluster(directory: str) -> LocalCluster:
     cluster = LocalCluster.load(directory)
     ctx = click.get_current_context(silent=True)
     if ctx is not None:
-        ctx.meta[_LOCAL_CLUSTER] = cluster if cluster.outside is None else None
+        ctx.meta[_LOCAL_CLUSTER] = cluster
         if cluster.client_tls_dir is not None:
             ctx.meta.setdefault(_TLS_DIR, cluster.client_tls_dir)
     _remember_coordinators(cluster.coordinator_addresses)

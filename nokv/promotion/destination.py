@@ -16,6 +16,7 @@ from nokv.admin.blocking import AdminClient
 from nokv.control import FORMATS
 from nokv.coordinator.placement import best_target
 from nokv.errors import NotAllowed, NotSupported, PreconditionFailed, Unavailable
+from nokv.local.cluster import Machine
 from nokv.operator.facts import store_facts
 from nokv.operator.witness import ClusterState
 from nokv.pb import admin_pb2, admin_pb2_grpc
@@ -39,6 +40,8 @@ class Destination:
     address: str | None = None
     advertise_address: str | None = None
     insecure_listen: bool = False
+    machine: Machine | None = None
+    """This machine, if a folder of `nokv cluster init` names the cluster. Its certificate is for that host."""
 
 
 def check_unused(state: ClusterState, destination: Destination, workdir: str) -> None:
@@ -87,12 +90,12 @@ def choose_stores(state: ClusterState, source: int, count: int, size: int) -> li
 
 
 def own_host(coordinator: str) -> str:
-    """Return this machine's address on the network that leads to the coordinator, as the first part of HOST:PORT."""
+    """Return this machine's address on the network that leads to the coordinator."""
     for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(split_address(coordinator))  # This only selects a route, and sends nothing.
             host: str = probe.getsockname()[0]
-            return f"[{host}]" if ":" in host else host
+            return host
     raise Unavailable(f"no network of this machine leads to {coordinator}", hint="give --addr HOST:PORT")
 
 

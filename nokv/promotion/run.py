@@ -312,8 +312,10 @@ class MigrationRun:
         self.summary.facts["membership_before"] = membership(region)
         self.retrying(self._read_as_client)
         tls = ", tls_dir=..." if cluster.client_tls_dir else ""
+        has_folders = self.goal.destination is not None and self.goal.destination.machine is not None
+        folder = ', or nokv.connect("app")' * has_folders
         self.summary.announce(
-            f'programs may connect now: nokv.connect("{",".join(cluster.coordinator_addresses)}"{tls})'
+            f'programs may connect now: nokv.connect("{",".join(cluster.coordinator_addresses)}"{tls}){folder}'
         )
         return {"address": source.address, "leader_peer": leader.leader_peer_id}
 

@@ -5,17 +5,18 @@ from __future__ import annotations
 import os
 import shlex
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nokv.coordinator.repairs import USUAL_REPLICAS
 from nokv.errors import PreconditionFailed
 from nokv.local import checkup
 from nokv.local.cluster import LocalCluster, Outside, ProcessSpec, Promotion, free_ports
+from nokv.local.machine import join_address, listen_host
 from nokv.migrate.status import status
 from nokv.promotion.control_plane import ControlPlane
 from nokv.promotion.destination import Destination, check_stores, check_unused, choose_stores, own_host
-from nokv.rpc.tls import load_tls
+from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import advertised_address, check_listen, is_loopback
 
 __all__ = ["Source", "check_destination"]
@@ -65,19 +66,29 @@ def check_destination(destination: Destination, workdir: str, replicas: int, *, 
         )
     replicas = replicas or state.status.replicas or USUAL_REPLICAS
     targets = choose_stores(state, store_id, replicas if leave else replicas - 1, _data_bytes(workdir))
-    address = destination.address or _free_address(own_host(state.holder))
+    address, advertise = _addresses(destination, state.holder, has_tls=tls is not None)
     check_listen(address, destination.insecure_listen or tls is not None)
-    advertised = advertised_address(address, destination.advertise_address, [state.holder])
+    advertised = advertised_address(address, advertise, [state.holder])
     check_stores({one: state.store(one).store.address for one in targets}, store_id, address, advertised, tls)
-    return Source(destination, store_id, address, advertised, replicas, targets)
+    coordinators = list(dict.fromkeys([*destination.coordinators, *state.status.coordinators]))
+    return Source(replace(destination, coordinators=coordinators), store_id, address, advertised, replicas, targets)
+
+
+def _addresses(destination: Destination, holder: str, *, has_tls: bool) -> tuple[str, str | None]:
+    """Return the address on which the store listens, and the one to advertise if that is known to be another."""
+    machine, advertise = destination.machine, destination.advertise_address
+    if machine is None or destination.address:
+        return destination.address or _free_address(own_host(holder)), advertise
+    address = _free_address(listen_host(machine, [split_address(holder)[0]], has_tls=has_tls, say=lambda _line: None))
+    return address, advertise or join_address(machine.host, split_address(address)[1])
 
 
 def _free_address(host: str) -> str:
     """Return the usual port of a store if it is free, because a firewall is most likely to allow it."""
-    usual = f"{host}:{STORE_PORT}"
+    usual = join_address(host, STORE_PORT)
     if not is_loopback(usual) and next(checkup.ports([usual], needed=True)).state == checkup.OK:
         return usual
-    return f"{host}:{free_ports(1)[0]}"
+    return join_address(host, free_ports(1)[0])
 
 
 def _data_bytes(workdir: str) -> int:

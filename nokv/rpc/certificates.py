@@ -28,7 +28,7 @@ from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 if TYPE_CHECKING:
     from cryptography import x509
 
-__all__ = ["CA_DAYS", "CA_KEY_FILE", "IDENTITY_DAYS", "Issued", "init_ca", "issue"]
+__all__ = ["CA_DAYS", "CA_KEY_FILE", "IDENTITY_DAYS", "Issued", "check_host", "hosts_in", "init_ca", "issue"]
 
 CA_KEY_FILE = "ca.key"
 CA_DAYS = 3650
@@ -49,10 +49,13 @@ class Issued:
     role: str = ""
 
 
-def init_ca(directory: str | Path, *, name: str = "NoKV CA", days: int = CA_DAYS, now: datetime.datetime) -> Issued:
+def init_ca(
+    directory: str | Path, *, name: str = "NoKV CA", days: int = CA_DAYS, resume: bool = False, now: datetime.datetime
+) -> Issued:
     """Create an authority in `directory`.
 
-    Raises PreconditionFailed if one exists, because replacing it would invalidate all of its certificates.
+    Raises PreconditionFailed if one exists, because replacing it would invalidate all of its certificates. With
+    `resume`, a key that an interrupted call has left is used.
     """
     _require_cryptography()
     from cryptography import x509
@@ -60,11 +63,12 @@ def init_ca(directory: str | Path, *, name: str = "NoKV CA", days: int = CA_DAYS
     from cryptography.x509.oid import NameOID
 
     path = Path(directory)
-    if os.path.lexists(path / CA_FILE) or os.path.lexists(path / CA_KEY_FILE):
+    has_key = os.path.lexists(path / CA_KEY_FILE)
+    if os.path.lexists(path / CA_FILE) or (has_key and not resume):
         raise PreconditionFailed(
             f"{path} already holds a CA", hint=f"nokv cert issue {shlex.quote(str(path))} NAME --host HOST"
         )
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = _load_key(path) if has_key else ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     certificate = _sign(
         x509.CertificateBuilder()
@@ -78,7 +82,8 @@ def init_ca(directory: str | Path, *, name: str = "NoKV CA", days: int = CA_DAYS
         not_after=now + datetime.timedelta(days=_days(days)),
     )
     _private_directory(path)
-    _write(path / CA_KEY_FILE, _key_pem(key))
+    if not has_key:
+        _write(path / CA_KEY_FILE, _key_pem(key))
     _write(path / CA_FILE, _pem(certificate))
     return _describe(name, path, [], certificate)
 
@@ -115,7 +120,7 @@ def issue(
     in_use = [CERTIFICATE_FILE] if begun else [CERTIFICATE_FILE, KEY_FILE, CA_FILE]
     if any(os.path.lexists(target / file) for file in in_use) and not renew:
         raise PreconditionFailed(f"{target} already exists", hint="--renew replaces its certificate and key")
-    hosts = hosts or _hosts_in(target / CERTIFICATE_FILE)
+    hosts = hosts or hosts_in(target / CERTIFICATE_FILE)
     if role is None:
         role = _role_in(target / CERTIFICATE_FILE) or (Role.NODE if hosts else Role.ADMIN)
     unit = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, UNIT_PREFIX + parse_role(role))
@@ -147,7 +152,7 @@ def issue(
     return replace(_describe(name, target, list(hosts), certificate), role=str(role))
 
 
-def _hosts_in(path: Path) -> list[str]:
+def hosts_in(path: Path) -> list[str]:
     """Return the host names and addresses in a certificate, or an empty list if it is missing or damaged."""
     from cryptography import x509
 
@@ -193,29 +198,46 @@ def _days(days: int) -> int:
 
 def _load_ca(path: Path) -> tuple[x509.Certificate, Any]:
     from cryptography import x509
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     for file in (path / CA_FILE, path / CA_KEY_FILE):
         if not file.exists():
             raise NotFound(f"{path} has no {file.name}", hint=f"nokv cert init {shlex.quote(str(path))}")
+    key = _load_key(path)
     try:
-        certificate = x509.load_pem_x509_certificate((path / CA_FILE).read_bytes())
+        return x509.load_pem_x509_certificate((path / CA_FILE).read_bytes()), key
+    except ValueError as error:
+        raise UsageError(f"{path}: the CA cannot be read: {error}") from None
+
+
+def _load_key(path: Path) -> Any:
+    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    try:
         key = load_pem_private_key((path / CA_KEY_FILE).read_bytes(), password=None)
     except (ValueError, TypeError) as error:
         raise UsageError(f"{path}: the CA cannot be read: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise UsageError(f"{path / CA_KEY_FILE} is not an elliptic-curve key")
-    return certificate, key
+    return key
 
 
-def _general_name(x509_module: Any, host: str) -> Any:
+def check_host(host: str) -> str:
+    """Return a host as `hosts_in` reports it. Raise UsageError if no certificate can name it."""
     try:
-        return x509_module.IPAddress(ipaddress.ip_address(host.strip("[]")))
+        return str(ipaddress.ip_address(host.strip("[]")))
     except ValueError:
         if not _HOST.fullmatch(host):
             raise UsageError(f"--host {host!r} is neither a name nor an address", hint="without a port") from None
-        return x509_module.DNSName(host)
+        return host
+
+
+def _general_name(x509_module: Any, host: str) -> Any:
+    name = check_host(host)
+    try:
+        return x509_module.IPAddress(ipaddress.ip_address(name))
+    except ValueError:
+        return x509_module.DNSName(name)
 
 
 def _key_usage(x509_module: Any, *, sign_certificates: bool) -> Any:

@@ -84,6 +84,11 @@ class Network:
         process.terminate()
         assert process.wait(60) == 0
 
+    def kill(self, name: str) -> None:
+        _, process = self._running.pop(name)
+        process.kill()
+        process.wait()
+
     def _supervise(self) -> None:
         """Restart the containers that have started before their cluster. Any other exit is a failure."""
         for container, process in list(self._running.values()):

@@ -1,4 +1,4 @@
-"""The manual's move to other machines, with TLS on four loopback hosts, while the command and a target are killed."""
+"""A move with a topology file and TLS, on four loopback hosts, while the command and a target are killed."""
 
 from __future__ import annotations
 
@@ -20,36 +20,33 @@ import pytest
 import nokv
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.promotion.demo import Ledger, Writer, verify_entries
-from tests.e2e.commands import ROOT, call, ok
+from tests.e2e.commands import call, ok
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True), pytest.mark.timeout(900)]
 
 NOKV = [sys.executable, "-m", "nokv.cli"]
-HOSTS = {"10.0.0.1": "127.0.0.11", "10.0.0.2": "127.0.0.12", "10.0.0.3": "127.0.0.13", "10.0.0.9": "127.0.0.1"}
+HOSTS = {1: "127.0.0.11", 2: "127.0.0.12", 3: "127.0.0.13"}
 SESSIONS = {b"session %d" % number: b"%d" % number for number in range(500)}
 
 
 @pytest.fixture
 def move(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """Set the three machines up as the manual says, and yield its command that moves the directory."""
+    """Start three machines from a topology file, and yield the command that moves the directory."""
     monkeypatch.chdir(tmp_path)
-    text = (ROOT / "docs/guide/migration.md").read_text().split("\n## On several machines\n")[1].split("\n## ")[0]
+    ok("cluster", "init", "ca", *(f"--host={host}" for host in HOSTS.values()), "--source", "127.0.0.1")
     ports = dict(zip(("2379", "2380", "20160"), free_ports(3), strict=True))
-    text = re.sub(r"10\.0\.0\.\d", lambda found: HOSTS[found[0]], text)
-    text = re.sub(r":(2379|2380|20160)\b", lambda found: f":{ports[found[1]]}", text)
-    topology, certificates, start, command = re.findall(r"```\w+\n(.*?)```", text.replace("\\\n", ""), re.DOTALL)
+    topology = re.sub(r":(\d+)", lambda found: f":{ports[found[1]]}", Path("ca/topology.json").read_text())
     Path("topology.json").write_text(topology)
-    for line in certificates.splitlines():
-        ok(*shlex.split(line, comments=True)[1:])
     with ExitStack() as stack:
         stack.callback(_stop, "data.cluster")
-        for number in (1, 2, 3):
-            line = start.replace("node-1", f"node-{number}").replace(HOSTS["10.0.0.1"], HOSTS[f"10.0.0.{number}"])
+        for number, host in HOSTS.items():
+            line = f"cluster up --db node-{number} --config topology.json --host {host} --tls-dir ca/node-{number}"
             stack.callback(_stop, f"node-{number}")
-            machine = stack.enter_context(subprocess.Popen([*NOKV, *shlex.split(line)[1:]]))
+            machine = stack.enter_context(subprocess.Popen([*NOKV, *line.split()]))
             stack.callback(machine.terminate)
-        yield shlex.split(command)[1:]
+        to = ",".join(f"{host}:{ports['2379']}" for host in HOSTS.values())
+        yield ["migrate", "run", "--db", "data", "--to", to, "--tls-dir", "ca/source", "--leave"]
 
 
 def _stop(directory: str) -> None:
@@ -110,7 +107,8 @@ def test_a_move_survives_a_kill_in_every_stage(move: list[str]) -> None:
 
     for failpoint in ("check", "plan", "local-catalog-persisted"):
         _killed_at(failpoint, move)
-    assert "programs may connect now" in _killed_at("serve", move)
+    with_one_coordinator = [word.partition(",")[0] for word in move]
+    assert f'programs may connect now: nokv.connect("{to}"' in _killed_at("serve", with_one_coordinator)
     writer = Writer(to.split(","), ledger, sorted(ledger.expected), tls_dir="ca/app")
     writer.start()
     try:

@@ -57,7 +57,10 @@ def away_from_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def blocks(title: str) -> list[list[str]]:
     """Return the commands of each code block in a section."""
-    pages = (ROOT / "docs/guide/deployment.md").read_text() + (ROOT / "docs/guide/upgrading.md").read_text()
+    pages = "".join(
+        (ROOT / page).read_text()
+        for page in ("docs/guide/deployment.md", "docs/guide/upgrading.md", "examples/deploy/README.md")
+    )
     section = pages.split(f"\n## {title}\n")[1].split("\n## ")[0]
     return [re.split(r"\n| && ", block.replace("\\\n", "").strip()) for block in section.split("```")[1::2]]
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 __all__ = ["cluster", "status_text"]
 
 COMMANDS = {
+    "init": ("nokv.cli.commands.cluster.site:init", "Prepare a folder for each machine of a cluster."),
     "up": (
         "nokv.cli.commands.cluster.local:up",
         "Create and start a cluster, or start its stopped processes.",

@@ -8,7 +8,7 @@ from nokv.cli.commands.cluster.root import root_options
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option, table
-from nokv.cli.target import POSITIVE, current_tls, parse_peers
+from nokv.cli.target import POSITIVE, current_folder, current_tls, parse_peers
 from nokv.errors import UsageError
 from nokv.operator.reports import RootMembers
 from nokv.operator.root_members import change_member, members_now
@@ -57,6 +57,10 @@ def _run(
         done = change_member(addresses, action, node_id, address, dry_run=dry_run, tls=tls)
     expected = (node_id, address) if action in ("add", "replace") and not dry_run else None
     found: RootMembers = {**members_now(addresses, tls, expected=expected), "done": done}
+    if found["next"] and (folder := current_folder()) is not None and folder.outside is not None:
+        found["next"] = f"nokv cluster up --db node-{node_id}  # on its machine"
+    elif found["next"] and tls is not None:
+        found["next"] += " --tls-dir ITS_CERTIFICATE"
     emit("root-member", found, output, _text)
 
 

@@ -16,7 +16,7 @@ from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.paths import TargetPath
 from nokv.cli.progress import ProgressLine
 from nokv.cli.summary import KIND, artifacts_option, check_artifacts, summary_text, write_summary
-from nokv.cli.target import coordinators_at, current_tls_dir, tls_option, workdir_option
+from nokv.cli.target import coordinators_at, current_folder, current_tls_dir, tls_option, workdir_option
 from nokv.errors import UsageError
 from nokv.literal import printable
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
@@ -36,9 +36,10 @@ WITHOUT_TO = ("meta_roots", "foreground")
 @workdir_option
 @click.option(
     "--to",
-    metavar="HOST:PORT",
+    metavar="TARGET",
     type=TargetPath(),
-    help="Join the running cluster of these coordinators, which must have no data yet.",
+    help="Join this running cluster, which must have no data yet: the folder `source` of `nokv cluster init`, or the "
+    "coordinators' HOST:PORT.",
 )
 @click.option("--leave", is_flag=True, help="With --to: remove this machine's store after the verification.")
 @click.option(
@@ -132,6 +133,7 @@ def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
             address=options["addr"],
             advertise_address=options["advertise_addr"],
             insecure_listen=options["insecure_listen"],
+            machine=None if (folder := current_folder()) is None else folder.machine,
         )
     return MigrationGoal(
         replicas=options["replicas"] or 0,

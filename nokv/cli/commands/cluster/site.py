@@ -1,0 +1,82 @@
+"""`nokv cluster init`: prepare the folders of a cluster on several machines."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from nokv.cli.output import emit, output_option, quoted, table
+from nokv.env.paths import local_path
+from nokv.local.site import Node, Site, init_site, parse_machine
+from nokv.rpc.roles import Role
+
+__all__ = ["init"]
+
+CLIENTS = {Role.WRITER: "your programs", Role.ADMIN: "administrators"}
+
+
+@click.command()
+@click.argument("directory", metavar="SITE", type=click.Path())
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST[,zone=NAME][,advertise=HOST]",
+    help="A machine of the cluster (repeatable). It listens on HOST, and the others call the advertised name.",
+)
+@click.option("--source", metavar="HOST[,advertise=HOST]", help="The machine that has the directory to be moved.")
+@click.option("--replace", "replaced", metavar="HOST", help="Let the last --host take the place of this machine.")
+@output_option
+def init(directory: str, hosts: tuple[str, ...], source: str | None, replaced: str | None, output: str) -> None:
+    """Write a folder for each machine of a cluster into SITE, and one each for programs and administrators.
+
+    Each folder has a certificate and the addresses of the cluster. Copy it to its machine, and keep SITE/ca.key
+    private. Repeat the command with another --host to add a machine. It never overwrites a key.
+    """
+    path, machines = Path(local_path(directory)), [parse_machine(text, "--host") for text in hosts]
+    before, site = init_site(path, machines, None if source is None else parse_machine(source, "--source"), replaced)
+    folders = [
+        {
+            "path": str(path / name),
+            "role": str(role),
+            "host": machine and machine.host,
+            "zone": machine and machine.zone,
+        }
+        for name, (role, machine) in site.folders.items()
+    ]
+    old = None if replaced is None else site.find(replaced)
+    steps = _start_steps(before, site) if old is None else _replacement_steps(old, site.nodes[old.replaced_by - 1])
+    emit("cluster-init", {"folders": folders, "next": steps}, output, _text)
+
+
+def _start_steps(before: Site, site: Site) -> list[str]:
+    """Return the commands that start a new cluster, or the new and changed machines of an existing one."""
+    if before.nodes and (changed := [node for node in site.active if node not in before.nodes]):
+        roots = {node.machine.number for node in before.nodes if node.has_meta_root}
+        new_roots = [node for node in changed if node.has_meta_root and node.machine.number not in roots]
+        return [step for node in changed for step in _node_steps(node, joins=node in new_roots)]
+    steps = [step for node in site.active for step in _node_steps(node, joins=False)]
+    if site.source is None:
+        return [*steps, "nokv cluster init SITE --source HOST  # a cluster grows from a directory, even an empty one"]
+    return [*steps, f"nokv migrate run --db DATA --to source --leave  # on {site.source.host}"]
+
+
+def _replacement_steps(old: Node, new: Node) -> list[str]:
+    return [
+        *[f"nokv root member remove {old.machine.number} --db admin"] * old.has_meta_root,
+        *_node_steps(new, joins=old.has_meta_root),
+        f"nokv store replace {old.machine.number} --with {new.machine.number} --db admin",
+    ]
+
+
+def _node_steps(node: Node, *, joins: bool) -> list[str]:
+    add = f"nokv root member add {quoted(f'{node.machine.number}={node.root_address}')} --db admin"
+    return [*[add] * joins, f"nokv cluster up --db node-{node.machine.number}  # on {node.machine.host}"]
+
+
+def _text(payload: dict[str, Any]) -> str:
+    rows = [(one["path"], one["host"] or CLIENTS[one["role"]], one["zone"] or "-") for one in payload["folders"]]
+    steps = "".join(f"\n  {command}" for command in payload["next"])
+    return f"{table(['folder', 'for', 'zone'], rows)}\n\nCopy each folder to its machine, and run:{steps}"
