@@ -234,8 +234,10 @@ class ClusterView:
             size = known.size
             measured = measured or (known.measured and known.epoch.version == region.epoch.version)
         load = (report.reads_per_s, report.writes_per_s)
+        # A seed has no other leader to compete with, and its terms begin again if it is rolled back and promoted again.
+        term = 0 if len(region.peers) == 1 and region.epoch == RegionEpoch() else report.term
         self.regions[region.region_id] = RegionReport(
-            leader, region.epoch, report.term, report.applied_index, now_ns, size, load, since_ns, measured
+            leader, region.epoch, term, report.applied_index, now_ns, size, load, since_ns, measured
         )
         busy = self.busy.setdefault(leader.store_id, {})
         if any(load):

@@ -483,6 +483,8 @@ def test_view_is_pure() -> None:
     assert view.liveness(1, clock.monotonic_ns()) == "up"
     assert view.liveness(1, clock.monotonic_ns() + DISCONNECTED_AFTER_NS) == "disconnected"
     assert view.liveness(1, clock.monotonic_ns() + DOWN_AFTER_NS) == "down"
+    for term in (8, 6):  # A seed that was rolled back and promoted again begins with its first term.
+        assert view.region_heartbeat(LeaderReport(Region(1, peers=(P1,)), P1, term, 1), 0)
     away = Peer(99, 7)
     grown = Region(1, peers=(P1,)).with_peers((P1, away))  # its log is ahead of the truth
     assert view.region_heartbeat(LeaderReport(grown, away, 4, 1), 0)
