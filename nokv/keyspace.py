@@ -34,6 +34,7 @@ __all__ = [
     "KeyRange",
     "Keyspace",
     "check_family_name",
+    "complement",
     "decode_catalog",
     "disjoint",
     "encode_catalog",
@@ -102,6 +103,18 @@ def disjoint(ranges: list[KeyRange]) -> list[KeyRange]:
         else:
             merged.append((low, high))
     return merged
+
+
+def complement(ranges: list[KeyRange]) -> list[KeyRange]:
+    """Return the keys that are in none of `ranges`, as sorted ranges."""
+    gaps, reached = [], b""
+    for low, high in disjoint(ranges):
+        if reached < low:
+            gaps.append((reached, low))
+        if not high:
+            return gaps
+        reached = high
+    return [*gaps, (reached, b"")]
 
 
 class Keyspace:

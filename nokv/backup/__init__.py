@@ -9,6 +9,6 @@ The public functions are in `create`, `restore` (with `verify`), `prune` and `ca
     listing.py    encodes the list of one backup's files; catalog.py finds all backups and chooses one
     restore.py    restores or checks a backup; building.py prepares the directory
     prune.py      removes old backups
-    collapse.py   turns a cluster into a standalone directory; bulk.py turns sorted rows into tables
+    collapse.py   turns a cluster, or stopped_store.py, into a directory; bulk.py turns sorted rows into tables
     copy.py       makes any store equal to a snapshot of another; endpoints.py opens the two
 """

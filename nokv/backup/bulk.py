@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import count
 
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
@@ -12,9 +13,11 @@ from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import table_name
 from nokv.engine.sst.writing import WrittenTable, write_table
+from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.env.ports import Files
+from nokv.keyspace import PLAIN_NAME
 
-__all__ = ["FamilyRow", "level_for", "new_history_sequence", "write_database"]
+__all__ = ["FamilyRow", "directory_ids", "level_for", "new_history_sequence", "write_database"]
 
 FamilyRow = tuple[int, bytes, bytes, int | None]
 """(family id, key, value, expires_at_ms)"""
@@ -37,6 +40,14 @@ def write_database(files: Files, directory: str, families: Mapping[str, int], ro
     write_manifest(
         files, directory, len(tables) + 1, metas, dict(families), new_history_sequence(SEQUENCE), FIRST_LOG_NUMBER
     )
+
+
+def directory_ids(cluster_ids: Mapping[str, int]) -> dict[str, int]:
+    """Return the ids that a cluster's families get in a directory, in ascending order. Older families get lower ids, so
+    that a new family does not change the tables of the others from one backup to the next."""
+    free = count(FIRST_FREE_FAMILY)
+    ids = {name: RESERVED_FAMILIES.get(name) or next(free) for name in sorted(cluster_ids, key=cluster_ids.__getitem__)}
+    return dict(sorted({PLAIN_NAME: 0, **ids}.items(), key=lambda item: item[1]))
 
 
 def new_history_sequence(source_sequence: int) -> int:

@@ -6,15 +6,15 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from itertools import count, pairwise
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from nokv.admin.blocking import CoordinatorAdmin, RootAdmin, first_answer
+from nokv.backup.bulk import directory_ids
 from nokv.client.hold import HOLD_MS
 from nokv.client.loop_thread import LoopThread
-from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
-from nokv.keyspace import PLAIN_NAME, Catalog, Keyspace, in_area
+from nokv.keyspace import Keyspace, in_area
 from nokv.rpc.tls import load_tls
 from nokv.timestamps import physical_ms
 from nokv.transfer.cluster import AsyncClusterRows
@@ -54,7 +54,7 @@ class ClusterReader:
         except BaseException:
             self.close()
             raise
-        self.families = _directory_ids(self._catalog)
+        self.families = directory_ids(self._catalog.ids)
         known = getattr(getattr(store.client, "cluster", None), "value", "")
         self.name = f"cluster:{known or ','.join(sorted(store.client.coordinators))}"
 
@@ -181,11 +181,3 @@ class ClusterReader:
             await queue.put(())
         except Exception as error:  # the reader raises it
             await queue.put(error)
-
-
-def _directory_ids(catalog: Catalog) -> dict[str, int]:
-    """Return the ids that the families get in a directory, in ascending order. Older families get lower ids, so that
-    a new family does not change the tables of the others from one backup to the next."""
-    free = count(FIRST_FREE_FAMILY)
-    ids = {name: RESERVED_FAMILIES.get(name) or next(free) for name in sorted(catalog.ids, key=catalog.ids.__getitem__)}
-    return dict(sorted({PLAIN_NAME: 0, **ids}.items(), key=lambda item: item[1]))

@@ -26,7 +26,7 @@ from nokv.backup.storage import Storage
 from nokv.backup.upload import Created, Progress, Say, Upload
 from nokv.engine.directory.checks import directory_name
 from nokv.engine.directory.contents import require_directory
-from nokv.engine.directory.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, read_mode
+from nokv.engine.directory.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, collapse_command, read_mode
 from nokv.engine.reader import Reader
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.files import OsFiles
@@ -85,6 +85,7 @@ def create_from_open_directory(
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
     if record.role != "etcd" and record.mode not in (STANDALONE, SEEDED):
         hint = f"back up its cluster: nokv backup create {shlex.quote(storage.name)} --db HOST:PORT"
+        hint += f". If that is lost: {collapse_command(workdir)}" * (record.role == "store")
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
     name, private = source or _name_of(workdir), is_private(workdir)
     with Upload(storage, name, private=private, full=full, say=say, progress=progress) as upload:

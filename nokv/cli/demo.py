@@ -20,7 +20,8 @@ from nokv.cli.summary import check_artifacts, summary_text, write_summary
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.promotion.demo import clear, demo
 from nokv.promotion.demo_data import default_source
-from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.goal import MigrationGoal
+from nokv.promotion.run import MigrationRun
 from nokv.promotion.summary import Summary
 
 __all__ = ["main"]

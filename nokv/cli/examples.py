@@ -83,8 +83,8 @@ EXAMPLES = {
     "migrate:plan": ["migrate plan --db data"],
     "migrate_guide:guide": ["migrate guide --db data"],
     "migrate:init": ["migrate init --db data --store 1 --region 1 --peer 101"],
-    "migrate:status": ["migrate status --db data"],
-    "migrate:report": ["migrate report --db data --json"],
+    "migrate_status:status": ["migrate status --db data", "migrate status --db 10.0.0.1:2379"],
+    "migrate_status:report": ["migrate report --db data --json"],
     "migrate:expand": [
         "migrate expand --db c --target 2:201",
         "migrate expand --addr 10.0.0.1:20160 --target 2:201@10.0.0.2:20160",
@@ -93,7 +93,10 @@ EXAMPLES = {
     "migrate:remove_peer": ["migrate remove-peer --db c --peer 301"],
     "migrate:rename_family": ["migrate rename-family default main --db data"],
     "migrate_back:rollback": ["migrate rollback --db data --dry-run"],
-    "migrate_back:collapse": ["migrate collapse --db c --workdir one"],
+    "migrate_back:collapse": [
+        "migrate collapse --db c --workdir one",
+        "migrate collapse --db data --workdir data.plain",
+    ],
     "migrate_run:run": ["migrate run --db data --keep", "migrate run --db data --to 10.0.0.1:2379 --leave"],
     "site:init": ["cluster init site --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3 --source 10.0.0.9"],
     "local:up": ["cluster up --db c --detach", "cluster up --db node-1"],

@@ -10,7 +10,7 @@ import re
 
 from nokv.errors import UsageError
 
-__all__ = ["expand_home", "local_path"]
+__all__ = ["expand_home", "local_path", "unused_path"]
 
 _HOST_PORT = r"([\w.-]+|\[[\w:.%]+\]):\d{1,5}"
 _ADDRESS = rf"""(?xia)[a-z][a-z0-9+.-]*://.*
@@ -49,3 +49,12 @@ def local_path(path: str | os.PathLike[str]) -> str:
             hint="nokv.connect opens an address; for a folder of this name, give its absolute path",
         )
     return expand_home(name)
+
+
+def unused_path(path: str) -> str:
+    """Return `path`, or PATH-2, PATH-3 and so on if it exists, so that a suggested command can create it."""
+    found, number = path, 1
+    while os.path.lexists(found):
+        number += 1
+        found = f"{path}-{number}"
+    return found

@@ -24,6 +24,7 @@ from nokv.errors import Corruption
 
 __all__ = [
     "CHECKPOINT_NAME",
+    "LEFT",
     "MILESTONES",
     "ROLLBACK_STARTED",
     "STAGES",
@@ -49,6 +50,8 @@ MILESTONES = (  # the steps of `init`, in order
 )
 ROLLBACK_STARTED = "rollback-started"
 """Replaces the milestone once a rollback has begun. Only `rollback` may continue then."""
+LEFT = "leave"
+"""The value of `Rollout.last_finished` once the store has left its cluster at the end of a move."""
 STAGES = (  # the steps of the commands that change members
     "expand-rollout-started",
     "expand-target-pending",

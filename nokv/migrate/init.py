@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import (
+    CLUSTER,
     PREPARING,
     SEEDED,
     STANDALONE,
@@ -38,13 +39,14 @@ from nokv.migrate.checkpoint import (
 from nokv.migrate.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.migrate.plan import Plan, families_to_promote, plan
 from nokv.migrate.seed import SEED_DIRECTORY, export_seed, load_seed, open_seed, verify_seed
+from nokv.raftstore.data.views import promoted_families
 from nokv.raftstore.offline import bootstrap
 from nokv.region import Peer, Region
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["DEFAULT_IDS", "InitResult", "init", "validate"]
+__all__ = ["DEFAULT_IDS", "InitResult", "check_left_behind", "init", "seed_region", "validate"]
 
 DEFAULT_IDS = (1, 1, 101)  # store, region, peer
 
@@ -99,6 +101,7 @@ def init(
     with open_seed(workdir, found.mode, files, executor) as db:
         if read_mode(workdir, files) != found:
             raise PreconditionFailed(f"another process changed the mode of {workdir}", hint="run the command again")
+        check_left_behind(db, leave_behind)
         if found.mode != SEEDED:
             _promote(db, workdir, record, found.mode, leave_behind, files, failpoints, say)
         manifest_files = validate(db, workdir, record, files)
@@ -135,6 +138,19 @@ def _refuse_blockers(workdir: str, files: Files, leave_behind: Sequence[str], pl
     if blockers:
         raise PreconditionFailed(
             f"{workdir} cannot be promoted: {blockers[0].name}: {blockers[0].detail}", hint=blockers[0].hint
+        )
+
+
+def check_left_behind(db: DB, leave_behind: Sequence[str]) -> None:
+    """Raise PreconditionFailed if an earlier run has promoted a family that is now to be left behind."""
+    if promoted := [name for name in promoted_families(db) if name in leave_behind]:
+        way = (
+            "drop the family in the cluster"
+            if db.mode == CLUSTER
+            else f"undo that: nokv migrate rollback --db {quote(db.path)}"
+        )
+        raise PreconditionFailed(
+            f"the family {promoted[0]} of {db.path} is promoted already", hint=f"leave out --leave-behind, or {way}"
         )
 
 

@@ -33,6 +33,7 @@ def open_for_reading(workdir: str, mode: str, files: Files, *, wal_retainers: tu
         files=OverlayFiles(files),
         executor=_NoBackground(),
         wal_retainers=wal_retainers,
+        immutables_max=1 << 20,  # No flush will come, so a write must not wait for one.
     )
 
 

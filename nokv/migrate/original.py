@@ -1,6 +1,7 @@
 """The original: a checkpoint of a seed, which is kept from before its first start until its replicas are verified.
 
-It consists of hard links, so it is made at once, and is read only when the application runs again.
+It consists of hard links, so it is made at once, and is read only when the application runs again. If the store leaves
+its cluster, the original stays until the user deletes the directory, because that cluster may have been only a trial.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from nokv.migrate.seed import check_seed_names
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["Blocker", "Plan", "families_to_promote", "plan", "store_regions"]
+__all__ = ["Blocker", "Plan", "families_to_promote", "family_in_use", "named_families", "plan", "store_regions"]
 
 CLUSTER_FAMILIES = ("lock", "write", "default")
 LOCAL_FAMILY = "local"
@@ -113,10 +113,10 @@ def plan(
 
 def families_to_promote(db: DB, leave_behind: Sequence[str]) -> list[str]:
     """Return the named families of an open directory that its cluster will serve."""
-    return [name for name in _named_families(db) if name != ORDER_FAMILY and name not in leave_behind]
+    return [name for name in named_families(db) if name != ORDER_FAMILY and name not in leave_behind]
 
 
-def _named_families(db: DB) -> list[str]:
+def named_families(db: DB) -> list[str]:
     return sorted(name for name, number in db.families().items() if number >= FIRST_PROMOTED_ID)
 
 
@@ -143,8 +143,12 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
                 foreign.append(LOCAL_FAMILY)
             renames = [_rename_command(answer.workdir, name, db.families()) for name in foreign]
             answer.families = families_to_promote(db, leave_behind)
-            left = [name for name in _named_families(db) if name not in answer.families]
+            left = [name for name in named_families(db) if name not in answer.families]
             answer.families_left_behind = [name for name in left if family_in_use(db, name)]
+            unknown = [name for name in leave_behind if name not in left]
+            answer.warnings += [
+                f"--leave-behind {name} has no effect: there is no such named family" for name in unknown
+            ]
             answer.sequence = db.sequence
             is_checked = earlier is not None and earlier.eligible and earlier.sequence == db.sequence
             too_large, warnings = ("", []) if is_checked else check_sizes(db, answer.families)

@@ -11,11 +11,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from shlex import quote
 from typing import TYPE_CHECKING
 
 import nokv
 from nokv.engine.directory.contents import require_directory
-from nokv.engine.directory.mode import PREPARING, STANDALONE, ModeRecord, read_mode, remove_mode, write_mode
+from nokv.engine.directory.mode import (
+    PREPARING,
+    STANDALONE,
+    ModeRecord,
+    collapse_command,
+    read_mode,
+    remove_mode,
+    write_mode,
+)
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import PreconditionFailed
@@ -30,7 +39,7 @@ from nokv.region import Peer
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["STEPS", "RollbackResult", "check_rollback", "rollback"]
+__all__ = ["STEPS", "RollbackResult", "check_rollback", "rollback", "rollback_command"]
 
 STEPS = ("rollback-started", "mode-closed", "store-forgotten", "seed-snapshot-removed", "mode-removed")
 """The names of the failpoints, one after each step."""
@@ -45,6 +54,10 @@ class RollbackResult:
 
     def as_dict(self) -> dict[str, object]:
         return asdict(self)
+
+
+def rollback_command(workdir: str) -> str:
+    return f"nokv migrate rollback --db {quote(workdir)}"
 
 
 def check_rollback(workdir: str, *, files: Files | None = None) -> str:
@@ -91,19 +104,14 @@ def _check_unchanged(db: DB, workdir: str, found: ModeRecord) -> None:
     """Raise PreconditionFailed, with a hint at the alternative, if a rollback would lose data."""
     if found.role != "store":
         raise PreconditionFailed(f"{workdir} belongs to a {found.role}: it was never standalone")
+    hint = f"copy its data: {collapse_command(workdir)}  # while its cluster runs, name that with --db instead"
     if not found.region_id:
-        raise PreconditionFailed(
-            f"{workdir} was never standalone: it began as an empty store",
-            hint="copy the cluster's data: nokv migrate collapse --db HOST:PORT --workdir NEW",
-        )
+        raise PreconditionFailed(f"{workdir} was never standalone: it began as an empty store", hint=hint)
     if found.mode == PREPARING:  # no store has served it, or an earlier rollback has already checked
         return
     changed = changed_since_seed(db, found.region_id, Peer(found.peer_id, found.store_id))
     if changed:
-        raise PreconditionFailed(
-            f"{workdir} cannot be rolled back: {changed}",
-            hint="copy what the running cluster holds: nokv migrate collapse --db HOST:PORT --workdir NEW",
-        )
+        raise PreconditionFailed(f"{workdir} cannot be rolled back: {changed}", hint=hint)
 
 
 def _undo(

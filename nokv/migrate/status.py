@@ -11,11 +11,11 @@ from shlex import quote
 from typing import TYPE_CHECKING, cast
 
 from nokv.engine.directory.contents import require_directory
-from nokv.engine.directory.mode import read_mode
+from nokv.engine.directory.mode import collapse_command, read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
-from nokv.errors import NoKVError
-from nokv.migrate.checkpoint import MILESTONES, ROLLBACK_STARTED, Checkpoint, load_checkpoint
+from nokv.errors import NoKVError, NotFound, Unavailable
+from nokv.migrate.checkpoint import LEFT, MILESTONES, ROLLBACK_STARTED, Checkpoint, load_checkpoint
 from nokv.migrate.original import has_original
 from nokv.migrate.plan import Plan, plan
 from nokv.migrate.remaining import StoreRegions
@@ -23,8 +23,24 @@ from nokv.migrate.reports import Member, RegionMembers, RolloutStatus, membershi
 
 if TYPE_CHECKING:
     from nokv.admin.blocking import AdminClient
+    from nokv.rpc.tls import Tls
 
-__all__ = ["ClusterView", "Report", "Status", "cluster_view", "report", "resume_hint", "status", "with_view"]
+__all__ = [
+    "ClusterView",
+    "Report",
+    "Status",
+    "cluster_view",
+    "report",
+    "resume_hint",
+    "status",
+    "status_of_cluster",
+    "view_at",
+    "view_through",
+    "with_view",
+]
+
+GROW_IT = "serving; grow it: nokv migrate expand --addr STORE_ADDR --region REGION --target STORE:PEER@ADDR"
+NO_REGION = "the cluster has no region yet"
 
 _DONE_SO_FAR = {
     "": "nothing is prepared yet",
@@ -83,7 +99,11 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
     if checkpoint.rollout is not None:
         rollout = cast(RolloutStatus, {**asdict(checkpoint.rollout), "pending": checkpoint.rollout.pending})
     hint = resume_hint(workdir, mode.mode, checkpoint, (mode.store_id, mode.region_id, mode.peer_id))
-    if has_original(workdir, files) and not (rollout and rollout["pending"]) and mode.mode == "cluster":
+    if rollout and rollout["last_finished"] == LEFT:
+        hint = "this store has left its cluster; nothing to resume"
+        if has_original(workdir, files):
+            hint += f". For the data from before the move: {collapse_command(workdir)}"
+    elif has_original(workdir, files) and not (rollout and rollout["pending"]) and mode.mode == "cluster":
         command = f"`{rollout['command']}`" if rollout else "the command that began it"
         hint = f"the promotion is not finished: unless it still runs, run {command} again"
     return Status(
@@ -126,7 +146,7 @@ def resume_hint(workdir: str, mode: str, checkpoint: Checkpoint, ids: tuple[int,
         return f"start it: nokv serve --workdir {quote(workdir)} --store-id {store} --coordinator-addr HOST:PORT"
     if checkpoint.rollout is not None:
         return f"{checkpoint.rollout.last_finished or checkpoint.rollout.stage} is finished; nothing to resume"
-    return "serving; grow it: nokv migrate expand --addr STORE_ADDR --region REGION --target STORE:PEER@ADDR"
+    return GROW_IT
 
 
 def cluster_view(client: AdminClient, region_id: int, stage: str = "", cluster: str = "COORDINATOR") -> ClusterView:
@@ -164,6 +184,63 @@ def cluster_view(client: AdminClient, region_id: int, stage: str = "", cluster: 
     )
 
 
+def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | None) -> ClusterView:
+    """Return the `cluster_view` of the store at `address`."""
+    from nokv.admin.blocking import AdminClient
+
+    with AdminClient(address, tls=tls) as store:
+        return cluster_view(store, region_id, stage, cluster)
+
+
+def view_through(coordinators: list[str], region_id: int | None, tls: Tls | None) -> ClusterView:
+    """Return the view of the region's leader, or else of another of its stores. The default is the first region."""
+    from nokv.operator.facts import gather
+
+    name = ",".join(coordinators)
+    try:
+        facts = gather(coordinators, tls=tls)
+    except Unavailable as error:
+        return ClusterView(name, region_id or 1, error=str(error))
+    regions = [region for region in facts.regions if region_id in (None, region.region_id)]
+    if not regions:
+        if region_id is not None:
+            raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
+        return ClusterView(name, 0, error=NO_REGION)
+    region = regions[0]
+    stores = [facts.stores[peer.store_id] for peer in region.peers]
+    best = max(stores, key=lambda store: (region.region_id in store.leads, not store.error))
+    return view_at(best.address, region.region_id, "", name, tls)
+
+
+def status_of_cluster(coordinators: list[str], address: str | None, region_id: int | None, tls: Tls | None) -> Status:
+    """Return what a running cluster shows of its promotion. Raises Unavailable if none of the addresses answers.
+
+    `address` is that of the store to ask. The user may also have given a store's address in place of a coordinator's.
+    """
+    name = ",".join(coordinators)
+    if address is not None:
+        view = view_at(address, region_id or 1, "", name or "COORDINATOR", tls)
+    else:
+        view = view_through(coordinators, region_id, tls)
+    if view.error == NO_REGION:
+        hint = f"{NO_REGION}; move a directory into it: nokv migrate run --db DIRECTORY --to {name}"
+        return Status("", "cluster", "", 0, 0, 0, hint)
+    if view.error and view.address == name:
+        as_store = view_at(coordinators[0], region_id or 1, "", "COORDINATOR", tls)
+        if as_store.error:
+            raise Unavailable(view.error, hint="check the address, or name the promoted directory with --db")
+        view = as_store
+    if view.error and not coordinators:
+        raise Unavailable(view.error, hint="check the address, or name the promoted directory with --db")
+    store_id = next((one["store_id"] for one in view.membership if one["peer_id"] == view.local_peer), 0)
+    hint = "the copy is not finished: unless it still runs, repeat the command that began it"
+    if [one["role"] for one in view.membership] == ["voter"]:
+        hint = "the data has one replica: if a move has begun and no longer runs, repeat its command"
+    elif view.error:
+        hint = f"find the stores that are down: nokv stores --db {name}"
+    return with_view(Status("", "cluster", "", store_id, view.region_id, view.local_peer, hint), view)
+
+
 def with_view(now: Status, view: ClusterView | None) -> Status:
     """Return `now`, updated from the cluster. An interrupted command whose change took effect needs no rerun."""
     if view is None or view.error:
@@ -172,7 +249,10 @@ def with_view(now: Status, view: ClusterView | None) -> Status:
         if view.local_hosted and not view.leader_peer:
             hint = f"region {view.region_id} has no leader; find the missing members: nokv regions --db HOST:PORT"
             return replace(now, cluster=view, resume_hint=hint)
-        return replace(now, cluster=view, resume_hint=view.remaining or now.resume_hint)
+        hint, roles = now.resume_hint, [member["role"] for member in view.membership]
+        if (hint == GROW_IT or not now.workdir) and len(roles) > 1 and set(roles) == {"voter"}:
+            hint = f"serving with {len(roles)} replicas; nothing to resume"
+        return replace(now, cluster=view, resume_hint=view.remaining or hint)
     stage, current = now.rollout["stage"], now.rollout["current"]
     members = {str(m["peer_id"]): m["role"] for m in view.membership}
     if stage.startswith("remove-peer"):
@@ -209,10 +289,9 @@ class Report:
         return asdict(self)
 
 
-def report(workdir: str, *, files: Files | None = None, cluster: ClusterView | None = None) -> Report:
-    """Return the report for a directory. Raises the errors of `status` and `plan`."""
-    files = files if files is not None else OsFiles()
-    now = with_view(status(workdir, files=files), cluster)
+def report(now: Status, *, files: Files | None = None) -> Report:
+    """Return the report for a directory or a cluster with this status. Raises the errors of `plan`."""
+    workdir, cluster = now.workdir, now.cluster
     found: Plan | None = None
     if now.mode == "standalone":
         found = plan(workdir, files=files)
@@ -229,12 +308,13 @@ def report(workdir: str, *, files: Files | None = None, cluster: ClusterView | N
         stage, summary = "seed-ready", f"a valid seed of region {now.region_id} on store {now.store_id}"
         steps = [now.resume_hint]
     else:
-        stage, summary = "cluster-active", f"store {now.store_id} of a cluster"
+        stage, summary = "cluster-active", f"store {now.store_id} of a cluster" if now.store_id else "a cluster"
         steps = [now.resume_hint]
-    if cluster is None and now.mode == "cluster":
+    if cluster is None and now.mode == "cluster" and workdir:
         steps.append(f"check the other regions too: nokv migrate report --db {quote(workdir)} --addr STORE_ADDR")
     if cluster is not None and cluster.error:
         steps.append(f"the store at {cluster.address} does not answer: {cluster.error}")
+        steps += [f"if the cluster is lost: {collapse_command(workdir)}"] if workdir and now.mode == "cluster" else []
     return Report(
         workdir=workdir,
         mode=now.mode,

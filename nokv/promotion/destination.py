@@ -15,8 +15,10 @@ import nokv
 from nokv.admin.blocking import AdminClient
 from nokv.control import FORMATS
 from nokv.coordinator.placement import best_target
+from nokv.engine.directory.mode import PREPARING
 from nokv.errors import NotAllowed, NotSupported, PreconditionFailed, Unavailable
 from nokv.local.cluster import Machine
+from nokv.migrate.status import status
 from nokv.operator.facts import store_facts
 from nokv.operator.witness import ClusterState
 from nokv.pb import admin_pb2, admin_pb2_grpc
@@ -43,17 +45,22 @@ class Destination:
     machine: Machine | None = None
     """This machine, if a folder of `nokv cluster init` names the cluster. Its certificate is for that host."""
 
+    def tls_options(self) -> list[str]:
+        return ["--tls-dir", self.tls_dir] if self.tls_dir else []
+
 
 def check_unused(state: ClusterState, destination: Destination, workdir: str) -> None:
     """Raise PreconditionFailed if the cluster has regions, because the directory's region covers all keys."""
     if not state.routes:
         return
-    with nokv.connect(list(destination.coordinators), tls_dir=destination.tls_dir) as db:
+    has_data = False
+    # A region whose only store is gone cannot be read. Its keys are then no reason to keep the cluster.
+    with suppress(Unavailable), nokv.connect(list(destination.coordinators), tls_dir=destination.tls_dir) as db:
         has_data = any(list(db.family(name).scan(limit=1, values=False)) for name in db.families())
     name = ",".join(destination.coordinators)
-    copy = ["nokv", "copy", workdir, f"nokv://{name}"]
-    copy += ["--tls-dir", destination.tls_dir] if destination.tls_dir else []
-    hint = f"copy the keys instead: {shlex.join(copy)}"
+    copy = ["nokv", "copy", workdir, f"nokv://{name}", *destination.tls_options()]
+    finish = f"nokv migrate init --db {shlex.quote(workdir)} && " * (status(workdir).mode == PREPARING)
+    hint = f"copy the keys instead: {finish}{shlex.join(copy)}"
     if has_data:
         raise PreconditionFailed(f"the cluster at {name} already has data, so no directory can join", hint=hint)
     raise PreconditionFailed(

@@ -15,10 +15,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import replace
 from functools import cached_property, partial
-from itertools import pairwise
 from pathlib import Path
 from typing import TypeVar
 
@@ -34,22 +33,26 @@ from nokv.local.processes import uninterrupted
 from nokv.local.readiness import awaited_format
 from nokv.local.supervisor import Supervisor
 from nokv.metaroot.events import StoreLeft
+from nokv.migrate.checkpoint import LEFT, Rollout
 from nokv.migrate.expand import expand
 from nokv.migrate.failpoints import NO_FAILPOINTS
-from nokv.migrate.init import DEFAULT_IDS, init
+from nokv.migrate.init import init
 from nokv.migrate.original import has_original, keep_original, open_original, remove_original
 from nokv.migrate.parts import PART_BYTES, targets_in
 from nokv.migrate.plan import Plan, plan
 from nokv.migrate.reports import membership
+from nokv.migrate.rollback import rollback_command
 from nokv.migrate.rollout import RolloutLog, Target
 from nokv.migrate.status import status
 from nokv.migrate.transfer_leader import transfer_leader
+from nokv.operator.facts import coverage_problems
 from nokv.operator.leader import Waiter
 from nokv.operator.repair import Goal, Repair
 from nokv.operator.witness import ClusterState, with_witness
 from nokv.promotion.control_plane import ControlPlane
-from nokv.promotion.destination import Destination, choose_stores
-from nokv.promotion.source import Source, check_destination
+from nokv.promotion.destination import choose_stores
+from nokv.promotion.goal import MigrationGoal, begun_cluster, other_cluster, replicas_of, stop_command, way_back
+from nokv.promotion.source import Source, check_destination, joined_cluster_id
 from nokv.promotion.summary import Summary
 from nokv.promotion.verify import Verification
 from nokv.raftstore.data.views import promoted_families
@@ -57,30 +60,13 @@ from nokv.region import Region
 from nokv.rpc.tls import load_tls
 from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 
-__all__ = ["MigrationGoal", "MigrationRun", "begun_cluster", "replicas_of"]
+__all__ = ["MigrationRun"]
 
+META_ROOTS = 3
 WAIT_S = 60.0
 POLL_S = 0.05
 RETRY_S = 0.2
 _T = TypeVar("_T")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MigrationGoal:
-    """What the user has asked for. The shape of a local cluster applies only when the cluster is created."""
-
-    replicas: int = 0
-    """If it is 0, an earlier run decides, or else the coordinators, or else it is 3."""
-    leave_behind: tuple[str, ...] = ()
-    meta_roots: int = 3
-    stores: int = 0
-    """The number of local stores, if there are to be more than replicas."""
-    automatic_placement: bool = False
-    """Start the coordinator with --replicas."""
-    moves_leader: bool = False
-    """Let store 2 lead the first region."""
-    destination: Destination | None = None
-    leave: bool = False
 
 
 class MigrationRun:
@@ -115,6 +101,7 @@ class MigrationRun:
         self.was_running = False
         self.is_disposable = False
         """True for the demo, whose cluster is stopped after any error, and is never resumed."""
+        self._is_loaded = False
         self._supervisor: Supervisor | None = None
         self._pin = ExitStack()
         summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
@@ -122,7 +109,7 @@ class MigrationRun:
     def run(self) -> None:
         """Do what is left to do. The cluster runs afterwards."""
         if self.recall_finished():
-            with self.running.locked(wait=True):
+            with self._naming_the_way_back(), self.running.locked(wait=True):
                 self.running.start_all()
             return
         with self.serving():
@@ -139,11 +126,14 @@ class MigrationRun:
     def recall_finished(self) -> bool:
         """Return True if an earlier run has reached this goal. The summary then becomes the summary of that run."""
         self._load()
-        done = None if self.cluster is None else self.cluster.promotion
+        done = self.cluster.promotion if self.cluster is not None and self.summary.is_repeated else None
         if done is None or not done.finished or done.report is None:
             return False
         if not done.leaves and (self.goal.leave or self.goal.replicas > done.replicas):
             return False
+        if done.leaves:
+            with self._naming_the_way_back():
+                self.retrying(self._check_served_elsewhere)
         self.summary.say(f"the promotion of {self.workdir} is finished already")
         self.summary.recall(done.report)
         return True
@@ -157,9 +147,9 @@ class MigrationRun:
         """
         self._load()
         source = self._promote()
-        with self._describe(source).exclusive("promotion.lock", "another command is promoting a directory into"):
+        with _alone_in(self._describe(source)):
             try:
-                with self._pin:
+                with self._pin, self._naming_the_way_back():
                     self._begin()
                     self._start()
                     yield
@@ -203,26 +193,106 @@ class MigrationRun:
             yield details
             self.failpoints.hit(name)
 
+    @contextmanager
+    def _naming_the_way_back(self) -> Iterator[None]:
+        """Tell the user how to get the data back, if the body fails because the directory's cluster does not answer."""
+        try:
+            yield
+        except Unavailable as error:
+            mode = status(str(self.workdir)).mode
+            if mode == CLUSTER and not self.is_disposable:
+                error.add_note(f"if the cluster is lost: `{way_back(self.running, str(self.workdir))}`")
+            elif mode in (PREPARING, SEEDED) and not self.is_disposable:
+                error.add_note(f"to use the directory as before: `{rollback_command(str(self.workdir))}`")
+            raise
+
     # -- before the cluster serves ------------------------------------------------------------------------------------
     def _load(self) -> None:
+        """Find out what an earlier run has done, and check that this one may continue it."""
+        if self._is_loaded:
+            return
         self.summary.is_repeated = status(str(self.workdir)).mode == CLUSTER
-        self.cluster = begun_cluster(str(self.workdir), str(self.directory), self.goal.destination)
+        self.cluster = begun_cluster(str(self.workdir), str(self.directory), self.goal, self.command)
         self.was_running = bool(self.running_names())
+        is_outside = self.cluster is not None and self.cluster.outside is not None
+        if is_outside and (joined := joined_cluster_id(str(self.workdir))):
+            with self._naming_the_way_back():
+                self.retrying(partial(self._check_cluster_id, joined))
+        if self.cluster is not None and self.summary.is_repeated:
+            self._check_replicas(self.cluster)
+        self._is_loaded = True
+
+    def _check_cluster_id(self, joined: str) -> None:
+        """Raise PreconditionFailed unless --to names the cluster that has accepted the directory."""
+        assert self.goal.destination is not None
+        if not (found := self.control.state().status.cluster_id):
+            raise Unavailable("the cluster has no id yet")
+        if found != joined:
+            given = self.goal.destination.coordinators
+            raise other_cluster(self.running, str(self.workdir), given, leave=self.goal.leave)
+
+    def _check_replicas(self, cluster: LocalCluster) -> None:
+        asked, before = self.goal.replicas, replicas_of(cluster)
+        if 0 < asked < before:
+            self.summary.say(f"warning: --replicas {asked} removes none of the up to {before} replicas that exist")
+        elif asked > before and not cluster.records:
+            words = ["nokv", "region", "replicate", "--replicas", str(asked), *self._cluster_options()]
+            raise PreconditionFailed(f"the move is finished, with {before} replicas", hint=shlex.join(words))
+
+    def _cluster_options(self) -> list[str]:
+        tls = ["--tls-dir", self._tls_dir] if self._tls_dir else []
+        return ["--db", ",".join(self.control.coordinators), *tls]
+
+    def _check_served_elsewhere(self) -> None:
+        """Raise Unavailable unless other stores than the source lead all regions."""
+        state = self.control.state()
+        if problems := coverage_problems(route.region for route in state.routes):
+            raise Unavailable(problems[0])
+        for route in state.routes:
+            if self.control.leader(state, route.region)[1].peer_on(self._source_id) is not None:
+                raise Unavailable(f"region {route.region.region_id} still has a replica on store {self._source_id}")
+
+    @property
+    def begins(self) -> bool:
+        """True if the directory is not a store of the described cluster yet, or no longer after a rollback."""
+        if self.cluster is None:
+            return True
+        mode = status(str(self.workdir)).mode
+        return mode in (STANDALONE, PREPARING) or (
+            mode == SEEDED and self.cluster.outside is not None and not self.was_running
+        )
+
+    def check_destination(self) -> Source:
+        goal = self.goal
+        assert goal.destination is not None
+        return check_destination(
+            goal.destination,
+            str(self.workdir),
+            goal.replicas,
+            leave=goal.leave,
+            earlier=self.cluster,
+            command=self.command,
+        )
 
     def _promote(self) -> Source | None:
         """Make the directory a seed. Return its place in the destination, unless that was chosen before."""
-        if self.cluster is not None:
+        if not self.begins:
             return None
         goal, workdir, source = self.goal, str(self.workdir), None
-        LocalCluster.resized([], {"meta-root": goal.meta_roots, "coordinator": 1})  # This refuses a wrong number.
+        LocalCluster.resized([], {"meta-root": self._meta_roots, "coordinator": 1})  # This refuses a wrong number.
         if goal.destination is not None:
             with self._stage("check", "can the cluster take the directory? (read-only)") as details:
-                source = check_destination(goal.destination, workdir, goal.replicas, leave=goal.leave)
+                with self._naming_the_way_back():
+                    source = self.check_destination()
                 details.update(store=source.store_id, address=source.advertised, replicas=source.replicas)
         mode = status(workdir).mode
         if mode == STANDALONE:
             self._check_plan()
-        LocalCluster.prepare_directory(self.directory)
+        if self.cluster is None:
+            LocalCluster.prepare_directory(self.directory)
+        elif source is not None and self.was_running:
+            hint = f"{stop_command(self.cluster)} && {self.command}"
+            raise PreconditionFailed(f"the store of an earlier move still runs in {self.directory}", hint=hint)
         if mode in (STANDALONE, PREPARING):
             with self._stage("init", "promote it in place: no data is rewritten") as details:
                 result = init(
@@ -250,12 +320,15 @@ class MigrationRun:
 
     def _describe(self, source: Source | None) -> LocalCluster:
         if source is not None:
+            if self.cluster is not None:  # It describes a store that has never served, or was rolled back.
+                with _alone_in(self.cluster):
+                    (self.directory / "cluster.json").unlink()
             self.cluster = source.describe(self.directory, self.workdir)
         elif self.cluster is None:
             goal, replicas = self.goal, self.goal.replicas or USUAL_REPLICAS
             self.cluster = LocalCluster.create(
                 self.directory,
-                meta_roots=goal.meta_roots,
+                meta_roots=self._meta_roots,
                 stores=max(goal.stores, replicas),
                 seed=self.workdir,
                 options={"coordinator": ["--replicas", str(replicas)]} if goal.automatic_placement else None,
@@ -268,6 +341,8 @@ class MigrationRun:
         cluster = self.running
         with cluster.locked(wait=True):
             promotion = cluster.promotion or Promotion(os.path.realpath(self.workdir), replicas_of(cluster))
+            if not self.summary.is_repeated:  # A rollback has undone what an earlier run has recorded.
+                promotion = Promotion(promotion.workdir, promotion.replicas)
             replicas = self.goal.replicas or promotion.replicas
             cluster.promotion = replace(promotion, replicas=replicas, finished=False)
             cluster.save()
@@ -492,8 +567,11 @@ class MigrationRun:
 
     # -- the end ------------------------------------------------------------------------------------------------------
     def finish(self) -> None:
-        """Remove the original, and record that the goal is reached."""
-        remove_original(str(self.workdir), OsFiles())
+        """Record that the goal is reached. The original stays only in a directory that has nothing else left."""
+        if self._promotion.leaves:
+            RolloutLog(str(self.workdir)).write(Rollout("remove-peer-finished", 0, self.command, last_finished=LEFT))
+        else:
+            remove_original(str(self.workdir), OsFiles())
         self._record(replace(self._promotion, report=self.summary.as_dict(), finished=True))
 
     def stop(self) -> None:
@@ -514,8 +592,7 @@ class MigrationRun:
         if not self.was_running and (is_cancelled or not serves):
             self.stop()
         if names := self.running_names():
-            down = shlex.join(["nokv", "cluster", "down", "--db", str(self.directory)])
-            error.add_note(f"still running: {', '.join(names)} (to stop: {down})")
+            error.add_note(f"still running: {', '.join(names)} (to stop: {stop_command(cluster)})")
         error.add_note(f"the progress is kept; resume with: {self.command}")
 
     # -- what exists --------------------------------------------------------------------------------------------------
@@ -527,8 +604,20 @@ class MigrationRun:
 
     @cached_property
     def control(self) -> ControlPlane:
-        given = () if self.goal.destination is None else self.goal.destination.coordinators
-        return ControlPlane([*given, *self.running.coordinator_addresses], load_tls(self.running.client_tls_dir))
+        """The recorded coordinators are asked only if --to names one of them, and so means the same cluster."""
+        recorded = self.running.coordinator_addresses
+        given = recorded if self.goal.destination is None else self.goal.destination.coordinators
+        addresses = given if set(given).isdisjoint(recorded) else list(dict.fromkeys([*given, *recorded]))
+        return ControlPlane(addresses, load_tls(self._tls_dir))
+
+    @property
+    def _tls_dir(self) -> str | None:
+        destination = self.goal.destination
+        return (destination and destination.tls_dir) or self.running.client_tls_dir
+
+    @property
+    def _meta_roots(self) -> int:
+        return META_ROOTS if self.goal.meta_roots is None else self.goal.meta_roots
 
     @property
     def _promotion(self) -> Promotion:
@@ -562,37 +651,5 @@ class MigrationRun:
         return [record.name for record in records if record.state == "running"]
 
 
-def begun_cluster(workdir: str, directory: str, destination: Destination | None = None) -> LocalCluster | None:
-    """Return the cluster that an earlier run described in `directory`, or None if there is none.
-
-    Raise PreconditionFailed if the three do not belong together.
-    """
-    now = status(workdir)
-    if not os.path.exists(os.path.join(directory, "cluster.json")):
-        if now.mode == CLUSTER:
-            raise PreconditionFailed(f"{workdir} belongs to a cluster already", hint="name its directory with --dir")
-        if now.mode != STANDALONE and destination is None and now.store_id != DEFAULT_IDS[0]:
-            raise PreconditionFailed(f"{workdir} was promoted with ids of its own", hint=now.resume_hint)
-        return None
-    cluster = LocalCluster.load(directory)
-    served = [store.workdir for store in cluster.role("store") if store.id == now.store_id]
-    served += [] if cluster.promotion is None else [cluster.promotion.workdir]
-    if os.path.realpath(workdir) not in map(os.path.realpath, served) or now.mode not in (SEEDED, CLUSTER):
-        raise PreconditionFailed(f"{directory} holds another cluster", hint="name a new directory with --dir")
-    if destination is not None and cluster.outside is None:
-        hint = f"copy its keys instead: nokv copy {shlex.quote(directory)} nokv://{','.join(destination.coordinators)}"
-        raise PreconditionFailed(f"{workdir} belongs to the local cluster in {directory}", hint=hint)
-    given = set(() if destination is None else destination.coordinators)
-    if cluster.outside is not None and given.isdisjoint(cluster.coordinator_addresses):
-        joined = ",".join(cluster.coordinator_addresses)
-        hint = f"continue with: nokv migrate run --db {shlex.quote(workdir)} --to {joined}"
-        raise PreconditionFailed(f"{workdir} has joined the cluster at {joined}", hint=hint)
-    return cluster
-
-
-def replicas_of(cluster: LocalCluster) -> int:
-    """Return the number of replicas with which the cluster's promotion has begun."""
-    if cluster.promotion is not None:
-        return cluster.promotion.replicas
-    asked = dict(pairwise(cluster.options.get("coordinator", []))).get("--replicas")
-    return USUAL_REPLICAS if asked is None else min(int(asked), len(cluster.role("store")))
+def _alone_in(cluster: LocalCluster) -> AbstractContextManager[None]:
+    return cluster.exclusive("promotion.lock", "another command is promoting a directory into")

@@ -14,7 +14,7 @@ import nokv
 from nokv.api.arguments import scan_range
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.holder import is_shared
-from nokv.engine.directory.mode import read_mode
+from nokv.engine.directory.mode import collapse_command, read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
 from nokv.keyspace import FIRST_PROMOTED_ID
@@ -67,11 +67,10 @@ def require_readable(workdir: str, *, write: bool) -> None:
         if read_mode(workdir, OsFiles()).role == "etcd":
             hint = f"nokv etcd --workdir {shlex.quote(workdir)}  # then use an etcd client"
             raise ModeError(f"{workdir} belongs to nokv etcd", mode=mode, hint=hint)
-        raise ModeError(
-            f"{workdir} is {mode}: its data is read through its cluster",
-            mode=mode,
-            hint=f"nokv migrate status --db {shlex.quote(workdir)}  # or name its cluster with --db",
-        )
+        hint = f"nokv migrate status --db {shlex.quote(workdir)}  # or name its cluster with --db"
+        if mode == "cluster":
+            hint = f"name its cluster instead. If that is lost: {collapse_command(workdir)}"
+        raise ModeError(f"{workdir} is {mode}: its data is read through its cluster", mode=mode, hint=hint)
 
 
 class DirectoryRows(BulkRows):

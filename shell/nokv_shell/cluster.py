@@ -23,12 +23,10 @@ class ClusterTarget:
     def __init__(self, text: str, tls_dir: str | None = None) -> None:
         self.name = self.label = text
         self._directory = "" if "://" in text else text
-        self._seeds: list[str] = []  # the directory from which a local cluster was promoted
         if self._directory:
             from nokv.local.cluster import LocalCluster
 
             local = LocalCluster.load(text)
-            self._seeds = [store.workdir for store in local.role("store")[:1]]
             self.name, tls_dir = f"nokv://{','.join(local.coordinator_addresses)}", tls_dir or local.client_tls_dir
         self._coordinators = [part for part in self.name.removeprefix("nokv://").rstrip("/").split(",") if part]
         if not self.name.startswith("nokv://"):
@@ -75,8 +73,6 @@ class ClusterTarget:
         words = _each("--coordinator", self._coordinators) if "--coordinator" in options else []
         if self._directory and "--dir" in options:
             words = ["--dir", self._directory]
-        elif command.name in ("migrate status", "migrate report") and self._seeds:
-            words = ["--workdir", self._seeds[0]]
         elif options == {"--workdir"} and not command.arguments:
             hint = "region check compares replicas" if command.name == "check" else "name one with --db"
             raise NotSupported(f"{command.name} needs a directory, and {self.label} is a cluster", hint=hint)

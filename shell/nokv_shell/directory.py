@@ -81,6 +81,8 @@ class DirectoryTarget:
         options = target_options(command)
         if "--workdir" in options and ("--coordinator" in options or command.path[0] in OF_A_DIRECTORY):
             return ["--workdir", self.name]
+        if command.name == "migrate collapse":
+            return ["--db", self.name]
         if command.name in ("wal dump", "manifest show") and not command.arguments:
             return [self.name]
         if "--dir" in options and command.path[0] not in ("bench", "cluster") and command.name != "execution":

@@ -264,7 +264,7 @@ class Session:
     def _check_data(self, command: Command, *, writes: bool) -> None:
         name, mode = self.target.name, self.target.mode
         if "://" not in name and mode != "standalone":
-            from nokv.cli.commands.directory.migrate_guide import cluster_beside
+            from nokv.cli.commands.directory.migrate import cluster_beside
 
             hint = f"\\connect {cluster_beside(name) if os.path.isdir(cluster_beside(name)) else 'nokv://COORDINATOR'}"
             if writes:
@@ -288,7 +288,7 @@ class Session:
         self.target.release()
         _check_code(command, run_child(words, sink, reads_input=self.reads_input, interactive=self.interactive))
         if command.name == "migrate guide" and "--dry-run" not in command.given and not names_target(command):
-            from nokv.cli.commands.directory.migrate_guide import cluster_beside
+            from nokv.cli.commands.directory.migrate import cluster_beside
 
             writable, family = self.writable, self.family  # it is the same data
             note(self.connect(command.option("--dir", cluster_beside(self.target.name))))

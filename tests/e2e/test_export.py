@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.goal import MigrationGoal
+from nokv.promotion.run import MigrationRun
 from nokv.promotion.summary import Summary
 from tests.e2e.commands import ok
 

@@ -16,7 +16,8 @@ from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from nokv.operator.leader import leader_soon
 from nokv.promotion.demo import Ledger, Writer, verify_entries
-from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.goal import MigrationGoal
+from nokv.promotion.run import MigrationRun
 from nokv.promotion.summary import Summary
 from tests.e2e.commands import ok
 from tests.support.waiting import until

@@ -125,10 +125,11 @@ def test_a_move_survives_a_kill_in_every_stage(move: list[str]) -> None:
     summary = Path("artifacts/migration/summary.json").read_text()
     assert json.loads(summary)["ok"] and json.loads(summary)["digest_before"] == digest
     assert [store["id"] for store in json.loads(ok("stores", *cluster, "--json"))["stores"]] == [1, 2, 3]
-    assert not LocalCluster.load("data.cluster").records and not list(Path("data").glob("*original"))
+    assert not LocalCluster.load("data.cluster").records
     with nokv.connect(to, tls_dir="ca/app", timeout_s=60) as db:
         verify_entries(ledger, db.scan())
         assert dict(db.family("sessions").scan()) == SESSIONS
+    assert "has left its cluster" in ok("migrate", "status", "--db", "data")
     assert "3 equal replicas" in ok("region", "check", *cluster)
     assert "finished already" in call(*move).stderr
     assert Path("artifacts/migration/summary.json").read_text() == summary
@@ -150,7 +151,7 @@ def test_the_source_stays_a_member_and_leaves_later(move: list[str]) -> None:
     assert joined.returncode == 0, joined.stderr
     first = json.loads(summary.read_text())
     assert len(first["digests"]) == 3 and "store-100" in first["digests"]
-    assert "finished already" in call(*stay).stderr
+    assert "finished already" in call(*stay).stderr and not list(Path("data").glob("*original"))
     keep, leave = re.findall(r"(?:keep it running|or remove it): +nokv (.*?)(?:   |$)", joined.stderr, re.MULTILINE)
 
     ok("region", "split", "--key", "key 2", "--db", to, "--tls-dir", "ca/source")

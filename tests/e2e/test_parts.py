@@ -10,7 +10,8 @@ import pytest
 
 import nokv
 from nokv.admin.blocking import AdminClient
-from nokv.promotion.run import MigrationGoal, MigrationRun
+from nokv.promotion.goal import MigrationGoal
+from nokv.promotion.run import MigrationRun
 from nokv.promotion.summary import Summary
 from nokv.region import PeerRole
 from tests.e2e.commands import ok

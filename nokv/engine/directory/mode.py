@@ -4,10 +4,12 @@ A directory without the file is standalone. The engine owns the file, and `migra
 module.
 """
 
+import os
 from typing import NamedTuple
 
 from nokv.env.files import file_mode
 from nokv.env.ownership import in_the_way
+from nokv.env.paths import unused_path
 from nokv.env.ports import Files
 from nokv.env.whole import json_checksum, replace_file
 from nokv.errors import Corruption, ModeError, NotSupported, PreconditionFailed
@@ -22,6 +24,7 @@ __all__ = [
     "ModeRecord",
     "check_open",
     "check_transition",
+    "collapse_command",
     "read_mode",
     "remove_mode",
     "write_mode",
@@ -140,8 +143,16 @@ def check_open(path: str, claimed: str, record: ModeRecord) -> None:
         command = "nokv etcd --workdir {path}" if record.role == "etcd" else _NEXT_COMMAND[record.mode]
         import shlex
 
-        raise ModeError(
-            f"{path} is in mode {record.mode}, not {claimed}",
-            mode=record.mode,
-            hint=command.format(path=shlex.quote(path)),
-        )
+        hint = command.format(path=shlex.quote(path))
+        if (record.mode, record.role) == (CLUSTER, "store"):
+            hint += f"  # or, if its cluster is lost: {collapse_command(path)}"
+        raise ModeError(f"{path} is in mode {record.mode}, not {claimed}", mode=record.mode, hint=hint)
+
+
+def collapse_command(path: str) -> str:
+    """Return the command that copies the data of a store's directory into a standalone one, without its cluster."""
+    import shlex
+
+    beside = os.path.abspath(path) + ".plain"
+    plain = unused_path(beside if os.path.isabs(path) else os.path.relpath(beside))
+    return shlex.join(["nokv", "migrate", "collapse", "--db", path, "--workdir", plain])

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from nokv.keyspace import KeyRange, disjoint
+from nokv.keyspace import KeyRange, complement
 from nokv.raftstore.data.views import region_ranges
 from nokv.raftstore.meta.collected import removed_records
 from nokv.region import Peer, Region, RegionState
@@ -69,15 +69,4 @@ class RemovedReplicas:
 
 def _without(ranges: list[KeyRange], others: list[KeyRange]) -> list[KeyRange]:
     """Return the parts of `ranges` that are in none of `others`."""
-    return _complement([*_complement(ranges), *others])
-
-
-def _complement(ranges: list[KeyRange]) -> list[KeyRange]:
-    gaps, reached = [], b""
-    for low, high in disjoint(ranges):
-        if reached < low:
-            gaps.append((reached, low))
-        if not high:
-            return gaps
-        reached = high
-    return [*gaps, (reached, b"")]
+    return complement([*complement(ranges), *others])

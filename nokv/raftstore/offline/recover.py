@@ -34,7 +34,7 @@ from nokv.region import Peer, Region, RegionState
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["RegionLeft", "adopt_regions", "regions_left"]
+__all__ = ["RegionLeft", "Replayed", "adopt_regions", "regions_left", "replay_logs"]
 
 TERM_JUMP = 1_000_000
 """The increase of the Raft term. Coordinators ignore a leader whose term is below that of the lost one."""
@@ -127,6 +127,29 @@ def adopt_regions(
     for region in regions:
         reader = MvccReader(region_view(db, region), LockedKeys())
         reader.scan(region.start_key, region.end_key, bytes_max=PROBE_BYTES, committed_only=True, families=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Replayed:
+    """The replicas of a directory once their whole logs are applied, and the newest timestamp in them."""
+
+    regions: list[Region]
+    max_ts: int
+    was_alone: bool
+    """True if every log is intact and no other store had a vote, so that nothing can have been committed elsewhere."""
+
+
+def replay_logs(db: DB, store_id: int) -> Replayed:
+    """Apply all logs to their ends. The store must never run on the result, because some entries may be uncommitted."""
+    meta = LocalMeta(db)
+    log, before = RaftLog.open(db._wal), meta.regions()
+    states = {region.region_id: meta.applied(region.region_id) for region in before}
+    is_intact = all(state is not None and _log_end(log, region_id, state) for region_id, state in states.items())
+    replayed = _Replay(db, log, store_id, [Region(0)]).run(before)
+    regions = [region for region, _ in replayed]
+    has_others = any(region.voter_stores() != {store_id} or region.former_voters for region in (*before, *regions))
+    max_ts = max((applier.state.max_ts for _, applier in replayed), default=0)
+    return Replayed(regions, max_ts, is_intact and not has_others and not meta.lost_replicas())
 
 
 class _SourceMissing(Exception):

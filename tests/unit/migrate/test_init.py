@@ -109,7 +109,7 @@ def test_an_error_at_every_milestone(workdir: str, milestone: str) -> None:
             nokv.open(workdir)
         with pytest.raises(PreconditionFailed):
             init(workdir, peer_id=999)
-        assert report(workdir).stage == "seed-preparing"
+        assert report(status(workdir)).stage == "seed-preparing"
     init(workdir)
     check_seed(workdir, OsFiles())
 
@@ -233,10 +233,10 @@ def test_tampering_is_reported(workdir: str, damage: str) -> None:
 
 
 def test_report(workdir: str) -> None:
-    assert report(workdir).stage == "standalone-ready"
-    assert report(workdir).ready_for_init
+    assert report(status(workdir)).stage == "standalone-ready"
+    assert report(status(workdir)).ready_for_init
     init(workdir)
-    found = report(workdir)
+    found = report(status(workdir))
     assert (found.stage, found.ready_for_serve, found.ready_for_init) == ("seed-ready", True, False)
     assert run(["migrate", "report", "--workdir", workdir, "--json"]) == 0
     assert run(["migrate", "status", "--workdir", workdir]) == 0

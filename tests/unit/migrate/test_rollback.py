@@ -80,7 +80,7 @@ def test_killed_after_every_step(seed: str, step: str) -> None:
     now = status(seed)
     if now.mode == "preparing":
         assert "nokv migrate rollback" in now.resume_hint
-        assert report(seed).summary == "rollback interrupted"
+        assert report(status(seed)).summary == "rollback interrupted"
         with pytest.raises(ModeError):
             nokv.open(seed)
         with pytest.raises(PreconditionFailed, match="rollback"):

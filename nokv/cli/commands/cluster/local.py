@@ -180,13 +180,14 @@ def up(
 def _promote(found: LocalCluster, seed: str, *, detach: bool) -> None:
     """Replicate and verify the seed, or finish that."""
     from nokv.cli.progress import ProgressLine
-    from nokv.promotion.run import MigrationGoal, MigrationRun
+    from nokv.promotion.goal import MigrationGoal
+    from nokv.promotion.run import MigrationRun
     from nokv.promotion.summary import Summary
 
     command = f"nokv cluster up --db {quoted(found.directory)}" + " --detach" * detach
     with ProgressLine() as line:
         summary = Summary("nokv cluster up", line.say, line.update, brief=True)
-        MigrationRun(Path(seed), found.directory, summary, MigrationGoal(), command=command).run()
+        MigrationRun(Path(seed), found.directory, summary, MigrationGoal(only_resumes=True), command=command).run()
 
 
 def _machine(directory: str, given: dict[str, Any], *, dashboard: bool) -> LocalCluster | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -27,10 +27,10 @@ from nokv.cli.target import (
 from nokv.errors import NoKVError, NotFound, Unavailable, UsageError
 
 if TYPE_CHECKING:
+    from nokv.local.cluster import LocalCluster
     from nokv.migrate.failpoints import Failpoints
     from nokv.migrate.plan import Plan
     from nokv.migrate.reports import Member, PeerChange
-    from nokv.migrate.status import ClusterView, Report, Status
 
 __all__ = ["migrate"]
 
@@ -42,8 +42,11 @@ COMMANDS = {
     ),
     "guide": ("nokv.cli.commands.directory.migrate_guide:guide", "Promote it to a local cluster, interactively."),
     "init": ("nokv.cli.commands.directory.migrate:init", "Promote a directory in place, as a cluster's first store."),
-    "status": ("nokv.cli.commands.directory.migrate:status", "Show the progress and the next command."),
-    "report": ("nokv.cli.commands.directory.migrate:report", "Print status, plan and the cluster's view together."),
+    "status": ("nokv.cli.commands.directory.migrate_status:status", "Show the progress and the next command."),
+    "report": (
+        "nokv.cli.commands.directory.migrate_status:report",
+        "Print status, plan and the cluster's view together.",
+    ),
     "expand": ("nokv.cli.commands.directory.migrate:expand", "Add replicas to a region."),
     "transfer-leader": (
         "nokv.cli.commands.directory.migrate:transfer_leader",
@@ -56,7 +59,7 @@ COMMANDS = {
     ),
     "collapse": (
         "nokv.cli.commands.directory.migrate_back:collapse",
-        "Copy a running cluster into a new standalone directory.",
+        "Copy a cluster, or a stopped store, into a standalone directory.",
     ),
     "run": (
         "nokv.cli.commands.directory.migrate_run:run",
@@ -85,6 +88,26 @@ def failpoints() -> Failpoints:
     from nokv.migrate.failpoints import parse_failpoints
 
     return parse_failpoints(os.environ.get("NOKV_FAILPOINT", ""))
+
+
+def cluster_beside(workdir: str) -> str:
+    """Return the default directory for the cluster of a promoted directory."""
+    beside = os.path.abspath(workdir) + ".cluster"
+    return beside if os.path.isabs(workdir) else os.path.relpath(beside)
+
+
+def described_cluster(workdir: str) -> LocalCluster | None:
+    """Return the description that has this directory's store, if it is beside the directory or around it."""
+    from nokv.local.cluster import LocalCluster
+
+    for folder in (cluster_beside(workdir), os.path.dirname(os.path.abspath(workdir))):
+        with suppress(NoKVError, OSError):  # Without a description, a command only knows less.
+            cluster = LocalCluster.load(folder)
+            served = [store.workdir for store in cluster.role("store")]
+            served += [] if cluster.promotion is None else [cluster.promotion.workdir]
+            if os.path.realpath(workdir) in map(os.path.realpath, served):
+                return cluster
+    return None
 
 
 def lines(payload: Mapping[str, object], *names: str) -> str:
@@ -187,28 +210,7 @@ def init(
     return 0
 
 
-def runtime_options(function: _F) -> _F:
-    function = tls_option(function)
-    function = click.option("--addr", metavar="HOST:PORT", help="Also query the running store at this address.")(
-        function
-    )
-    return click.option(
-        "--region", "region_id", type=POSITIVE, help="The region to query.  [default: that of the directory]"
-    )(function)
-
-
-def _view(addr: str | None, region_id: int | None, now: Status) -> ClusterView | None:
-    if addr is None:
-        return None
-    from nokv.admin.blocking import AdminClient
-    from nokv.migrate.status import cluster_view
-
-    with AdminClient(addr, tls=current_tls()) as store:
-        stage = now.rollout["stage"] if now.rollout else ""
-        return cluster_view(store, region_id or now.region_id or 1, stage, _cluster_of(now.workdir))
-
-
-def _cluster_of(workdir: str | None) -> str:
+def recorded_coordinators(workdir: str | None) -> str:
     """Return the coordinators that a store's directory records, or a placeholder, for a command in a hint."""
     from nokv.raftstore.meta.localmeta import LocalMeta
     from nokv.transfer.directory import open_directory
@@ -218,67 +220,6 @@ def _cluster_of(workdir: str | None) -> str:
             if (meta := LocalMeta.find(db)) is not None and meta.coordinators():
                 return ",".join(meta.coordinators())
     return "COORDINATOR"
-
-
-def _view_text(view: ClusterView | None) -> str:
-    if view is None:
-        return ""
-    if view.error:
-        return f"\ncluster       {view.error}"
-    members = ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in view.membership)
-    leader = f"peer {view.leader_peer} on store {view.leader_store}" if view.leader_peer else "none"
-    return (
-        f"\nleader        {leader}"
-        f"\nlocal hosted  {view.local_hosted}"
-        f"\nmembership    {view.membership_size}: {members}"
-        f"\napplied       index {view.applied_index}, term {view.applied_term}"
-        f"\nregions       {len(view.regions)} on this store, which leads {sum(one['leads'] for one in view.regions)}"
-    )
-
-
-@click.command()
-@workdir_option
-@runtime_options
-@output_option
-def status(workdir: str, addr: str | None, region_id: int | None, output: str) -> None:
-    """Show the directory's mode, its last checkpoint, any unfinished replica change and the command to run next.
-
-    This works while the store is running.
-    """
-    from nokv.migrate.status import status as make_status
-    from nokv.migrate.status import with_view
-
-    now = make_status(workdir)
-    found = with_view(now, _view(addr, region_id, now))
-
-    def human(p: Status) -> str:
-        text = lines(p.as_dict(), "workdir", "mode", "milestone", "store_id", "region_id", "peer_id")
-        rollout = p.rollout
-        if rollout is not None:
-            text += f"\nrollout       {rollout['stage']} {rollout['current']}"
-            if rollout["targets"]:
-                text += f" ({rollout['completed']} of {len(rollout['targets'])} targets)"
-        return text + _view_text(p.cluster) + f"\nresume hint   {p.resume_hint}"
-
-    emit("migrate-status", found.as_dict(), output, lambda _: human(found))
-
-
-@click.command()
-@workdir_option
-@runtime_options
-@output_option
-def report(workdir: str, addr: str | None, region_id: int | None, output: str) -> None:
-    """Print the migration's stage, its readiness, the cluster's view and the next steps as one document."""
-    from nokv.migrate.status import report as make_report
-    from nokv.migrate.status import status as make_status
-
-    found = make_report(workdir, cluster=_view(addr, region_id, make_status(workdir)))
-
-    def human(p: Report) -> str:
-        text = lines(p.as_dict(), "workdir", "mode", "stage", "summary", "ready_for_init", "ready_for_serve")
-        return text + _view_text(p.cluster) + "".join(f"\nnext          {step}" for step in p.next_steps)
-
-    emit("migrate-report", found.as_dict(), output, lambda _: human(found))
 
 
 def rollout_options(function: _F) -> _F:
@@ -347,7 +288,7 @@ def _tools(workdir: str | None, wait_s: float, poll_s: float) -> dict[str, Any]:
     return {"waiter": Waiter(wait_s, poll_s), "log": log, "say": note, "tls": current_tls()}
 
 
-def _members(rows: list[Member]) -> str:
+def members_text(rows: Iterable[Member]) -> str:
     return ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in rows)
 
 
@@ -435,7 +376,7 @@ def expand(
 
     def human(p: dict[str, Any]) -> str:
         rows = [(t["store_id"], t["peer_id"], t["outcome"]) for t in p["targets"]]
-        members = f"\n\nbefore  {_members(p['membership_before'])}\nafter   {_members(p['membership_after'])}"
+        members = f"\n\nbefore  {members_text(p['membership_before'])}\nafter   {members_text(p['membership_after'])}"
         return table(["store", "peer", "outcome"], rows) + members
 
     emit("migrate-expand", payload, output, human)
@@ -486,7 +427,7 @@ def _change_peer(
 ) -> None:
     extra = [*(("--workdir", workdir) if workdir else ()), *(("--target-addr", target_addr) if target_addr else ())]
     command = _rerun(subcommand, "--addr", addr, "--region", str(region_id), "--peer", str(peer_id), *extra)
-    tools = _tools(workdir, wait_s, poll_s) | {"cluster": ",".join(coordinators) or _cluster_of(workdir)}
+    tools = _tools(workdir, wait_s, poll_s) | {"cluster": ",".join(coordinators) or recorded_coordinators(workdir)}
     with _resumable(command):
         payload = act(addr, region_id, peer_id, command=command, target_address=target_addr, dry_run=dry_run, **tools)
     emit(f"migrate-{subcommand}", payload, output, _dry if dry_run else lambda p: lines(p, *shown, "remaining"))

@@ -2,20 +2,35 @@
 
 from __future__ import annotations
 
+import os
+import shlex
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
 import click
 
-from nokv.cli.commands.directory.migrate import failpoints, lines
+from nokv.cli.commands.directory.migrate import described_cluster, failpoints, lines
 from nokv.cli.confirm import ask_name, name_of
-from nokv.cli.output import emit, note, output_option
+from nokv.cli.output import emit, note, output_option, quoted
 from nokv.cli.progress import ProgressLine
-from nokv.cli.target import (
-    at_option,
-    cluster_options,
-    current_tls_dir,
-    workdir_option,
-)
+from nokv.cli.target import at_option, coordinators_of, current_tls_dir, db_option, tls_option, workdir_option
+from nokv.engine.directory.mode import CLUSTER, PREPARING, STANDALONE, collapse_command, read_mode
+from nokv.env.files import OsFiles
+from nokv.errors import Locked, PreconditionFailed, Unavailable, UsageError
+
+if TYPE_CHECKING:
+    from nokv.backup.cluster import ClusterReader
+    from nokv.backup.stopped_store import StoreReader
 
 __all__ = ["collapse", "rollback"]
+
+HAS_ALL_WRITES = "no other store had a vote, so this is every write that the cluster has acknowledged"
+MAY_LACK_WRITES = (
+    "warning: the cluster may have had newer writes, which only its other stores have. If it still runs, collapse the "
+    "cluster instead."
+)
 
 
 @click.command()
@@ -32,7 +47,8 @@ def rollback(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
     from nokv.migrate.rollback import check_rollback
     from nokv.migrate.rollback import rollback as go_back
 
-    effect = check_rollback(workdir)
+    with _stopped(workdir, f"nokv migrate rollback --db {quoted(workdir)}" + " --dry-run" * dry_run):
+        effect = check_rollback(workdir)
     if dry_run:
         payload = {"workdir": workdir, "dry_run": True, "effect": effect}
         emit("migrate-rollback", payload, output, lambda p: f"would do: {p['effect']}")
@@ -45,40 +61,98 @@ def rollback(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
 
 @click.command()
 @click.option("--workdir", required=True, type=click.Path(), help="The standalone directory to create.")
-@cluster_options
+@db_option("directory", "coordinator", note="It may also be the directory of a stopped store.")
+@tls_option
 @at_option
-@click.option("--dry-run", is_flag=True, help="Check the cluster and the new directory without copying anything.")
+@click.option(
+    "--partial", is_flag=True, help="Copy a store's directory even if it lacks some of the cluster's regions."
+)
+@click.option("--dry-run", is_flag=True, help="Check the source and the new directory without copying anything.")
 @output_option
 def collapse(
     workdir: str,
-    coordinators: list[str],
+    directory: str | None,
+    coordinator: tuple[str, ...],
     timestamp: int | None,
+    partial: bool,
     dry_run: bool,
     output: str,
 ) -> None:
     """Copy a consistent snapshot of a running cluster, of any size, into a new standalone directory.
 
-    The cluster keeps running and is not changed. An interrupted copy leaves nothing behind and has to start over.
+    If the cluster is lost, name the directory of one of its stores instead, such as the one that was promoted. The
+    command then says whether the cluster may have had newer writes. The source is never changed. An interrupted copy
+    leaves nothing behind and has to start over.
     """
-    from nokv.backup.collapse import check_collapse
+    from nokv.backup.building import check_free
     from nokv.backup.collapse import collapse as copy
 
-    if dry_run:
-        found = check_collapse(coordinators, workdir, at=timestamp or 0, tls_dir=current_tls_dir())
-        payload = {"workdir": workdir, "dry_run": True, "timestamp": found}
-        emit(
-            "migrate-collapse",
-            payload,
-            output,
-            lambda p: f"would copy the cluster as of {p['timestamp']} into {p['workdir']}",
+    check_free(workdir, OsFiles())
+    found: dict[str, object] = {"workdir": workdir}
+    source: ClusterReader | StoreReader
+    if directory is not None and os.path.exists(os.path.join(directory, "CURRENT")):
+        source = _open_store(directory, workdir, timestamp, partial=partial)
+        found["may_lack_writes"] = source.may_lack_writes
+        verdict = [MAY_LACK_WRITES if source.may_lack_writes else HAS_ALL_WRITES]
+    else:
+        if partial:
+            raise UsageError("--partial is for the directory of a store")
+        source, verdict = _open_cluster(coordinators_of(coordinator, directory), timestamp, dry_run=dry_run), []
+    with closing(source):
+        if dry_run:
+            effect = f"would copy the cluster as of {source.timestamp} into {workdir}"
+            emit("migrate-collapse", found | {"dry_run": True, "timestamp": source.timestamp}, output, lambda _: effect)
+        else:
+            with ProgressLine() as line:
+                copied = copy(source, workdir, say=line.say, progress=line.update if line.shown else None)
+            shown = ("workdir", "timestamp", "keys", "bytes", "digest")
+            emit("migrate-collapse", found | copied.as_dict(), output, lambda p: lines(p, *shown))
+        for sentence in [*source.left_out(), *verdict]:
+            note(sentence)
+
+
+def _open_cluster(coordinators: list[str], timestamp: int | None, *, dry_run: bool) -> ClusterReader:
+    from nokv.backup.cluster import ClusterReader
+
+    if not coordinators:
+        raise UsageError(
+            "no coordinator to ask", hint="--db HOST:PORT, or --db DIRECTORY of a local cluster or a store"
         )
-        return
-    with ProgressLine() as line:
-        progress = line.update if line.shown else None
-        copied = copy(
-            coordinators, workdir, at=timestamp or 0, tls_dir=current_tls_dir(), say=line.say, progress=progress
+    timeout_s = 5.0 if dry_run else 30.0
+    try:
+        return ClusterReader(coordinators, at=timestamp or 0, timeout_s=timeout_s, tls_dir=current_tls_dir())
+    except Unavailable as error:
+        error.add_note("if the cluster is lost, name the directory of one of its stores with --db")
+        raise
+
+
+def _open_store(directory: str, workdir: str, timestamp: int | None, *, partial: bool) -> StoreReader:
+    from nokv.backup.stopped_store import StoreReader
+
+    if timestamp is not None:
+        raise UsageError("--at needs a running cluster")
+    if Path(workdir).resolve().is_relative_to(Path(directory).resolve()):
+        raise UsageError(f"{workdir} is inside {directory}, which must not change", hint=collapse_command(directory))
+    record = read_mode(directory, OsFiles())
+    if record.mode == STANDALONE:
+        raise PreconditionFailed(
+            f"{directory} is standalone already", hint=shlex.join(["nokv", "copy", directory, workdir])
         )
-    done = {"workdir": workdir, **copied.as_dict()}
-    emit("migrate-collapse", done, output, lambda p: lines(p, "workdir", "timestamp", "keys", "bytes", "digest"))
-    for sentence in copied.left_out:
-        note(sentence)
+    if record.mode == PREPARING:
+        hint = f"make it standalone again: nokv migrate rollback --db {quoted(directory)}"
+        raise PreconditionFailed(f"the promotion of {directory} has not finished", hint=hint)
+    with _stopped(directory, shlex.join(["nokv", "migrate", "collapse", "--db", directory, "--workdir", workdir])):
+        return StoreReader(directory, partial=partial)
+
+
+@contextmanager
+def _stopped(directory: str, command: str) -> Iterator[None]:
+    """If the body finds the directory's store running, tell the user how to stop it before repeating `command`."""
+    try:
+        yield
+    except Locked as error:
+        if (cluster := described_cluster(directory)) is not None:
+            error.hint = f"stop its store: nokv cluster down --db {quoted(cluster.directory)} && {command}"
+        elif read_mode(directory, OsFiles()).mode == CLUSTER:
+            error.hint = f"stop its store, and then run: {command}"
+        raise

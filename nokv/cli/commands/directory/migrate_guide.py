@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from nokv.cli.commands.directory.migrate import leave_option
+from nokv.cli.commands.directory.migrate import cluster_beside, leave_option
 from nokv.cli.confirm import ask_name, at_terminal, confirm_option, dry_run_option, name_of
 from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.progress import ProgressLine
@@ -25,15 +25,9 @@ if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
     from nokv.migrate.plan import Plan
 
-__all__ = ["cluster_beside", "grow", "guide"]
+__all__ = ["grow", "guide"]
 
 REPLICAS = click.IntRange(1, 9)
-
-
-def cluster_beside(workdir: str) -> str:
-    """Return the default directory for the cluster of a promoted directory."""
-    beside = os.path.abspath(workdir) + ".cluster"
-    return beside if os.path.isabs(workdir) else os.path.relpath(beside)
 
 
 @click.command()
@@ -45,9 +39,7 @@ def cluster_beside(workdir: str) -> str:
     help="Directory for the new cluster's files.  [default: the database's path plus .cluster]",
 )
 @click.option("--replicas", type=REPLICAS, help="Number of stores, each with a replica.  [default: prompt, or 3]")
-@click.option(
-    "--meta-roots", type=click.Choice(["1", "3", "5"]), default="3", show_default=True, help="Number of meta-roots."
-)
+@click.option("--meta-roots", type=click.Choice(["1", "3", "5"]), help="Number of meta-roots.  [default: 3]")
 @click.option(
     "--backup", "place", type=click.Path(), help="First create a backup in this repository.  [default: prompt]"
 )
@@ -60,7 +52,7 @@ def guide(
     workdir: str,
     directory: str | None,
     replicas: int | None,
-    meta_roots: str,
+    meta_roots: str | None,
     place: str | None,
     artifacts: str,
     leave_behind: tuple[str, ...],
@@ -72,10 +64,16 @@ def guide(
 
     The cluster keeps running afterwards. If the command is interrupted, run it again to resume.
     """
-    from nokv.promotion.run import MigrationGoal, MigrationRun, begun_cluster, replicas_of
+    from nokv.promotion.goal import MigrationGoal, begun_cluster, replicas_of
+    from nokv.promotion.run import MigrationRun
 
     directory = directory or cluster_beside(workdir)
-    begun = begun_cluster(workdir, directory)
+    goal = MigrationGoal(
+        meta_roots=int(meta_roots) if meta_roots else None, leave_behind=leave_behind, automatic_placement=True
+    )
+    words = ["nokv", "migrate", "guide", "--db", workdir, "--dir", directory]
+    command = shlex.join(words + [word for name in leave_behind for word in ("--leave-behind", name)])
+    begun = begun_cluster(workdir, directory, goal, command)
     planned = _plan(workdir, leave_behind)
     asks = at_terminal() and not (confirm or dry_run)
     if begun is not None:
@@ -96,11 +94,11 @@ def guide(
         emit("migrate-guide", {**payload, "effect": effect}, output, lambda p: f"would do: {effect}")
         return
     ask_name(name_of(workdir), confirm, effect)
-    goal = MigrationGoal(
-        replicas=replicas, meta_roots=int(meta_roots), leave_behind=leave_behind, automatic_placement=True
-    )
-    words = ["nokv", "migrate", "guide", "--db", workdir, "--dir", directory]
-    command = shlex.join(words + [word for name in leave_behind for word in ("--leave-behind", name)])
+    if planned is None and place is not None:
+        note(
+            "warning  --backup has no effect, because the promotion has begun. Back up the cluster: nokv backup create"
+        )
+    goal = replace(goal, replicas=replicas)
     sigterm_is_interrupt()
     with _summarized(Path(artifacts)) as summary:
         if planned is not None and place is not None:
@@ -116,7 +114,8 @@ def guide(
 
 def grow(workdir: str, directory: str, *, stores: int, meta_roots: int) -> LocalCluster:
     """Promote a restored directory without questions or a summary, and return its running cluster."""
-    from nokv.promotion.run import MigrationGoal, MigrationRun
+    from nokv.promotion.goal import MigrationGoal
+    from nokv.promotion.run import MigrationRun
 
     goal = MigrationGoal(replicas=min(stores, 3), stores=stores, meta_roots=meta_roots, automatic_placement=True)
     command = shlex.join(["nokv", "migrate", "guide", "--db", workdir, "--dir", directory])

@@ -22,8 +22,8 @@ from nokv.literal import printable
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.migrate.plan import plan
 from nokv.promotion.destination import Destination
-from nokv.promotion.run import MigrationGoal, MigrationRun
-from nokv.promotion.source import check_destination
+from nokv.promotion.goal import MigrationGoal
+from nokv.promotion.run import MigrationRun
 from nokv.promotion.summary import Summary
 
 __all__ = ["run"]
@@ -105,6 +105,8 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
             written = write_summary(summary, folder)
             emit(KIND, summary.as_dict(), output, lambda _: "\n" + summary_text(summary))
             note(f"\n{'written' if written else 'kept from before'}: {folder}/summary.json and summary.txt")
+    if _is_given(ctx, "keep") and not options["keep"] and job.running_names():
+        note("warning: --stop stops only a local cluster that this command has started")
     note(_next_steps(job))
     return 0
 
@@ -124,7 +126,7 @@ def _promote(job: MigrationRun, *, keep: bool) -> None:
 def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
     to, destination = options["to"], None
     for name in WITHOUT_TO if to is not None else (*WITH_TO, "tls_dir"):
-        if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+        if _is_given(ctx, name):
             raise UsageError(f"--{name.replace('_', '-')} {'needs' if to is None else 'cannot be combined with'} --to")
     if to is not None:
         destination = Destination(
@@ -138,11 +140,15 @@ def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
     return MigrationGoal(
         replicas=options["replicas"] or 0,
         leave_behind=options["leave_behind"],
-        meta_roots=options["meta_roots"],
+        meta_roots=options["meta_roots"] if _is_given(ctx, "meta_roots") else None,
         moves_leader=destination is None,
         destination=destination,
         leave=options["leave"],
     )
+
+
+def _is_given(ctx: click.Context, name: str) -> bool:
+    return ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
 
 
 def _command(ctx: click.Context, workdir: str) -> str:
@@ -151,7 +157,7 @@ def _command(ctx: click.Context, workdir: str) -> str:
     values = {**ctx.params, "tls_dir": current_tls_dir()}
     for option in ctx.command.params:
         name, flag = option.name or "", option.opts[0]
-        if flag in ("--db", "--workdir") or ctx.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
+        if flag in ("--db", "--workdir") or not _is_given(ctx, name):
             continue
         value = values.get(name, False)
         if isinstance(value, bool):
@@ -194,15 +200,15 @@ def _planned_steps(job: MigrationRun) -> list[str]:
     goal = job.goal
     if job.recall_finished():
         return []
-    if job.cluster is not None:
+    if not job.begins:
         return [f"resume the promotion that {job.directory} describes"]
     if goal.destination is None:
         return [
             "promote it as store 1",
-            f"start {counted(goal.meta_roots, 'meta-root')} and a coordinator in {job.directory}",
+            f"start {counted(goal.meta_roots or 3, 'meta-root')} and a coordinator in {job.directory}",
             f"serve it, expand it to {counted(goal.replicas or 3, 'replica')}, and verify them",
         ]
-    source = check_destination(goal.destination, str(job.workdir), goal.replicas, leave=goal.leave)
+    source = job.check_destination()
     return [
         f"promote it as store {source.store_id}, and serve it on {source.advertised}",
         *(f"copy it to store {number}, which has room and can call this machine" for number in source.targets),

@@ -1,0 +1,118 @@
+"""`nokv migrate status | report`: how far a promotion is, according to its directory and to the running cluster."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from nokv.cli.commands.directory.migrate import described_cluster, lines, members_text, recorded_coordinators
+from nokv.cli.output import emit, note, output_option
+from nokv.cli.target import POSITIVE, coordinators_of, current_tls, db_option, load_cluster, tls_option
+from nokv.errors import UsageError
+
+if TYPE_CHECKING:
+    from nokv.migrate.status import ClusterView, Status
+
+__all__ = ["report", "status"]
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+
+def status_options(function: _F) -> _F:
+    for option in (
+        output_option,
+        tls_option,
+        click.option("--addr", metavar="HOST:PORT", help="Query the running store at this address."),
+        click.option(
+            "--region", "region_id", type=POSITIVE, help="The region to query.  [default: that of the directory]"
+        ),
+        db_option("workdir", "directory", "coordinator"),
+    ):
+        function = option(function)
+    return function
+
+
+@click.command()
+@status_options
+def status(output: str, **target: Any) -> None:
+    """Show the directory's mode, its last checkpoint, any unfinished replica change and the command to run next.
+
+    This works while the store is running, and then shows the cluster's view too. Given only an address, it shows that
+    view alone.
+    """
+    found = _find_status(**target)
+    text = lines(
+        found.as_dict(), *("workdir", "mode", "milestone") * bool(found.workdir), "store_id", "region_id", "peer_id"
+    )
+    if (rollout := found.rollout) is not None:
+        text += f"\nrollout       {rollout['stage']} {rollout['current']}"
+        if rollout["targets"]:
+            text += f" ({rollout['completed']} of {len(rollout['targets'])} targets)"
+    text += _view_text(found.cluster) + f"\nresume hint   {found.resume_hint}"
+    emit("migrate-status", found.as_dict(), output, lambda _: text)
+
+
+@click.command()
+@status_options
+def report(output: str, **target: Any) -> None:
+    """Print the migration's stage, its readiness, the cluster's view and the next steps as one document."""
+    from nokv.migrate.status import report as make_report
+
+    found = make_report(_find_status(**target))
+    names = ("mode", "stage", "summary", "ready_for_init", "ready_for_serve")
+    text = lines(found.as_dict(), *["workdir"] * bool(found.workdir), *names) + _view_text(found.cluster)
+    text += "".join(f"\nnext          {step}" for step in found.next_steps)
+    emit("migrate-report", found.as_dict(), output, lambda _: text)
+
+
+def _find_status(
+    workdir: str | None, directory: str | None, coordinator: tuple[str, ...], addr: str | None, region_id: int | None
+) -> Status:
+    """Return the status of the target's directory if it has one, with the view of a running store if there is one."""
+    from nokv.migrate.status import status as directory_status
+    from nokv.migrate.status import status_of_cluster, view_at, view_through, with_view
+
+    beside = None if workdir is None else described_cluster(workdir)
+    folder = directory if beside is None else str(beside.directory)
+    cluster = None if folder is None else load_cluster(folder)  # This also selects its certificate.
+    if workdir is None and cluster is not None:
+        stores = [store.workdir for store in cluster.role("store")]
+        workdirs = stores[:1] if cluster.promotion is None else [cluster.promotion.workdir]
+        workdir = next((one for one in workdirs if os.path.exists(os.path.join(one, "CURRENT"))), None)
+    coordinators = coordinators_of(coordinator) if cluster is None else cluster.coordinator_addresses
+    if workdir is None:
+        if addr is None and not coordinators:
+            raise UsageError("no target was given", hint="name a directory or a cluster with --db")
+        return status_of_cluster(coordinators, addr, region_id, current_tls())
+
+    now = directory_status(workdir)
+    stage = now.rollout["stage"] if now.rollout else ""
+    name = ",".join(coordinators) if cluster is not None else recorded_coordinators(workdir if addr else None)
+    is_live = cluster is not None and now.mode == "cluster"
+    running = [] if cluster is None or not is_live else [one for one in cluster.records if one.state == "running"]
+    addr = addr or next((one.address for one in running if (one.role, one.id) == ("store", now.store_id)), None)
+    if addr is not None:
+        return with_view(now, view_at(addr, region_id or now.region_id or 1, stage, name, current_tls()))
+    if running or (is_live and directory is not None):
+        return with_view(now, view_through(coordinators, region_id, current_tls()))
+    if region_id is not None:
+        note("warning: --region has no effect, because no running store is known; name one with --addr")
+    return now
+
+
+def _view_text(view: ClusterView | None) -> str:
+    if view is None:
+        return ""
+    if view.error:
+        return f"\ncluster       {view.error}"
+    leader = f"peer {view.leader_peer} on store {view.leader_store}" if view.leader_peer else "none"
+    return (
+        f"\nleader        {leader}"
+        f"\nlocal hosted  {view.local_hosted}"
+        f"\nmembership    {view.membership_size}: {members_text(view.membership)}"
+        f"\napplied       index {view.applied_index}, term {view.applied_term}"
+        f"\nregions       {len(view.regions)} on this store, which leads {sum(one['leads'] for one in view.regions)}"
+    )
