@@ -1,6 +1,7 @@
 """Writes the pairs of `put_many(atomic=False)` in slices, so that a load of any size needs little memory.
 
-The caller takes the pairs from its iterable on its own thread, while the event loop writes the earlier slices.
+A blocking caller takes the pairs from its iterable on its own thread, while the event loop writes the earlier slices.
+The iterable of an asyncio caller blocks the loop instead, for any length of time, so it takes turns with the slices.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ SLICE_PAIRS, SLICE_BYTES = 2048, 256 << 10
 SLICES_UNDER_WAY_MAX = 4
 SAMPLED_KEYS, REGIONS_FOR_A_SLICE, JOINED_MAX = 32, 3, 8
 """Each region gets a request of its own. So where the keys are scattered, up to `JOINED_MAX` slices are joined."""
+_IN_MEMORY = (list, tuple, dict)
 
 
 def _slices_of(pairs: Pairs) -> Iterator[list[Pair]]:
     """Divide the pairs. A list or a dict is checked and copied first, so the program may change it meanwhile."""
     items = pairs.items() if isinstance(pairs, Mapping) else pairs
-    in_memory = isinstance(pairs, (list, tuple, dict))
-    return checked_slices(checked_pairs(items) if in_memory else items, SLICE_PAIRS, SLICE_BYTES)
+    return checked_slices(checked_pairs(items) if isinstance(pairs, _IN_MEMORY) else items, SLICE_PAIRS, SLICE_BYTES)
 
 
 def update_pairs(other: Any, more: Mapping[str, Any]) -> tuple[Iterator[Any], bool]:
@@ -64,6 +65,7 @@ class BulkLoad:
         self._deadline = None if timeout_s is None else deadline
         self._under_way: deque[_Slice] = deque()
         self._joined: list[list[Pair]] = []  # these are sent together with the next slice
+        self._has_begun = False  # True if the deadline of a slice in `_under_way` may be running
         self._stored = 0  # this many pairs at the beginning of the input have been written
 
     async def run(self, pairs: Pairs) -> None:
@@ -72,6 +74,9 @@ class BulkLoad:
         try:
             for part in slices:
                 await self._add(part)
+                # A few slices gather before their tasks first run. No deadline may run while the program is in control.
+                if not isinstance(pairs, _IN_MEMORY) and self._has_begun:
+                    await self._finish_under_way()
             await self._finish()
         except (Exception, asyncio.CancelledError) as error:
             await self._fail(error)
@@ -113,8 +118,12 @@ class BulkLoad:
         """Wait until all slices are written."""
         if self._joined:
             await self._start()
+        await self._finish_under_way()
+
+    async def _finish_under_way(self) -> None:
         while self._under_way:
             await self._finish_oldest()
+        self._has_begun = False
 
     async def _fail(self, error: BaseException) -> None:
         """End the slices that are under way, and make `error` say how far the load got.
@@ -146,5 +155,6 @@ class BulkLoad:
 
     async def _write(self, pairs: list[Pair]) -> None:
         backend, ttl = self._backend, self._ttl
+        self._has_begun = True
         deadline = backend.deadlines.deadline(None) if self._deadline is None else self._deadline
         await (backend.write(pairs, deadline) if ttl is None else backend.put_expiring(pairs, ttl, deadline))

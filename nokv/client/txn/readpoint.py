@@ -9,9 +9,12 @@ from collections.abc import Awaitable, Callable
 
 from nokv.client.backend import Backend
 from nokv.client.hold import Hold
-from nokv.errors import NoKVError
+from nokv.errors import NoKVError, Unavailable
 
 __all__ = ["ReadPoint", "fix_read_points"]
+
+LATE_S = 0.05
+"""A request that ends this long after its deadline has been kept waiting by the program."""
 
 
 class ReadPoint:
@@ -81,15 +84,25 @@ class ReadPoint:
             if self._error is not None:  # a later timestamp could show writes that were made after the call
                 raise self._error
             if self.known is None:
-                self.requested_s = self.clock()
                 try:
-                    take = self._take or self._backend.hold
-                    self.known = await take(self._backend.deadlines.deadline(self._timeout_s))
+                    self.known = await self._ask(self._take or self._backend.hold)
                     self._take = None  # it may refer to the owner, and a cycle would keep the versions for longer
                 except NoKVError as error:
                     self._error = error
                     raise
             return self.known
+
+    async def _ask(self, take: Callable[[float], Awaitable[Hold]]) -> Hold:
+        """Call `take`. In the background, call it once more if the program has blocked the loop past its deadline."""
+        deadlines = self._backend.deadlines
+        self.requested_s, deadline = self.clock(), deadlines.deadline(self._timeout_s)
+        try:
+            return await take(deadline)
+        except Unavailable:
+            if self._task is None or deadlines.now() < deadline + LATE_S:
+                raise
+        self.requested_s = self.clock()
+        return await take(deadlines.deadline(self._timeout_s))
 
 
 async def fix_read_points(backend: Backend) -> None:

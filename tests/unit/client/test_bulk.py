@@ -57,7 +57,20 @@ async def test_the_default_timeout_is_for_a_slice_and_an_explicit_one_for_the_lo
     await stores.load(rows(400))
     assert stores.data == dict(rows(400))
     with pytest.raises(DeadlineExceeded, match="the first 80 pairs are stored, and any of the next 40 may be"):
-        await SlowStores().load(rows(400), timeout_s=8)
+        await SlowStores().load(list(rows(400)), timeout_s=8)
+
+
+@virtual
+async def test_no_deadline_runs_while_the_program_produces_pairs():
+    def watched():
+        for pair in rows(200):
+            assert len(stores.data) == 10 * (stores.writes - 1)  # Every slice that has begun has ended.
+            yield pair
+
+    stores = SlowStores()
+    stores.writes = 1  # The oldest slice ends before the next one.
+    await stores.load(watched())
+    assert stores.data == dict(rows(200))
 
 
 @virtual
