@@ -98,6 +98,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/routing/timestamp_stream.py",
         "nokv/client/routing/waves.py",
         "nokv/client/transport.py",
+        "nokv/client/wait_clock.py",
         "nokv/client/watch.py",
         "nokv/client/txn/attempts.py",
         "nokv/client/txn/commit.py",

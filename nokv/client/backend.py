@@ -274,8 +274,8 @@ class Backend(ABC):
         If the server cannot do that, call `warn_not_atomic` and return False without writing anything.
         """
 
-    def pace_transactions(self) -> None:  # noqa: B027  (only a cluster reports overload)
-        """Set `pacing` after a failed commit, if a server is overloaded."""
+    def pace_transactions(self, keys: Iterable[bytes]) -> None:  # noqa: B027  (only a cluster reports overload)
+        """Set `pacing` for the overloaded servers of these keys, whose commit has failed."""
 
     def regions_of(self, keys: Iterable[bytes]) -> int:
         """Return the number of regions that these keys are known to be in."""

@@ -21,6 +21,7 @@ from nokv.client.families import add_family, read_catalog, remove_family
 from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.routing.coordinators import Coordinators
 from nokv.client.routing.deadlines import Deadlines
+from nokv.client.routing.pacing import Pacing
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.routing.waves import Waves
@@ -253,11 +254,10 @@ class ClusterBackend(Backend):
         if commit.writes:
             sender.seen_ts = await self._committer(commit, locks).commit(deadline, first)
 
-    def pace_transactions(self) -> None:
-        from nokv.client.routing.pacing import Pacing
-
-        if self.pacing is None and not self.deadlines.loop_thread:  # The threads of a blocking client pace themselves.
-            self.pacing = next((Pacing(address) for address, write in self.sender.throttles if write), None)
+    def pace_transactions(self, keys: Iterable[bytes]) -> None:
+        if not self.deadlines.loop_thread:  # The threads of a blocking client pace themselves.
+            self.pacing = self.pacing or Pacing(self.sender)
+            self.pacing.commit_failed(keys)
 
     def _committer(self, commit: Commit, locks: RangeLocks | None) -> Committer:
         if self._new_committer is None:

@@ -22,6 +22,7 @@ from grpc_health.v1 import health_pb2
 
 from nokv._ext.cluster.calls import timeout_ms
 from nokv._ext.cluster.protowire import RegionCommands, RegionReply, decode_response, encode_request
+from nokv.client.wait_clock import WaitClock
 from nokv.errors import Busy, NoKVError
 from nokv.rpc.client import ClusterDialer, error_from_rpc
 from nokv.rpc.cluster import ClusterId
@@ -113,12 +114,13 @@ class _Pending:
 
 
 class StoreStream:
-    """One bidirectional stream to one store."""
+    """One bidirectional stream to one store. Its silence and the times of its answers are measured with `clock`."""
 
     def __init__(
         self,
         address: str,
         channel: Any,
+        clock: WaitClock,
         on_broken: Callable[[StoreStream], None],
         tls: Tls | None = None,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
@@ -131,6 +133,7 @@ class StoreStream:
         self.cluster_v3 = False  # the store has said that this format is on
         self.lost = False  # the connection looks alive but is dead, so a new stream needs a new one
         self._channel = channel
+        self._clock = clock
         self._tls = tls
         self._on_broken = on_broken
         self._tracer = tracer
@@ -142,7 +145,8 @@ class StoreStream:
         self._dropped: list[int] = []
         self._wake = asyncio.Event()
         self._last_id = 0
-        self._heard = self._loop.time()
+        self._heard = -math.inf  # when the last message arrived, by `clock`
+        self._idle_from = self._loop.time()  # when the connection last proved to be alive, by the event loop's time
         self._broken = False
         self._writer: Callable[[bytes], bool] | None = None  # set once the stream is open
         # Most requests are answered long before they are due. They share this timer, and get their own when it fires.
@@ -176,9 +180,9 @@ class StoreStream:
         group.request_id = self._last_id
         if self._tracer is not None:
             self._tracer.submitted(self.address, group)
-        now = self._loop.time()
-        pending = self._waiting[group.request_id] = _Pending(future, now, deadline, silence_s, doubt_s, waits)
-        due = now + (silence_s if silence_s < doubt_s else doubt_s)
+        since = self._clock.now()
+        pending = self._waiting[group.request_id] = _Pending(future, since, deadline, silence_s, doubt_s, waits)
+        due = since + self._clock.paused_s + (silence_s if silence_s < doubt_s else doubt_s)
         if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
                 self._timer.cancel()
@@ -189,9 +193,13 @@ class StoreStream:
             self._wake.set()
         return future
 
+    def is_waiting(self) -> bool:
+        """Return True if a request is under way that the store should answer at once."""
+        return any(not pending.waits for pending in self._waiting.values())
+
     def is_stalled(self, silence_s: float) -> bool:
         """Return True if requests pile up, and the store has answered nothing for this long."""
-        if len(self._waiting) < 2 or self._heard > (since := self._loop.time() - silence_s):
+        if len(self._waiting) < 2 or self._heard > (since := self._clock.now() - silence_s):
             return False
         older = itertools.takewhile(lambda pending: pending.since <= since, self._waiting.values())
         return any(not pending.waits for pending in older)
@@ -200,7 +208,7 @@ class StoreStream:
         """Try to send the only pending request at once, as it cannot share a message. Return True if it was sent."""
         if self._writer is None or self._queue or self._uploads or self._dropped or len(group.commands) > DIRECT_BYTES:
             return False
-        if self._loop.time() - self._heard > IDLE_S or self._wake.is_set():
+        if self._loop.time() - self._idle_from > IDLE_S or self._wake.is_set():
             return False
         pending.sent = self._writer(encode_request([group]))
         self.messages_sent += pending.sent
@@ -214,8 +222,8 @@ class StoreStream:
 
     def _check(self, request_id: int) -> None:
         pending = self._waiting[request_id]
-        now = self._loop.time()
-        heard = max(pending.since, self._heard)
+        silent_s, now = self._clock.now() - max(pending.since, self._heard), self._loop.time()
+        heard = now - silent_s
         due = min(pending.deadline, heard + pending.silence_s)
         if now < due:
             if now >= heard + pending.doubt_s:
@@ -227,7 +235,7 @@ class StoreStream:
             return
         sent = self.forget(request_id)
         if not pending.future.done():
-            hangs = now - max(pending.since, self._heard) >= HANGS_S
+            hangs = silent_s >= HANGS_S
             pending.future.set_exception(Silent(f"{self.address} did not answer", sent=sent, store_hangs=hangs))
             pending.future.exception()  # mark it as retrieved, in case the caller is gone
 
@@ -317,7 +325,7 @@ class StoreStream:
             if error.code() in (StatusCode.DEADLINE_EXCEEDED, StatusCode.UNAVAILABLE):
                 self.lost = True
                 raise
-        self._heard = self._loop.time()
+        self._heard, self._idle_from = self._clock.now(), self._loop.time()
 
     # -- sending ------------------------------------------------------------------------------------------------------
     async def _write_until_ended(self, call: Any, reader: asyncio.Task[None]) -> None:
@@ -332,7 +340,11 @@ class StoreStream:
 
     async def _write(self, call: Any) -> None:
         self._wake.clear()
-        if self._loop.time() - self._heard > IDLE_S and self._queue and not any(p.sent for p in self._waiting.values()):
+        if (
+            self._loop.time() - self._idle_from > IDLE_S
+            and self._queue
+            and not any(p.sent for p in self._waiting.values())
+        ):
             await self._probe()
             if self._wake.is_set():
                 return  # the stream may have ended meanwhile, so check its reader first
@@ -359,8 +371,8 @@ class StoreStream:
             if pending is None:
                 continue
             pending.sent = True
-            if now - pending.since > QUEUED_S:
-                group.deadline_ms = min(group.deadline_ms, timeout_ms(pending.deadline - now))
+            if group.deadline_ms > 1000 * (pending.deadline - now + QUEUED_S):
+                group.deadline_ms = timeout_ms(pending.deadline - now)
             if commands > WHOLE_BYTES:
                 body = group.commands
                 group.commands = b""
@@ -392,7 +404,8 @@ class StoreStream:
         replies, self.cluster_v3 = response
         if self._tracer is not None:
             self._tracer.received(self.address, replies)
-        self._heard = self._loop.time()
+        self._heard = self._clock.now()
+        self._idle_from = self._heard + self._clock.paused_s
         for reply in replies:
             pending = self._waiting.get(reply.request_id)
             if pending is None:
@@ -439,6 +452,7 @@ class StorePool:
         self._tls = tls
         self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
         self._streams: dict[str, StoreStream] = {}
+        self.clock = WaitClock(lambda: any(stream.is_waiting() for stream in self._streams.values()))
         self._connect_timeouts_s: dict[str, float] = {}  # longer timeouts for addresses that failed to connect
 
     def stream(self, address: str) -> StoreStream:
@@ -447,7 +461,7 @@ class StorePool:
             channel = self._channels.get(address)
             timeout_s = self._connect_timeouts_s.get(address, CONNECT_TIMEOUT_S)
             stream = self._streams[address] = StoreStream(
-                address, channel, self._forget, self._tls, timeout_s, self.tracer
+                address, channel, self.clock, self._forget, self._tls, timeout_s, self.tracer
             )
         return stream
 

@@ -97,7 +97,36 @@ def test_an_excess_of_transactions_is_refused_before_they_read():
         await asyncio.gather(*(db.run(nest, timeout_s=1) for _ in range(200)))
         await asyncio.sleep(6)
         await db.run(nest)
-        assert db.backend.pacing is None
+        assert not db.backend.pacing.stores
+
+    play(script)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.long(ci=True)
+def test_an_overloaded_store_holds_back_no_transaction_of_another():
+    async def script(stage):
+        db, now = await stage.client(), asyncio.get_running_loop().time
+        store = stage.leader()
+        (peer,) = (peer for _, peer in stage.sim.operator.leaders() if peer.region.contains(Z))
+        await stage.sim.operator._transfer(store, peer)
+
+        async def transact(key, after_s, value):
+            async def work(txn):
+                await txn.get(key)
+                txn.put(key, value)
+
+            await asyncio.sleep(after_s)
+            began_s = now()
+            await db.run(work, timeout_s=5)
+            return now() - began_s
+
+        excess = [transact(b"%s %d" % (A, number), number / 50, VALUE * 8) for number in range(600)]
+        load = asyncio.gather(*excess, return_exceptions=True)
+        times_s = await asyncio.gather(*(transact(b"%s %d" % (Z, number), 1 + number / 2, b"") for number in range(22)))
+        assert max(times_s) < 3 * WRITE_S
+        assert db.backend.pacing.stores.keys() == {store.config.address}
+        await load
 
     play(script)
 

@@ -1,4 +1,4 @@
-"""Holds back new transactions once a commit has failed at an overloaded store. It belongs to one event loop.
+"""Holds back the new transactions of an overloaded store, once a commit has failed there. It belongs to one event loop.
 
 A transaction that is refused at its commit has cost the stores its reads, and perhaps locks. So the excess waits before
 its first read instead, and is refused there. Only reads and commits take room. The program's own code between them
@@ -8,9 +8,12 @@ takes none, so transactions that are slow, or that wait for each other, hold nob
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import contextlib
+from collections.abc import Awaitable, Iterable, Iterator
 
-from nokv.client.routing.throttle import Throttle
+from nokv.client.routing.sender import Sender
+from nokv.client.routing.throttle import STALLED_S, Throttle
+from nokv.client.wait_clock import WaitClock
 
 __all__ = ["Pacing"]
 
@@ -19,13 +22,56 @@ SIZE = 0
 USUAL_S = 0.25
 """A commit may take this long without waiting for anything, if the stores are far apart."""
 CALM_S = 5.0
-"""The pacing ends when no transaction has had to wait for this long."""
+"""The pacing of a store ends when no transaction has had to wait for this long."""
 
 
 class Pacing:
-    """A throttle for whole transactions, whose window follows the time of their commits."""
+    """The stores whose transactions are held back. A transaction waits for the store of the first key that it reads."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, sender: Sender) -> None:
+        self.stores: dict[str, PacedStore] = {}
+        self._sender = sender
+
+    def commit_failed(self, keys: Iterable[bytes]) -> None:
+        """Begin to pace the stores of these keys that are overloaded."""
+        for address in self._leaders_of(keys):
+            throttle = self._sender.throttles.get((address, True))
+            if throttle is not None and throttle.has_answered and address not in self.stores:
+                self.stores[address] = PacedStore(address, self._sender.pool.clock)
+
+    def store_of(self, key: bytes) -> PacedStore | None:
+        """Return the store that leads the region of `key`, if it is paced."""
+        if not self.stores:
+            return None
+        self.stores = {address: store for address, store in self.stores.items() if store.is_needed}
+        (address,) = self._leaders_of([key])
+        return self.stores.get(address)
+
+    async def commit(self, keys: Iterable[bytes], commit: Awaitable[None]) -> None:
+        """Await the commit of these keys, which takes room at each of their paced stores.
+
+        It takes none if another of its stores is silent, because its time then says nothing about the paced ones.
+        """
+        addresses, pool = self._leaders_of(keys) if self.stores else [], self._sender.pool
+        others = [address for address in addresses if address not in self.stores]
+        with contextlib.ExitStack() as stack:
+            if all(address and not pool.stream(address).is_stalled(STALLED_S) for address in others):
+                for address in addresses:
+                    if address in self.stores:
+                        stack.enter_context(self.stores[address].committing())
+            await commit
+
+    def _leaders_of(self, keys: Iterable[bytes]) -> list[str]:
+        """Return the addresses of the leaders of these keys, with "" for one that is unknown."""
+        routes = map(self._sender.cache.find, keys)
+        return sorted({"" if route is None else route.leader_address for route in routes})
+
+
+class PacedStore:
+    """A throttle for the whole transactions of one store, whose window follows the time of their commits."""
+
+    def __init__(self, address: str, clock: WaitClock) -> None:
+        self._clock = clock
         self._throttle = Throttle(address, write=True)
         self._throttle.answered(0, 0, 0)  # The store is known to be overloaded, and refusals should say so.
         self._loop = asyncio.get_running_loop()
@@ -49,12 +95,13 @@ class Pacing:
             self._throttle.answered(SIZE, 0, 0)
         self._throttle.leave(SIZE)
 
-    async def commit(self, commit: Awaitable[None]) -> None:
-        began_s = self._loop.time()
+    @contextlib.contextmanager
+    def committing(self) -> Iterator[None]:
+        began_s = self._clock.now()
         with self._throttle.overtaken(SIZE):
             self._commits += 1
             try:
-                await commit
+                yield
             finally:
                 self._commits -= 1
-                self._throttle.answered(SIZE, max(self._loop.time() - began_s - USUAL_S, 0), 0)
+                self._throttle.answered(SIZE, max(self._clock.now() - began_s - USUAL_S, 0), 0)

@@ -269,7 +269,7 @@ class Sender:
         """Send the request of `attempt` to the store at `address`, and learn from the outcome."""
         region, store_id, write, size = route.region, group.store_id, group.write, len(group.commands)
         self.stats["attempts"] += 1
-        stream, sent_s = self.pool.stream(address), 0.0 if throttle is None else self.deadlines.now()
+        stream, sent_s = self.pool.stream(address), 0.0 if throttle is None else self.pool.clock.now()
         try:
             if write:
                 future = stream.submit(group, deadline=deadline, doubt_s=WRITE_DOUBT_S, more=more)
@@ -316,7 +316,7 @@ class Sender:
         if not stream.cluster_v3 and not write:
             raise _without_v3(address)
         if throttle is not None and (reply.waited_ms or not reply.error):
-            throttle.answered(size, reply.waited_ms / 1000, self.deadlines.now() - sent_s - stream.fastest_s)
+            throttle.answered(size, reply.waited_ms / 1000, self.pool.clock.now() - sent_s - stream.fastest_s)
         elif reply.waited_ms >= BEHIND_MS:
             self._slow_down(address, write=True)
         if reply.error and (refusal := error_of(reply)):

@@ -3,7 +3,10 @@
 Even receiving and refusing a request takes a store's time, so the excess has to wait in the client. The client limits
 the bytes that it has under way, and adapts that window to keep their wait at the store near a target, as LEDBAT does
 (RFC 6817). It measures the wait of reads itself. That of writes comes from the store (raftstore/kv/backlog.py), because
-their time includes locks and disks. A store that keeps up has no throttle.
+their time includes locks and disks.
+
+One rule holds here, in `pacing.py` and in `waves.py`: only calls to a store that is known to be behind are held back.
+The evidence is a wait that the store reports, or a time on the `WaitClock`, which leaves out the program's own time.
 """
 
 from __future__ import annotations
@@ -62,6 +65,11 @@ class Throttle:
     def is_needed(self) -> bool:
         """False once the store has answered promptly, and no request is held."""
         return bool(self._held) or self._delay_s is None or self._delay_s * 1000 >= BEHIND_MS
+
+    @property
+    def has_answered(self) -> bool:
+        """False while the store has only been silent, which may mean that it hangs and not that it is overloaded."""
+        return self._delay_s is not None
 
     async def enter(self, size: int, deadline: float) -> bool:
         """Wait until a request of this size may be sent, and return True if it had to wait. Raises DeadlineExceeded.
@@ -127,12 +135,12 @@ class Throttle:
 
     def _refuse(self, held: _Held) -> None:
         if not held.turn.done():
-            if self._delay_s is not None:  # otherwise the store may only have paused
+            if self.has_answered:
                 self._reserve_s = max(self._reserve_s, min((held.deadline - held.since_s) / 2, RESERVE_S_MAX))
             held.turn.set_result(False)
 
     def _refusal(self) -> DeadlineExceeded:
-        if self._delay_s is None:
+        if not self.has_answered:
             return DeadlineExceeded(f"{self._address} has not answered earlier requests, so this one was not sent")
         return overloaded(self._address)
 

@@ -15,6 +15,7 @@ from nokv._ext.cluster.calls import ALONE, CALLS_MAX, Call, CallKind, Request, r
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.sender import Sender
 from nokv.client.routing.throttle import is_exempt
+from nokv.client.wait_clock import WaitClock
 from nokv.errors import NoKVError, Overloaded
 
 __all__ = ["NOT_SENT", "Waves"]
@@ -43,7 +44,19 @@ _FOLLOWER_READ = CallKind.FOLLOWER_READ  # faster to look up
 
 
 class _Lane:
-    __slots__ = ("answered_s", "busy", "due", "fastest_s", "queue", "running", "sent_s", "timer", "under_way", "wait_s")
+    __slots__ = (
+        "answered_s",
+        "busy",
+        "due",
+        "fastest_s",
+        "queue",
+        "running",
+        "sent_s",
+        "silent_from_s",
+        "timer",
+        "under_way",
+        "wait_s",
+    )
 
     def __init__(self) -> None:
         self.queue: list[Call] = []
@@ -51,15 +64,17 @@ class _Lane:
         self.running = 0  # the requests of all waves
         self.sent_s = 0.0
         self.answered_s = 0.0  # when the last request was answered
+        self.silent_from_s = 0.0  # the same by the `WaitClock`
         self.busy = False  # the last call of a caller began less than LINGER_S after an answer
         self.due = False  # the next wave leaves at the end of this iteration
         self.timer: asyncio.TimerHandle | None = None
         self.fastest_s = NETWORK_S_MAX
         self.wait_s = WAIT_S
 
-    def ended(self, began_s: float, now_s: float) -> None:
+    def ended(self, began_s: float, clock: WaitClock) -> None:
         """Note the end of a request. `wait_s` rises step by step and falls at once, so a lock hardly changes it."""
-        self.running, self.answered_s, took_s = self.running - 1, now_s, now_s - began_s
+        self.silent_from_s = now_s = clock.now()
+        self.running, self.answered_s, took_s = self.running - 1, now_s + clock.paused_s, now_s - began_s
         if took_s < self.fastest_s:
             self.fastest_s = took_s
         queued_s = took_s - self.fastest_s
@@ -79,6 +94,7 @@ class Waves:
         """Sends a call on the thread of a blocking caller, and returns its result."""
         self._sender = sender
         self._deadlines = sender.deadlines
+        self._clock = sender.pool.clock
         self._lanes: dict[tuple[str, bool], _Lane] = {}
         self._running: dict[asyncio.Task[None], Request] = {}
         self._riders: dict[int, list[Call]] = {}  # by region id
@@ -177,8 +193,8 @@ class Waves:
         lane.queue, lane.due, lane.timer = [], False, None
         if not calls:
             return
-        loop = asyncio.get_running_loop()
-        if lane.running > 1 and lane.answered_s < lane.sent_s and loop.time() - lane.answered_s > SLOW_S:
+        loop, began_s = asyncio.get_running_loop(), self._clock.now()
+        if lane.running > 1 and lane.answered_s < lane.sent_s and began_s - lane.silent_from_s > SLOW_S:
             lane.wait_s = min(2 * lane.wait_s, WAIT_S_MAX)
         lane.sent_s, lane.under_way = loop.time(), set()
         if calls[0].lane in self._sender.throttles:
@@ -186,14 +202,13 @@ class Waves:
         else:
             requests = requests_of(calls, lane.sent_s)
         for request in requests:
-            task = loop.create_task(self._run(lane, request, more=len(requests) > 1))
+            task = loop.create_task(self._run(lane, request, began_s, more=len(requests) > 1))
             self._running[task] = request
             lane.under_way.add(task)
 
-    async def _run(self, lane: _Lane, request: Request, *, more: bool) -> None:
+    async def _run(self, lane: _Lane, request: Request, began_s: float, *, more: bool) -> None:
         results: list[Any] = []
         lane.running += 1
-        began_s = lane.sent_s
         try:
             results = await self._attempt(request, more)
         except Again as again:
@@ -217,7 +232,7 @@ class Waves:
             assert task is not None
             self._running.pop(task, None)
             lane.under_way.discard(task)
-            lane.ended(began_s, self._deadlines.now())
+            lane.ended(began_s, self._clock)
             if lane.queue and not lane.under_way:
                 self._flush_soon(lane)  # after the callers that were just woken have added their next calls
 

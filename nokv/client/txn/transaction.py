@@ -23,7 +23,6 @@ from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.readset import ReadSet
-from nokv.client.routing.pacing import Pacing
 from nokv.client.txn.oracle import IDS_S
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, Pages, selected
@@ -154,18 +153,18 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             missing = [key for key, value in found.items() if value is ABSENT]
         if missing:
             raw = space.wrap_keys(missing)
-            pacing = None if self.backend.pacing is None or self._has_read else self._pacing()
+            paced = None if self.backend.pacing is None or self._has_read else self.backend.pacing.store_of(raw[0])
             self._has_read = True
-            if pacing is not None:
-                await pacing.admit(self._deadline())
+            if paced is not None:
+                await paced.admit(self._deadline())
             try:
                 values = await self._read_lazily(raw) if self._lazy and self._reads is not None else None
                 if values is None:
                     hold = await point.hold()
                     values = await self.backend.read_keys(raw, hold.timestamp, self._deadline(), False)
             finally:
-                if pacing is not None:
-                    pacing.has_read()
+                if paced is not None:
+                    paced.has_read()
             if self._reads is not None:
                 self._reads.values.update(zip(raw, values, strict=True))
             if own is None:
@@ -411,18 +410,13 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if reads is not None and (reads.ranges or not reads.values.keys() <= writes.keys()):
             checked = reads.without(writes)
         commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, cleared, values=values)
-        pacing = None if self.backend.pacing is None else self._pacing()
+        pacing = self.backend.pacing
         try:
             committing = self._commit_with_restarts(commit, reads, deadline)
-            await (committing if pacing is None else pacing.commit(committing))
+            await (committing if pacing is None else pacing.commit(writes, committing))
         except (Overloaded, Indeterminate):
-            self.backend.pace_transactions()
+            self.backend.pace_transactions(writes)
             raise
-
-    def _pacing(self) -> Pacing | None:
-        if self.backend.pacing is not None and not self.backend.pacing.is_needed:
-            self.backend.pacing = None
-        return self.backend.pacing
 
     async def _start_of_commit(
         self, point: ReadPoint, pending: dict[str, PendingWrites], deadline: float, *, by_value: bool

@@ -13,6 +13,7 @@ from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.rpc.metering import Meter
 from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
+from nokv.client.wait_clock import WaitClock
 from nokv.errors import Busy
 from nokv.raftstore.replica.request_queue import KvRequest
 from nokv.raftstore.service.admin import KvService
@@ -50,7 +51,7 @@ async def stream(store: EchoStore) -> AsyncIterator[StoreStream]:
     port = server.listen(("127.0.0.1", 0))
     await server.start()
     channel = open_channel(f"127.0.0.1:{port}", message_bytes_max=transport.MESSAGE_BYTES_MAX)
-    stream = StoreStream(f"127.0.0.1:{port}", channel, lambda _: None)
+    stream = StoreStream(f"127.0.0.1:{port}", channel, WaitClock(lambda: False), lambda _: None)
     yield stream
     await stream.close()
     await channel.close()
@@ -180,7 +181,7 @@ async def test_a_request_that_meets_the_end_of_the_stream_was_not_sent(
 
 async def test_a_stream_that_is_opened_after_the_stop_reads_nothing(store: EchoStore, stream: StoreStream) -> None:
     store.on_close()
-    late = StoreStream(stream.address, stream._channel, lambda _: None)
+    late = StoreStream(stream.address, stream._channel, WaitClock(lambda: False), lambda _: None)
     with pytest.raises(StreamBroken) as caught:
         await late.submit(group(b"unread"), deadline=soon())
     assert not caught.value.sent

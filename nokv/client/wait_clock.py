@@ -1,0 +1,61 @@
+"""A clock for the time that a client waits for its stores. It stands still while the program blocks the event loop.
+
+During such a pause no request is sent and no answer is read, so the pause says nothing about a store. Every decision
+that a store is slow or silent uses this clock. Deadlines do not, because a caller's timeout is real time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+
+__all__ = ["WaitClock"]
+
+TICK_S = 0.01
+"""The interval of the timer that notices pauses. A pause counts as waiting for at most two ticks."""
+
+
+class WaitClock:
+    """The time of one event loop, less its pauses.
+
+    The timer runs only while `is_waiting()` is true or the clock is being read, so an idle client does not wake up.
+    """
+
+    def __init__(self, is_waiting: Callable[[], bool]) -> None:
+        self.paused_s = 0.0
+        """The total of the pauses up to the last call of `now`."""
+        self._is_waiting = is_waiting
+        self._was_read = False
+        self._loop_time = time.monotonic
+        self._timer: asyncio.TimerHandle | None = None
+        self._runs_until_s = -math.inf  # the time of the loop at which a pause begins, unless the timer fires first
+
+    def now(self) -> float:
+        self._was_read = True
+        now_s = self._loop_time()
+        if now_s > self._runs_until_s:
+            now_s = self._restart()
+        return now_s - self.paused_s
+
+    def _restart(self) -> float:
+        """Start the timer again, and return the time of the loop."""
+        loop = asyncio.get_running_loop()
+        self._loop_time, now_s = loop.time, loop.time()
+        self._stop(now_s)
+        self._timer, self._runs_until_s = loop.call_at(now_s + TICK_S, self._tick), now_s + 2 * TICK_S
+        return now_s
+
+    def _stop(self, now_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self.paused_s += max(now_s - self._runs_until_s, 0)
+        self._timer, self._runs_until_s = None, -math.inf
+
+    def _tick(self) -> None:
+        if self._was_read or self._is_waiting():
+            self._was_read = False
+            self._restart()
+        else:
+            self._stop(self._loop_time())
