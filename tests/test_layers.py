@@ -9,6 +9,7 @@ import ast
 import functools
 import graphlib
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -153,26 +154,27 @@ NETWORK_FILES = frozenset(
         "nokv/multiraft/transport.py",
         "nokv/raftstore/control/cut_off.py",
         "nokv/raftstore/control/heartbeats.py",
-        "nokv/raftstore/operations/publisher.py",
-        "nokv/raftstore/replica/timestamp_gate.py",
-        "nokv/raftstore/control/link.py",
-        "nokv/raftstore/upkeep.py",
+        "nokv/raftstore/control/rebuilder.py",
+        "nokv/raftstore/control/registrar.py",
+        "nokv/raftstore/control/stale_peers.py",
+        "nokv/raftstore/control/stalls.py",
         "nokv/raftstore/locks/outcomes.py",
         "nokv/raftstore/locks/reaper.py",
-        "nokv/raftstore/operations/small_regions.py",
-        "nokv/raftstore/control/registrar.py",
-        "nokv/raftstore/operations/members.py",
-        "nokv/raftstore/control/stale_peers.py",
-        "nokv/raftstore/operations/merger.py",
         "nokv/raftstore/node.py",
-        "nokv/raftstore/peer_stores.py",
-        "nokv/raftstore/control/stalls.py",
-        "nokv/raftstore/service/activity.py",
-        "nokv/raftstore/service/explain.py",
-        "nokv/raftstore/service/admin.py",
-        "nokv/raftstore/service/reply_buffer.py",
+        "nokv/raftstore/operations/members.py",
+        "nokv/raftstore/operations/merger.py",
+        "nokv/raftstore/operations/publisher.py",
         "nokv/raftstore/operations/splitter.py",
+        "nokv/raftstore/peer_stores.py",
+        "nokv/raftstore/replica/timestamp_gate.py",
+        "nokv/raftstore/service/activity.py",
+        "nokv/raftstore/service/admin.py",
+        "nokv/raftstore/service/errors.py",
+        "nokv/raftstore/service/explain.py",
+        "nokv/raftstore/service/kv.py",
+        "nokv/raftstore/service/reply_buffer.py",
         "nokv/raftstore/tasks.py",
+        "nokv/raftstore/upkeep.py",
         "nokv/redis/server/cluster.py",
         "nokv/redis/server/connection.py",
         "nokv/redis/server/database.py",
@@ -318,6 +320,42 @@ def test_arrows_point_down() -> None:
             continue
         if ROW[target] > ROW[folder] or (ROW[target] == ROW[folder] and not imported.typing_only):
             wrong.append(f"{imported}: {target} is not below {folder}")
+    _report(wrong)
+
+
+def test_the_parts_of_each_package_are_layers() -> None:
+    """No files and folders directly inside a package import each other in a circle, not even under TYPE_CHECKING."""
+    graphs: defaultdict[str, graphlib.TopologicalSorter[str]] = defaultdict(graphlib.TopologicalSorter)
+    for imported in _imports():
+        if imported.module in _modules():
+            own, other = _module(imported.path).split("."), imported.module.split(".")
+            for depth, (part, used) in enumerate(zip(own, other, strict=False)):
+                if part != used:
+                    graphs[".".join(own[:depth])].add(part, used)
+                    break
+    wrong = []
+    for package, graph in graphs.items():
+        try:
+            graph.prepare()
+        except graphlib.CycleError as error:
+            wrong.append(f"{package}: {' <- '.join(error.args[1])}")
+    assert {"nokv.raftstore", "nokv.client.txn"} <= graphs.keys()
+    _report(wrong)
+
+
+def test_raftstore_has_the_layers_of_its_picture() -> None:
+    """docs/internals/execution.md draws them, the top row first. A part imports only from lower rows."""
+    picture = (ROOT / "docs/internals/execution.md").read_text().split("## The code", 1)[1].split("```")[1]
+    rows = [line.partition("#")[0].split() for line in picture.strip().splitlines()]
+    depth = {part.removesuffix(".py").rstrip("/"): number for number, row in enumerate(rows) for part in row}
+    parts = {module.split(".")[2] for module in _modules() if module.startswith("nokv.raftstore.")}
+    assert parts == depth.keys()
+    wrong = []
+    for imported in _imports():
+        own, other = _module(imported.path).split("."), imported.module.split(".")
+        is_inside = own[:2] == other[:2] == ["nokv", "raftstore"] and own[2:3] != other[2:3]
+        if is_inside and depth[other[2]] <= depth[own[2]]:
+            wrong.append(str(imported))
     _report(wrong)
 
 

@@ -53,8 +53,8 @@ def serve(scratch: Path) -> None:
     """Run all cases on the checkout in the current directory. Each call of `getppid` makes callgrind write a count."""
     sys.path.insert(0, os.getcwd())
     from nokv.raftstore.request import commands_for
-    from nokv.raftstore.service.admin import KvService
-    from nokv.raftstore.service.reply_buffer import Outbox
+    from nokv.raftstore.service.kv import KvService
+    from nokv.raftstore.service.reply_buffer import ReplyBuffer
     from tests.unit.raftstore.sim import Sim
 
     with contextlib.closing(Sim(scratch)) as sim:
@@ -62,11 +62,10 @@ def serve(scratch: Path) -> None:
         sim.put({b"get %d" % number: bytes(100) for number in range(REQUESTS * TOGETHER)})
         sim.put({b"watched": bytes(100)})
         service = KvService(node.store)
-        if hasattr(node.store.meter, "on_slow"):  # Under valgrind, ordinary requests would be recorded as slow ones.
-            node.store.meter.on_slow = None
+        node.store.meter.on_slow = None  # Under valgrind, ordinary requests would be recorded as slow ones.
 
         def run(workload: str, together: int, numbers: range) -> None:
-            groups, outbox = [], Outbox()
+            groups, replies = [], ReplyBuffer()
             start_ts = node.peer().applied.max_ts + 1
             for number in numbers:
                 keys = [b"%s %d" % (workload.encode(), number * together + at) for at in range(together)]
@@ -75,11 +74,11 @@ def serve(scratch: Path) -> None:
                     groups[-1].write = workload not in ("get", "watch")
             os.getppid()
             for group in groups:
-                service._submit(group, outbox)
-                while outbox.unanswered:
+                service._submit(group, replies)
+                while replies.unanswered:
                     sim.loop.step()
             os.getppid()
-            assert not any(reply.error for reply in outbox._small) and not node.store.locked_keys
+            assert not any(reply.error for reply in replies._small) and not node.store.storage.locked_keys
 
         gc.disable()
         subprocess.run(["callgrind_control", "--instr=on", str(os.getpid())], check=True)
@@ -90,9 +89,10 @@ def serve(scratch: Path) -> None:
 
 def count(checkout: Path) -> list[float]:
     """Return the instructions for one operation in each of the cases."""
+    (script,) = checkout.glob("bench/**/store_instructions.py")  # Its own copy knows its private names.
     with tempfile.TemporaryDirectory() as scratch:
         options = ["--instr-atstart=no", "--dump-before=getppid", f"--callgrind-out-file={scratch}/counts"]
-        python = [checkout / ".venv/bin/python", "-P", Path(__file__).resolve(), "--serve", scratch]
+        python = [checkout / ".venv/bin/python", "-P", script, "--serve", scratch]
         environment = os.environ | {"PYTHONHASHSEED": "0"}
         command = ["valgrind", "-q", "--tool=callgrind", *options, *python]
         subprocess.run(command, cwd=checkout, env=environment, stdout=subprocess.DEVNULL, check=True)

@@ -159,7 +159,7 @@ class MultiRaftHost(ReadyLoop):
         self.tracers: Sequence[SaveTracer] = ()
         self.history = history if history is not None else LeaderHistory()
         self._tick_interval_s = tick_interval_s
-        self._on_unknown_group = on_unknown_group
+        self.on_unknown_group = on_unknown_group
         self._on_fatal = on_fatal
         self._offload = offload
         self._awake: dict[int, Group] = {}  # without those that the pacer has parked
@@ -471,8 +471,8 @@ class MultiRaftHost(ReadyLoop):
         if group_id == BEAT_GROUP_ID:
             self._on_process_message(from_node, message.context)
             return None
-        if self._on_unknown_group is not None:
-            self._on_unknown_group(from_node, group_id, message)
+        if self.on_unknown_group is not None:
+            self.on_unknown_group(from_node, group_id, message)
         group = self._groups.get(group_id)
         self.messages_rejected += group is None
         return group

@@ -22,14 +22,14 @@ from nokv.errors import (
 )
 
 __all__ = [
-    "Admission",
     "AdmissionKind",
     "AdmissionOutcome",
+    "AdmissionRecord",
     "Diagnostics",
     "PublishState",
     "RestartPosture",
-    "Topology",
     "TopologyOutcome",
+    "TransitionRecord",
     "admission_outcome",
 ]
 
@@ -81,7 +81,7 @@ class PublishState(Enum):
 
 
 @dataclass(slots=True)
-class Admission:
+class AdmissionRecord:
     kind: AdmissionKind
     outcome: AdmissionOutcome
     region_id: int
@@ -90,7 +90,7 @@ class Admission:
 
 
 @dataclass(slots=True)
-class Topology:
+class TransitionRecord:
     transition_id: str
     kind: str
     region_id: int
@@ -117,10 +117,10 @@ class RestartPosture:
 class Diagnostics:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.last_admission: dict[AdmissionKind, Admission] = {}
-        self.last_refusal: dict[AdmissionKind, Admission] = {}
+        self.last_admission: dict[AdmissionKind, AdmissionRecord] = {}
+        self.last_refusal: dict[AdmissionKind, AdmissionRecord] = {}
         self.admissions: dict[tuple[AdmissionKind, AdmissionOutcome], int] = {}
-        self.topology: OrderedDict[str, Topology] = OrderedDict()
+        self.topology: OrderedDict[str, TransitionRecord] = OrderedDict()
         self.restart = RestartPosture()
 
     def admit(self, kind: AdmissionKind, outcome: AdmissionOutcome, region_id: int, detail: str = "") -> None:
@@ -128,7 +128,7 @@ class Diagnostics:
         if outcome is _ACCEPTED and last is not None and last.outcome is _ACCEPTED:
             last.region_id, last.time_ms, last.detail = region_id, self._clock.time_ms(), detail
         else:
-            last = self.last_admission[kind] = Admission(kind, outcome, region_id, self._clock.time_ms(), detail)
+            last = self.last_admission[kind] = AdmissionRecord(kind, outcome, region_id, self._clock.time_ms(), detail)
             if outcome is not _ACCEPTED:
                 self.last_refusal[kind] = last
         key = (kind, outcome)
@@ -153,7 +153,7 @@ class Diagnostics:
         if found is None:
             if not kind:
                 return
-            found = Topology(transition_id, kind, region_id, TopologyOutcome.QUEUED, PublishState.NOT_REQUIRED)
+            found = TransitionRecord(transition_id, kind, region_id, TopologyOutcome.QUEUED, PublishState.NOT_REQUIRED)
             self.topology[transition_id] = found
             while len(self.topology) > TOPOLOGY_MAX:
                 self.topology.popitem(last=False)

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_key
@@ -27,15 +27,15 @@ from nokv._ext.cluster.sweep import sweep
 from nokv.control import Horizon
 from nokv.errors import Busy, ReadOnly
 from nokv.mvcc import FAMILY_LOCK
+from nokv.mvcc.promoted import Segment
+from nokv.mvcc.view import RegionView
 from nokv.raftstore.meta.collected import collected_records
 from nokv.raftstore.meta.horizons import divide, from_pieces, lowest_in
-from nokv.timestamps import LOGICAL_BITS, physical_ms
-
-if TYPE_CHECKING:
-    from nokv.mvcc.promoted import Segment
-    from nokv.mvcc.view import RegionView
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.runtime import StoreContext
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.timestamps import HeardTimestamps
+from nokv.raftstore.runtime import Runtime
+from nokv.raftstore.storage import Storage
+from nokv.timestamps import physical_ms
 
 __all__ = ["GarbageCollector"]
 
@@ -52,9 +52,6 @@ REST = 10
 REST_MIN_NS = 1_000_000_000
 REST_MAX_NS = 600_000_000_000
 """After this time a sweep is due if anything at all was written."""
-_SECOND_BITS = LOGICAL_BITS + 10  # promises are grouped by about one second of timestamps
-PROMISE_NS = 60_000_000_000
-"""How long versions are kept for a client that was told to continue a read at a timestamp."""
 MARK_NS = 500_000_000
 MARKS_MAX = 64
 
@@ -146,13 +143,14 @@ class _Sweep:
 class GarbageCollector:
     """Runs one sweep at a time. `tick` begins one when it is due, and costs nothing for regions without writes."""
 
-    def __init__(self, store: StoreContext) -> None:
-        self._store = store
+    def __init__(self, storage: Storage, timestamps: HeardTimestamps, runtime: Runtime) -> None:
+        self._storage = storage
+        self._timestamps = timestamps
+        self._runtime = runtime
         self._regions: dict[StorePeer, _Region] = {}
         self._unknown: deque[StorePeer] = deque()  # replicas whose data was written before the statistics began
         self._unknown_due_ns = 0
         self._asked: deque[tuple[StorePeer, Callable[[], None]]] = deque()
-        self._promises: dict[int, int] = {}  # second of a timestamp -> until when its versions stay
         self._sweep: _Sweep | None = None
         self.sweeps = 0
         self.deletes = 0
@@ -169,7 +167,7 @@ class GarbageCollector:
     def written(self, peer: StorePeer, commands: int, size: int) -> None:
         region = self._regions.get(peer)
         if region is None:
-            region = self._regions[peer] = _Region(due_ns=self._store.clock.monotonic_ns() + REST_MAX_NS)
+            region = self._regions[peer] = _Region(due_ns=self._runtime.now_ns() + REST_MAX_NS)
         region.written += commands + size // WRITE_BYTES
 
     def split(self, parent: StorePeer, child: StorePeer) -> None:
@@ -186,31 +184,15 @@ class GarbageCollector:
         if source in self._unknown:
             self.opened(target)
 
-    def promise(self, timestamp: int) -> None:
-        """Keep the versions of this timestamp for a minute, because a client was told to continue reading at it."""
-        self._promises[timestamp >> _SECOND_BITS] = self._store.clock.monotonic_ns() + PROMISE_NS
-
     def writes_kept(self) -> int:
         """Return the number of entries written after the safe point of the unwatched keys."""
         return sum(region.written - region.unwatched.old for region in self._regions.values())
 
-    def safe_point(self, now_ns: int) -> int:
-        for second in [second for second, until_ns in self._promises.items() if until_ns <= now_ns]:
-            del self._promises[second]
-        return min((second << _SECOND_BITS for second in self._promises), default=self._store.timestamps.safe_point)
-
-    def _horizon(self, safe: int) -> Horizon:
-        """Return the safe point of each key. `safe` is the one for all keys."""
-        named = self._store.timestamps.horizon
-        timestamp = min([named.timestamp, *(second << _SECOND_BITS for second in self._promises)])
-        return Horizon(timestamp, named.kept) if timestamp > safe else Horizon(safe)
-
     def tick(self) -> None:
         if not self._regions and not self._unknown:
             return
-        now_ns = self._store.clock.monotonic_ns()
-        safe = min(self.safe_point(now_ns), self._store.timestamps.safe_point)
-        unwatched_safe = self._horizon(safe).timestamp
+        now_ns = self._runtime.now_ns()
+        safe, (unwatched_safe, _) = self._timestamps.collectable()
         if self._unknown and safe and self._sweep is None and now_ns >= self._unknown_due_ns:
             peer = self._unknown.popleft()  # one at a time, so that a restart does not read the whole store at once
             if peer.hosted and peer.applied.max_ts > 1:  # otherwise the cluster has never written to it
@@ -225,40 +207,28 @@ class GarbageCollector:
             whole = stats.is_due(safe, unwatched_safe, now_ns)
             if whole and _time_of(peer) < stats.expires_ms <= physical_ms(unwatched_safe):
                 if peer.is_leader:  # an idle region must advance its time
-                    peer.requests.pass_time()
-                    self._store.flush_soon(peer)
+                    peer.pass_time()
             elif whole or (now_ns >= stats.rests_until_ns and _has_old_tombstone(peer, stats, safe, unwatched_safe)):
-                self._begin(peer, stats, safe, now_ns, whole=whole)
+                self._begin(peer, stats, whole=whole)
                 return
 
     def _begin_asked(self) -> None:
         while self._asked and self._sweep is None:
             peer, done = self._asked.popleft()
-            now_ns = self._store.clock.monotonic_ns()
-            safe = min(self.safe_point(now_ns), self._store.timestamps.safe_point)
-            if safe and peer.hosted:
+            if self._timestamps.collectable()[0] and peer.hosted:
                 self.written(peer, 0, 0)
-                self._begin(peer, self._regions[peer], safe, now_ns, whole=True, done=done)
+                self._begin(peer, self._regions[peer], whole=True, done=done)
             else:
                 done()
 
     # -- one sweep ----------------------------------------------------------------------------------------------------
-    def _begin(
-        self,
-        peer: StorePeer,
-        stats: _Region,
-        safe: int,
-        now_ns: int,
-        *,
-        whole: bool,
-        done: Callable[[], None] | None = None,
-    ) -> None:
+    def _begin(self, peer: StorePeer, stats: _Region, *, whole: bool, done: Callable[[], None] | None = None) -> None:
         view, region = peer.applier.view, peer.region
         if whole:
             stats.seen = stats.expires_ms = 0
             for backlog in (stats.all_keys, stats.unwatched):
                 backlog.swept = backlog.old
-        named = self._horizon(safe)
+        safe, named = self._timestamps.collectable()
         pieces = divide(region.start_key, region.end_key, named, Horizon(safe))
         horizon = Horizon(named.timestamp, tuple(piece for piece in pieces if piece.after_ts < named.timestamp))
         parts = deque(
@@ -272,7 +242,7 @@ class GarbageCollector:
             key for key, one in view.ranges.tombstones.items() if one.commit_ts <= lowest_in(one.low, one.high, horizon)
         ]
         stats.tombstones_ts = horizon.timestamp
-        self._sweep = _Sweep(peer, stats, view, horizon, now_ns, whole, parts, tombstones, done)
+        self._sweep = _Sweep(peer, stats, view, horizon, self._runtime.now_ns(), whole, parts, tombstones, done)
         self._next_part(self._sweep)
 
     def _next_part(self, run: _Sweep) -> None:
@@ -295,20 +265,21 @@ class GarbageCollector:
         self, run: _Sweep, sequence: int, low: bytes, now_ms: int, batch: WriteBatch | None
     ) -> tuple[bytes | None, int, int, int]:
         """Sweep the current part from `low` on. Without a batch it only searches. Any thread may call this."""
-        store, (segment, floor, safe) = self._store, run.parts[0]
+        segment, floor, safe = run.parts[0]
+        _, write_family, default_family = run.view.family_ids
         return sweep(
-            store.db,
+            self._storage.db,
             sequence,
             low,
             encode_key(segment.high) if segment.high else b"",
             safe,
-            store.write_family,
-            store.default_family,
+            write_family,
+            default_family,
             promoted=segment.space is not None and not floor,
             limit=SEARCH_ENTRIES if batch is None else DELETE_ENTRIES,
             now_ms=now_ms,
             batch=batch,
-            locks=batch is not None and bool(store.locked_keys),
+            locks=batch is not None and bool(self._storage.locked_keys),
             deleted_below=floor,
             plain_family=0 if segment.space is None else segment.space.id,
             keep=segment.keep,
@@ -318,7 +289,7 @@ class GarbageCollector:
 
     def _search(self, run: _Sweep, low: bytes) -> None:
         """Find the next key that has garbage in the background, delete from there on, and continue."""
-        snapshot, now_ms, peer = self._store.db.snapshot(), _time_of(run.peer), run.peer
+        snapshot, now_ms, peer = self._storage.db.snapshot(), _time_of(run.peer), run.peer
 
         def work() -> tuple[bytes | None, int, int, int]:
             with snapshot:
@@ -344,12 +315,12 @@ class GarbageCollector:
             else:
                 self._search(run, go_on)
 
-        self._store.background(work, done)
+        self._runtime.background(work, done)
 
     def _delete(self, run: _Sweep, low: bytes) -> bytes | None:
         """Read and delete on the store's thread, so that a key that was written since the search is seen."""
         batch = WriteBatch()
-        go_on, timestamp, seen, expires_ms = self._step(run, self._store.db.sequence, low, _time_of(run.peer), batch)
+        go_on, timestamp, seen, expires_ms = self._step(run, self._storage.db.sequence, low, _time_of(run.peer), batch)
         run.stats.note(0 if run.whole else -seen, expires_ms)
         if len(batch):
             self._write(run, batch, timestamp)
@@ -361,7 +332,7 @@ class GarbageCollector:
             return
         batch, ranges = WriteBatch(), run.view.ranges
         for key in run.tombstones:
-            batch.delete(key, self._store.db.family(FAMILY_LOCK))
+            batch.delete(key, self._storage.db.family(FAMILY_LOCK))
         self._write(run, batch, max(ranges.tombstones[key].commit_ts for key in run.tombstones))
         for key in run.tombstones:
             ranges.apply(key, None)
@@ -372,15 +343,17 @@ class GarbageCollector:
         before = Horizon(applier.collected_ts, applier.kept)
         pieces = divide(region.start_key, region.end_key, before, Horizon(timestamp, run.horizon.kept))
         collected = from_pieces(max(timestamp, before.timestamp), pieces)
-        self._store.meta.put_records(batch, collected_records(region.region_id, collected, had_kept=bool(before.kept)))
-        self._store.db.write(batch, log=False)
+        self._storage.meta.put_records(
+            batch, collected_records(region.region_id, collected, had_kept=bool(before.kept))
+        )
+        self._storage.db.write(batch, log=False)
         applier.collected_ts, applier.kept = collected
         self.deletes += count
 
     def _end(self, run: _Sweep, *, finished: bool = True) -> None:
         self._sweep = None
         self.sweeps += 1
-        stats, now_ns = run.stats, self._store.clock.monotonic_ns()
+        stats, now_ns = run.stats, self._runtime.now_ns()
         self._unknown_due_ns = now_ns + REST * (now_ns - run.began_ns)
         stats.rests_until_ns = max(self._unknown_due_ns, now_ns + REST_MIN_NS)
         if run.whole:

@@ -4,9 +4,9 @@ A start checks the directory's mode, opens the directory and the Raft log, loads
 sets the mode to cluster, and reports that it is ready. A stop ends the tasks and the host, answers the waiting
 requests, closes the transport and the server, and then flushes and closes the directory.
 
-The traffic with the coordinators is in control/heartbeats.py, control/publisher.py and lifecycle/registration.py. The
-data path does not depend on it, so the store keeps serving when the coordinator is down. Everything runs on the asyncio
-loop's thread, except the work that is given to the threads of tasks.py.
+The traffic with the coordinators is in `nokv.raftstore.control`. The data path does not depend on it, so the store
+keeps serving when the coordinator is down. Everything runs on the asyncio loop's thread, except the work that is given
+to the threads of tasks.py.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ import shlex
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import partial
+from typing import Any
 
 import nokv
-from nokv.control import StoreOperation
+from nokv.engine.db import DB
 from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, check_transition, read_mode, write_mode
 from nokv.env import Clock, Files
 from nokv.env.clock import SystemClock, elapsed_ns
@@ -37,33 +38,30 @@ from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2
 from nokv.raftstore.control.link import ControlLink
 from nokv.raftstore.control.stale_peers import StalePeerChecker
 from nokv.raftstore.control_port import ControlPort
-from nokv.raftstore.data.sizes import region_size
 from nokv.raftstore.locks.cleanup import Rider, SendStep
 from nokv.raftstore.locks.outcomes import OutcomeCollector
 from nokv.raftstore.locks.reaper import FinishLock, LockReaper
-from nokv.raftstore.operations.members import MemberChanges
-from nokv.raftstore.operations.merger import Merger
-from nokv.raftstore.operations.runner import OperationRunner
-from nokv.raftstore.operations.small_regions import Replica, SmallRegions
-from nokv.raftstore.operations.splitter import Splitter
+from nokv.raftstore.operations.regions import RegionOperations
+from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.runtime import Lane
-from nokv.raftstore.service.admin import AdminService, KvService
+from nokv.raftstore.replica.leadership import hand_over
+from nokv.raftstore.runtime import Lane, Runtime
+from nokv.raftstore.service.admin import AdminService
+from nokv.raftstore.service.kv import KvService
+from nokv.raftstore.service.status import store_stats
 from nokv.raftstore.service.txn import ClusterPort, TxnKvService
-from nokv.raftstore.store import RegionStore, StoreOptions
+from nokv.raftstore.storage import Storage
+from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks, wait_until
 from nokv.raftstore.upkeep import Upkeep
-from nokv.region import SMALL_REGION_BYTES, Region
+from nokv.region import Region
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2.server import Server
 from nokv.rpc.server import open_server
 from nokv.rpc.service import add_common_services
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import bind
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
-    from nokv.server.stats import ServerStats
+from nokv.server.stats import ServerStats
 
 __all__ = ["StoreConfig", "StoreNode", "StorePorts"]
 
@@ -80,8 +78,6 @@ PULSE_S = 0.005
 
 See docs/internals/raft.md.
 """
-
-T = TypeVar("T")
 
 
 def end_process(error: BaseException) -> None:
@@ -152,11 +148,8 @@ class StoreNode:
     store: RegionStore
     transport: RaftTransport
     host: MultiRaftHost
-    stale_peers: StalePeerChecker
     link: ControlLink
-    changes: MemberChanges
-    splitter: Splitter
-    merger: Merger
+    operations: RegionOperations
 
     def __init__(
         self,
@@ -181,12 +174,10 @@ class StoreNode:
         self.cluster = cluster if cluster is not None else ClusterId()
         self.ready = asyncio.Event()
         self.failure: BaseException | None = None
-        self.operations = OperationRunner(self._transfer_leader, self.clock, change=self._change_region)
         self._rng = rng if rng is not None else random.Random()
         self._on_fatal = on_fatal
         self._failpoint = failpoint
         self._stopped = False
-        self.mode = ""
         self._tasks = ports.tasks(f"nokv-store-{config.store_id}", self._fail)
         self._scale = timeout_scale(config.tick_interval_s, config.election_ticks)
         self._peers = ports.peers(timeout_s=PEER_CALL_S * self._scale, tls=config.tls)
@@ -211,42 +202,22 @@ class StoreNode:
         names = ", ".join(str(peer.region_id) for peer in leaderless[:PROBLEMS_SHOWN_MAX])
         if leaderless:
             return f"no leader in {len(leaderless)} of its regions: {names}"
-        behind = self.store.catching_up.regions()
+        behind = self.store.replicas.catching_up.regions()
         names = ", ".join(map(str, behind[:PROBLEMS_SHOWN_MAX]))
         if behind:
             return f"it is catching up in {len(behind)} of its regions: {names}"
         return self.link.heartbeats.problem
 
     def stats(self) -> ServerStats:
-        store = self.store
         return {
-            "store": {
-                "store_id": store.store_id,
-                "regions": len(store.hosted()),
-                "leaders": len(store.leaders.led()),
-                "leaderless": len(store.leaders.leaderless()),
-                "problems": len(self.link.problems()),
-                "pending_root_events": len(store.publisher),
-                "snapshots_exported": store.snapshots.exports,
-                "snapshots_installed": store.snapshots.installs,
-                "rejected_entries": sum(peer.applier.rejected_entries for peer in store.router),
-                "control_failures": self.link.heartbeats.failures,
-                "incarnation": self.link.incarnation,
-                "replicas_lost": len(store.lost),
-                "writes_kept": store.garbage.writes_kept(),
-                "watch_fills": store.watchers.indexes.fills,
-            },
-            "operations": dict(self.operations.counts),
-            "admissions": {
-                f"{kind.value}_{outcome.value}": count
-                for (kind, outcome), count in sorted(
-                    store.diagnostics.admissions.items(), key=lambda item: (item[0][0].value, item[0][1].value)
-                )
-            },
+            **store_stats(self.store, self.link, self.operations.runner),
             "raft": self.host.stats(),
             "transport": self.transport.stats(),
             "engine": self.db.stats(),
         }
+
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float, otherwise: str) -> None:
+        await wait_until(self.clock, condition, timeout_s, otherwise)
 
     # -- start --------------------------------------------------------------------------------------------------------
     async def start(self) -> None:
@@ -264,13 +235,16 @@ class StoreNode:
         server = self._ports.server(MESSAGE_BYTES_MAX, self.cluster)
         self._closing.append(lambda: server.stop(STOP_GRACE_S))
         self.address = bind(server, self.config.address, self.config.tls, self.config.advertise_address)
-        self._make_store(raftlog)
-        self._connect()
+        self._make_store(Storage(self.config.store_id, self.address, self.db, raftlog, self.files))
+        kv = KvService(self.store, self._peers, self._ports.finish_lock)
+        self._closing += [self.transport.close, kv.end_streams, self.store.close, self.host.stop]
+        self._open_store()
+        self._connect(record.mode)
         await self.link.registrar.begin()
-        await self._serve(server)
+        await self._serve(server, kv)
         self._start_loops()
         self._become_cluster(record)
-        self.store.topology.publish_bootstrap()
+        self.store.outbox.add_descriptors(self.store.hosted())
         await self._remove_seed()
         self.ready.set()
         logger.info("store %d serves %d regions on %s", self.config.store_id, len(self.regions()), self.address)
@@ -301,7 +275,6 @@ class StoreNode:
                 f"{config.workdir} belongs to store {record.store_id}, not to store {config.store_id}",
                 hint=f"use --store-id {record.store_id}, or another directory",
             )
-        self.mode = record.mode
         return record
 
     def _open_directory(self) -> RaftLog:
@@ -318,18 +291,13 @@ class StoreNode:
         db._clean_up_by_itself()
         return RaftLog.open(db._wal)
 
-    def _make_store(self, raftlog: RaftLog) -> None:
-        """Create the store with its transport and Raft host, and start the replicas that need no control plane."""
+    def _make_store(self, storage: Storage) -> None:
+        """Create the store with its transport and Raft host."""
         config, loop = self.config, asyncio.get_running_loop()
         options = config.options or StoreOptions(
             election_ticks=config.election_ticks, heartbeat_ticks=config.heartbeat_ticks
         )
-        store = self.store = RegionStore(
-            config.store_id,
-            self.address,
-            self.db,
-            raftlog,
-            files=self.files,
+        runtime = Runtime(
             clock=self.clock,
             randrange=self._rng.randrange,
             schedule=loop.call_soon,
@@ -339,26 +307,21 @@ class StoreNode:
             failpoint=self._failpoint,
             busy_clock=self._ports.cpu_clock,
             lease_clock=self._ports.lease_clock,
-            # Subtract one tick, because the first tick of an election timeout may come immediately.
-            vote_promise_ns=int((options.election_ticks - 1) * config.tick_interval_s * 1e9)
-            if config.read_lease
-            else 0,
         )
         transport = self.transport = self._ports.transport(
             config.store_id,
-            lambda number: store.address_of(number) or None,
+            lambda number: storage.other_stores.address_of(number) or None,
             options=TransportOptions(snapshot_bytes_per_s=config.snapshot_bytes_per_s).scaled(self._scale),
             tls=config.tls,
             identity=lambda: (self.cluster.value, self.link.incarnation),
             accepts=self._accepts,
         )
-        host = self.host = MultiRaftHost(
-            raftlog,
+        make_host = partial(
+            MultiRaftHost,
+            storage.raftlog,
             transport,
             loop,
             tick_interval_s=config.tick_interval_s,
-            node_of=store.node_of,
-            on_unknown_group=store.uninitialized.on_unknown_group,
             on_fatal=self._on_fatal,
             silent_ticks=options.election_ticks,
             beat_ticks=max(options.heartbeat_ticks, options.election_ticks // 3),
@@ -368,23 +331,29 @@ class StoreNode:
             pulse_s_max=config.tick_interval_s * options.election_ticks / 3,
             history=LeaderHistory("store", self.clock.time_ms),
         )
-        self._closing.append(transport.close)
-        transport.attach(host, store.snapshots)
-        store.attach(host)
-        self._closing += [store.close, host.stop]
-        store.open(trusted=False)
-        self.stale_peers = StalePeerChecker(store, self._peers, self.control, self._tasks)
-        store.uninitialized.on_unknown_peer = self.stale_peers.on_unknown_peer
-        store.other_stores.on_address = lambda number: transport.set_peer(number, None)
-        store.other_stores.learn_addresses(config.store_addresses)
-        if config.coordinators and list(config.coordinators) != store.meta.coordinators():
-            store.meta.save_coordinators(config.coordinators)
-        self._upkeep = Upkeep(store, self.stale_peers, self._tasks, config.tick_interval_s)
+        # Subtract one tick, because the first tick of an election timeout may come immediately.
+        promise_ns = int((options.election_ticks - 1) * config.tick_interval_s * 1e9) if config.read_lease else 0
+        self.store = RegionStore(storage, runtime, make_host, vote_promise_ns=promise_ns)
+        self.host = self.store.host
+        transport.attach(self.host, self.store.snapshots)
 
-    def _connect(self) -> None:
-        """Create the parts that talk to the coordinators."""
+    def _open_store(self) -> None:
+        """Start the replicas that need no control plane, and record the addresses from the configuration."""
+        config, storage = self.config, self.store.storage
+        self.store.open(trusted=False)
+        storage.other_stores.on_address = lambda number: self.transport.set_peer(number, None)
+        storage.other_stores.learn_addresses(config.store_addresses)
+        if config.coordinators and list(config.coordinators) != storage.meta.coordinators():
+            storage.meta.save_coordinators(config.coordinators)
+        self._upkeep = Upkeep(self.store, self._tasks, config.tick_interval_s)
+
+    def _connect(self, mode: str) -> None:
+        """Create the parts that talk to the coordinators and to other stores."""
         store, control = self.store, self.control
-        link = self.link = ControlLink(
+        self._stale_peers = StalePeerChecker(store, self._peers, control, self._tasks)
+        store.new_replicas.on_unknown_peer = self._stale_peers.on_unknown_peer
+        self.operations = RegionOperations(store, control, self._peers, self._tasks)
+        self.link = ControlLink(
             store,
             control,
             self._peers,
@@ -392,21 +361,17 @@ class StoreNode:
             self.operations,
             labels=self.config.labels,
             interval_s=self.config.heartbeat_interval_s,
-            mode=lambda: self.mode,
-            cpu_clock=self._ports.cpu_clock,
-            lease_clock=self._ports.lease_clock,
+            mode=mode,
             new_token=lambda: f"{self._rng.getrandbits(64):016x}",
             refused=self._refused,
         )
-        self.merger = Merger(store, self._peers, link.publishing)
-        self.changes = MemberChanges(store, self._peers, control, link.publishing)
-        self.splitter = Splitter(store, self._tasks, control, link.publishing)
 
-    async def _serve(self, server: Server) -> None:
+    async def _serve(self, server: Server, kv: KvService) -> None:
         """Register the services, start answering on the listening port, and start the Raft host."""
         self.transport.register(server)
-        KvService(self.store, self._peers, self._ports.finish_lock).register(server)
-        admin_pb2_grpc.add_AdminServicer_to_server(AdminService(self), server)
+        kv.register(server)
+        admin = AdminService(self.store, self.operations, self.link, self._tasks, tls=self.tls, stats=self.stats)
+        admin_pb2_grpc.add_AdminServicer_to_server(admin, server)
         names = [kv_pb2.DESCRIPTOR.services_by_name["Kv"].full_name]
         names += [admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name]
         if self._ports.client is not None:
@@ -418,44 +383,23 @@ class StoreNode:
 
     def _start_loops(self) -> None:
         assert self._upkeep is not None
-        self._tasks.loop(self._upkeep.run())
+        self._tasks.loop(self._upkeep.run(self._stale_peers))
         self.transport.on_refused(self._refused_by)
         self.link.start(self._tasks, self.transport)
-        if self._ports.finish_lock is not None:
-            self._tasks.loop(self._reap_locks(self._ports.finish_lock))
-        if self._ports.client is not None and self._ports.send_step is not None:
-            self._tasks.loop(OutcomeCollector(self.store, self._ports.client.lock_owners, self._ports.send_step).run())
-        self.store.cleanup.forward = self._forward
-        if self.store.options.merge_after_s:
-            self._tasks.loop(self._merge_small())
-        if self.store.options.split_above_bytes:
-            self._tasks.loop(self.splitter.split_large(self.store.options.split_above_bytes))
-        if self.store.options.split_above_ops:
-            self._tasks.loop(self.splitter.split_busy(self.store.options.split_above_ops))
+        store, ports = self.store, self._ports
+        if ports.finish_lock is not None:
+            self._tasks.loop(
+                LockReaper(store.storage.locked_keys, store.leaders, store.timestamps.now_ms, ports.finish_lock).run()
+            )
+        if ports.client is not None and ports.send_step is not None:
+            outcomes = OutcomeCollector(self.db, store.leaders, store.timestamps.now_ms, self._tasks.background)
+            self._tasks.loop(outcomes.run(ports.client.lock_owners, ports.send_step))
+        store.cleanup.forward = self._forward
+        self.operations.start()
 
     def _forward(self, rider: Rider) -> None:
         if self._ports.send_step is not None and not self._stopped:
             self._tasks.spawn(self.store.cleanup.send_elsewhere(self._ports.send_step, rider))
-
-    async def _reap_locks(self, finish: FinishLock) -> None:
-        store = self.store
-        await LockReaper(
-            store.locked_keys, lambda: [peer.applier for peer in store.leaders.led()], store.time_ms, finish
-        ).run()
-
-    async def _merge_small(self) -> None:
-        store, options = self.store, self.store.options
-
-        async def size_of(region: Region) -> int:
-            return (await self._tasks.in_thread(lambda: region_size(store.db, region))).used_bytes
-
-        def calm() -> list[Replica]:
-            """Leave out the regions whose reads would soon cause another split."""
-            busy = store.loads.busy(options.split_above_ops / 4) if options.split_above_ops else ()
-            return [peer for peer in store.hosted() if peer.region_id not in busy]
-
-        below_bytes = min(SMALL_REGION_BYTES, options.split_above_bytes // 4 or SMALL_REGION_BYTES)
-        await SmallRegions(calm, size_of, self.merger.merge, below_bytes).run(options.merge_after_s)
 
     def _become_cluster(self, record: ModeRecord) -> None:
         """Change the mode of a seeded directory to cluster, now that the store serves."""
@@ -463,14 +407,14 @@ class StoreNode:
             check_transition(record.mode, CLUSTER)
             cluster = ModeRecord(CLUSTER, record.store_id, record.region_id, record.peer_id)
             write_mode(self.config.workdir, cluster, self.files)
-        self.mode = CLUSTER
+        self.link.mode = CLUSTER
 
     async def _remove_seed(self) -> None:
         """Remove the seed snapshot. Only `migrate init` reads it, and that refuses a directory in cluster mode."""
         if (remove := self._ports.remove_seed) is None:
             return
         try:
-            await self.in_thread(lambda: remove(self.config.workdir, self.files))
+            await self._tasks.in_thread(lambda: remove(self.config.workdir, self.files), Lane.JOBS)
         except OSError as error:
             logger.warning("the seed snapshot keeps its disk space until the next start: %s", error)
 
@@ -502,7 +446,7 @@ class StoreNode:
         with contextlib.suppress(NoKVError):
             await self.wait_until(self.store.cleanup.flush, CLEANUP_S, "locks stay here")
         reason = f"store {self.config.store_id} was stopped"
-        led = [peer for peer in self.store.leaders.led() if self.store.topology.hand_over(peer, reason)]
+        led = [peer for peer in self.store.leaders.led() if hand_over(peer, reason)]
         if led:
             with contextlib.suppress(NoKVError):
                 timeout_s = HAND_OVER_S * self._scale
@@ -513,7 +457,7 @@ class StoreNode:
 
         There are such writes in a region that had no successor, or whose leadership has only just arrived or left.
         """
-        self.store.admission.closed = True
+        self.store.router.closed = True
 
         def finished() -> bool:
             return not any(peer.requests.writes.has_requests for peer in self.store.hosted())
@@ -552,37 +496,8 @@ class StoreNode:
     # -- while it serves ----------------------------------------------------------------------------------------------
     def _accepts(self, store_id: int, cluster_id: str, incarnation: int) -> str:
         """Return the reason to refuse a store that connects, or "" to accept it."""
-        return self.cluster.refusal(cluster_id) or self.store.other_stores.meets(store_id, incarnation)
+        return self.cluster.refusal(cluster_id) or self.store.storage.other_stores.meets(store_id, incarnation)
 
     def _refused_by(self, store_id: int) -> None:
         if self.ready.is_set():
             self._tasks.spawn(self.link.registrar.check_refusal(store_id))
-
-    def _transfer_leader(self, region_id: int, peer_id: int, reason: str) -> None:
-        self.store.topology.transfer_leader(region_id, peer_id, reason)
-
-    def _change_region(self, operation: StoreOperation, done: Callable[[NoKVError | None], None]) -> None:
-        async def step() -> None:
-            try:
-                if operation.kind == "add-learner" and (above := self.store.options.split_above_bytes):
-                    await self.splitter.shrink(operation.region_id, above)
-                await self.changes.step(operation)
-            except NoKVError as error:
-                logger.info("region %d: no %s now: %s", operation.region_id, operation.kind, error)
-                done(error)
-            else:
-                logger.info("region %d: %s, because %s", operation.region_id, operation.kind, operation.reason)
-                done(None)
-
-        self._tasks.spawn(step())
-
-    # -- for the admin service ----------------------------------------------------------------------------------------
-    async def in_thread(self, work: Callable[[], T], lane: Lane = Lane.JOBS) -> T:
-        return await self._tasks.in_thread(work, lane)
-
-    async def wait_until(self, condition: Callable[[], bool], timeout_s: float, otherwise: str) -> None:
-        """Wait for `condition()`, or raise DeadlineExceeded with the text `otherwise`.
-
-        This polls, so use it only for operator calls.
-        """
-        await wait_until(self.clock, condition, timeout_s, otherwise)

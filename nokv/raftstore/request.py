@@ -1,4 +1,4 @@
-"""A client's request while it is inside a store, and the bookkeeping of its answer."""
+"""A client's request while it is inside a store, the bookkeeping of its answer, and the observers of both."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ from typing import Protocol
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import written_keys
 from nokv.errors import DeadlineExceeded, NoKVError
+from nokv.multiraft.raftlog import SaveItem
 from nokv.mvcc.guards import Guard
 from nokv.mvcc.requests import Step
-from nokv.raftstore.data.scans import Scan
+from nokv.raft import ReadState
 from nokv.region import Region
 
-__all__ = ["KvRequest", "Outlet", "ReadCommand", "Replies", "Reply", "commands_for"]
+__all__ = ["KvRequest", "Outlet", "ReadCommand", "Replies", "Reply", "Scan", "Tracer", "commands_for"]
 
+Scan = tuple[bytes, bytes, int, int]
+"""A scan command: (start, end, limit, flags)."""
 ReadCommand = bytes | Scan
 Reply = Callable[["KvRequest", NoKVError | None, bytes, int], None]
 
@@ -143,3 +146,32 @@ class Replies:
             return waiting
         self.refuse(late, DeadlineExceeded(f"the deadline passed before {before}"))
         return [request for request in waiting if request.deadline_ns > now_ns]
+
+
+class Tracer:
+    """An observer of requests, for profiling and `explain`. A subclass overrides the events that it needs.
+
+    A store calls the tracers in `Runtime.tracers` on its own thread. A tracer must not raise, and must not change that
+    list from within an event. While the list is empty, each point costs one empty loop."""
+
+    def submitted(self, region_id: int, reply: Reply) -> Reply:
+        """A request has arrived. Return the function that is to receive its answer."""
+        return reply
+
+    def read_index_asked(self, region_id: int, context: bytes) -> None:
+        """A ReadIndex round begins for the reads that are queued."""
+
+    def read_index_confirmed(self, region_id: int, states: Sequence[ReadState]) -> None:
+        """A quorum has confirmed these rounds. Their reads have not run yet."""
+
+    def saving(self) -> None:
+        """The Raft log is about to be written."""
+
+    def saved(self, items: Sequence[SaveItem]) -> None:
+        """These items are in the Raft log. They are synced too, unless another thread does the syncs."""
+
+    def applying(self) -> None:
+        """Committed entries of one region are about to be applied."""
+
+    def applied(self) -> None:
+        """The entries have been applied. Their requests have not been answered yet."""

@@ -8,6 +8,7 @@ import logging
 
 from nokv.errors import Busy, ReadOnly
 from nokv.raftstore.control.stale_peers import StalePeerChecker
+from nokv.raftstore.hosting.logs import logs_need_flush
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
 
@@ -22,23 +23,23 @@ UPKEEP_IDLE_TICKS = 20 * UPKEEP_TICKS
 
 
 class Upkeep:
-    def __init__(self, store: RegionStore, stale_peers: StalePeerChecker, tasks: StoreTasks, tick_s: float) -> None:
+    def __init__(self, store: RegionStore, tasks: StoreTasks, tick_s: float) -> None:
         self._store = store
-        self._stale_peers = stale_peers
+        self._storage = store.storage
         self._tasks = tasks
         self._tick_s = tick_s
         self._flushing: asyncio.Task[None] | None = None
         self._stopped = False
         loop = asyncio.get_running_loop()
-        store.db._call_after_flush(lambda: self._after_flush(loop))
-        store.raftlog.retain = self._retain
+        self._storage.db._call_after_flush(lambda: self._after_flush(loop))
+        self._storage.raftlog.retain = self._retain
 
     def stop(self) -> None:
         self._stopped = True
 
-    async def run(self) -> None:
+    async def run(self, stale_peers: StalePeerChecker) -> None:
         """Tick forever. This awaits nothing but the next tick, as all deadlines and log truncations depend on it."""
-        store, stale_peers, ticks, saves = self._store, self._stale_peers, 0, -1
+        store, ticks, saves = self._store, 0, -1
         while True:
             await asyncio.sleep(self._tick_s)
             ticks += 1
@@ -48,28 +49,30 @@ class Upkeep:
             except (Busy, ReadOnly) as error:  # the deletion of removed data has to wait
                 if upkeep:
                     logger.warning("the store cannot clear removed data: %s", error)
-            if upkeep and (store.raftlog.saves != saves or ticks % UPKEEP_IDLE_TICKS == 0):
-                saves = store.raftlog.saves
+            if upkeep and (self._storage.raftlog.saves != saves or ticks % UPKEEP_IDLE_TICKS == 0):
+                saves = self._storage.raftlog.saves
                 store.cut_logs()
-                if store.logs_need_flush() and (self._flushing is None or self._flushing.done()):
+                if logs_need_flush(store.hosted(), store.runtime.options) and (
+                    self._flushing is None or self._flushing.done()
+                ):
                     self._flushing = self._tasks.spawn(self._flush())
             stale_peers.tick()
 
     async def _flush(self) -> None:
         try:
-            await self._tasks.in_thread(self._store.db.flush)
+            await self._tasks.in_thread(self._storage.db.flush)
         except (Busy, ReadOnly) as error:  # reads go on; the next round tries again
             logger.warning("the store cannot flush to cut its logs: %s", error)
 
     def _retain(self, name: str, oldest: int | None) -> None:
         """Free segments of the log in the background, because a disk can take long to remove them."""
-        wal = self._store.db._wal
+        wal = self._storage.db._wal
         wal.declare_needed(name, oldest)
         if not self._stopped and (oldest is None or wal.segments()[0] < oldest):
             self._tasks.spawn(self._free_segments())
 
     async def _free_segments(self) -> None:
-        await self._tasks.in_thread(self._store.db._wal.free_unneeded)
+        await self._tasks.in_thread(self._storage.db._wal.free_unneeded)
 
     def _after_flush(self, loop: asyncio.AbstractEventLoop) -> None:
         """Schedule the truncation of the logs after a flush. This is called on the engine's thread."""

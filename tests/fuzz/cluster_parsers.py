@@ -41,19 +41,14 @@ from nokv.raft.types import (
     RaftSnapshot,
     SnapshotMetadata,
 )
+from nokv.raftstore.data.snapshot import SnapshotFile, SnapshotManifest, decode_manifest, encode_manifest
 from nokv.raftstore.meta import localmeta
 from nokv.raftstore.meta.collected import decode_collected, decode_kept, encode_collected, encode_kept
 from nokv.raftstore.plans.membership import decode_change, encode_change, plan_promotion, plan_swap
 from nokv.raftstore.plans.merge import MergeEntry, MergeStep, RegionMerge, decode_merge_entry, encode_merge_entry
 from nokv.raftstore.plans.split import RegionSplit, decode_split, encode_split, is_admin
 from nokv.raftstore.replica.parts import PartJoiner
-from nokv.raftstore.topology.snapshots import (
-    SnapshotFile,
-    SnapshotManifest,
-    Staging,
-    decode_manifest,
-    encode_manifest,
-)
+from nokv.raftstore.topology.snapshots import Staging
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
 from tests.fuzz import backup_lists, etcd_files, etcd_store, family_parsers, http2_parsers, redis_parsers, references

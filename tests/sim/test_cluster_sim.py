@@ -63,7 +63,7 @@ def test_a_full_disk_ends_no_store_that_only_cuts_its_logs() -> None:
         assert process.node is not None
         store = process.node.store
         process.node.db.flush()
-        store.options = replace(store.options, log_entries_max=1, log_entries_slack=0)
+        store.runtime.options = replace(store.runtime.options, log_entries_max=1, log_entries_slack=0)
         process.files.fail("write", error=errno.ENOSPC, times=None)
         for _ in range(2):  # the second time the log is known to be read-only
             store.cut_logs()

@@ -148,7 +148,7 @@ class Script:
         await reading
 
     async def reads_beside_writes(self, read=None):
-        gate = self.stage.leader().node.store.gate
+        gate = self.stage.leader().node.store.timestamps.gate
         gate._oracle = Late(gate._oracle)
         for number in range(3):
             await self.reader.timestamp()  # ends the write leases

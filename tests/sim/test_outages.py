@@ -208,7 +208,7 @@ def test_no_leader_moves_while_its_store_reconnects_after_an_outage() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         before = {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()}
         late = next(store for store, peer in sim.operator.leaders() if peer.region.contains(b"0-a"))
-        gate, others = late.node.store.gate, [store for store in sim.stores if store is not late]
+        gate, others = late.node.store.timestamps.gate, [store for store in sim.stores if store is not late]
 
         async def refuse(timeout_s: float) -> None:  # as a channel does between two attempts to connect
             raise Unavailable("connection refused")
@@ -433,13 +433,13 @@ def test_a_store_catches_up_with_one_snapshot_beside_writes_and_is_not_ready_bef
     async def script(sim: LivenessSim, db: Any) -> None:
         leader, peer = next(pair for pair in sim.operator.leaders() if pair[1].region.contains(b"0-a"))
         store = leader.node.store
-        store.options = type(store.options)(log_entries_max=20, log_entries_slack=2)
+        store.runtime.options = type(store.runtime.options)(log_entries_max=20, log_entries_slack=2)
         late = next(each for each in sim.stores if each is not leader and peer.region.peer_on(each.node_id))
 
         async def write() -> None:
             for _ in range(25):
                 await asyncio.gather(db.put(b"0-a", b"1"), asyncio.sleep(0.01))
-            store.db.flush()
+            store.storage.db.flush()
             store.cut_logs()
 
         late.kill()
@@ -508,9 +508,9 @@ def test_a_store_that_missed_a_split_and_its_removal_helps_to_elect_a_leader_for
 
         # In the half that it has hosted, an outdated candidate must not revive an earlier peer, which has lost its log.
         store, earlier_id = late.node.store, 999
-        store.uninitialized.announced(peer.region_id, earlier_id)
+        store.new_replicas.announced(peer.region_id, earlier_id)
         request = Message(type=MessageType.PRE_VOTE, to=earlier_id, sender=peer.peer_id, term=99)
-        store.uninitialized.on_unknown_group(leader.node_id, peer.region_id, request)
+        store.new_replicas.on_unknown_group(leader.node_id, peer.region_id, request)
         assert store.router.find(peer.region_id) is None
 
     in_cluster(script)

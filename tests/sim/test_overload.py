@@ -134,7 +134,7 @@ def test_an_overloaded_store_holds_back_no_transaction_of_another():
 def test_too_many_reads_wait_in_the_client():
     async def script(stage):
         db, store, loop = await stage.client(), stage.leader().node.store, asyncio.get_running_loop()
-        then, submit, free_s = db.at(await db.timestamp()), store.submit, loop.time() + 0.4
+        then, submit, free_s = db.at(await db.timestamp()), store.admission.submit, loop.time() + 0.4
 
         def submit_slowly(*request):
             nonlocal free_s
@@ -145,7 +145,7 @@ def test_too_many_reads_wait_in_the_client():
             await asyncio.sleep(number / 75)
             return await then.get(A, timeout_s=2)
 
-        store.submit = submit_slowly
+        store.admission.submit = submit_slowly
         outcomes = await asyncio.gather(*map(read, range(450)), return_exceptions=True)
         assert outcomes[-150:].count(None) > 40
         assert {type(one) for one in outcomes[-150:]} == {type(None), Overloaded}

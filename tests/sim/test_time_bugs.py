@@ -51,7 +51,7 @@ class Script:
         await self.put(b"old")
         await self.get("leader")
         for store in self.sim.stores:
-            gate = store.node.store.gate
+            gate = store.node.store.timestamps.gate
             gate._oracle = Late(gate._oracle)
         for number in range(ROUNDS):
             await self.reader.timestamp()  # ends the write leases
@@ -119,10 +119,10 @@ class Script:
         await self.put(b"old")
         process, peer = next(pair for pair in self.sim.operator.leaders() if pair[1].region.contains(KEY))
         node, held = process.node, []
-        receive, propose = node.host.receive, node.store.propose
+        receive, propose = node.host.receive, node.store.host.propose
 
         def propose_and_commit(region_id, payload):
-            node.store.propose, node.transport.send = propose, lambda *_: True
+            node.store.host.propose, node.transport.send = propose, lambda *_: True
             propose(region_id, payload)
             for batch in held:
                 receive(*batch)
@@ -132,7 +132,7 @@ class Script:
         while max(each.raw.state.log.last_index() for each in self.replicas_beside(peer)) <= peer.applied_index:
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.05)
-        node.store.propose = propose_and_commit
+        node.store.host.propose = propose_and_commit
         with contextlib.suppress(Indeterminate):
             await self.put(b"second")
         await first

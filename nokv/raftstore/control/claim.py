@@ -1,7 +1,7 @@
 """Claims a store id in the rooted truth when the store starts, or refuses the start. One thread.
 
-This module has the order of the steps and the messages for the operator. `identity.py` makes the decisions and explains
-why they are safe. The caller repeats `attempt` until it is done.
+This module has the order of the steps and the messages for the operator. plans/identity.py makes the decisions and
+explains why they are safe. The caller repeats `attempt` until it is done.
 """
 
 from __future__ import annotations
@@ -9,20 +9,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from nokv.control import FORMAT_V3, StoreRecord, declared_lost, no_rolling_upgrade
 from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
 from nokv.metaroot import legacy
 from nokv.metaroot.events import StoreDrainSet, StoreStarted
+from nokv.raftstore.control_port import ControlPort
+from nokv.raftstore.hosting.replicas import Replicas
+from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.plans.identity import StartVerdict, in_the_way, judge, owner_may_live
 from nokv.raftstore.plans.rebuild import LossReason, LostReplica
+from nokv.raftstore.storage import Storage
 from nokv.region import Region, StoreState
-
-if TYPE_CHECKING:
-    from nokv.raftstore.control_port import ControlPort
-    from nokv.raftstore.peer_stores import PeerStores
-    from nokv.raftstore.store import RegionStore
 
 __all__ = ["StoreIdClaim"]
 
@@ -37,14 +35,20 @@ class StoreIdClaim:
     """
 
     def __init__(
-        self, store: RegionStore, control: ControlPort, peers: PeerStores, make_token: Callable[[], str]
+        self,
+        storage: Storage,
+        replicas: Replicas,
+        control: ControlPort,
+        peers: PeerStores,
+        make_token: Callable[[], str],
     ) -> None:
-        self._store = store
+        self._storage = storage
+        self._replicas = replicas
         self._control = control
         self._peers = peers
         self._make_token = make_token
-        self.identity = store.meta.identity()
-        self.heartbeat_number = store.meta.heartbeat_number()
+        self.identity = storage.meta.identity()
+        self.heartbeat_number = storage.meta.heartbeat_number()
         self.removed: list[Region] = []
         self._recorded_drains = False
         self.done = False
@@ -53,42 +57,43 @@ class StoreIdClaim:
 
     async def attempt(self) -> None:
         """Try once. WrongCluster and MemberRefused are final; after Unavailable or RetryError, try again."""
-        store = self._store
+        storage = self._storage
         try:
-            record = await self._control.store_identity(store.store_id)
+            record = await self._control.store_identity(storage.store_id)
         except NotSupported:
             record = StoreRecord("", switches_formats=False)
         if not record.switches_formats:
             raise no_rolling_upgrade("a coordinator")
-        if not record.v3 and not (record.cluster_id and self.identity.cluster_id and store.meta.format_v3()):
+        if not record.v3 and not (record.cluster_id and self.identity.cluster_id and storage.meta.format_v3()):
             self.waits_for = f"the format {FORMAT_V3} is not on yet; the coordinator's log says why"
             return
         verdict = judge(self.identity, record, self.heartbeat_number)
         if verdict is StartVerdict.WRONG_CLUSTER:
             raise WrongCluster(
-                f"{store.db.path} belongs to cluster {self.identity.cluster_id}; the coordinators serve cluster "
+                f"{storage.db.path} belongs to cluster {self.identity.cluster_id}; the coordinators serve cluster "
                 f"{record.cluster_id}",
                 hint="correct --coordinator-addr. If every meta-root was lost: stop these coordinators, start the "
                 "stores, then nokv root recover",
             )
         if not self.allowed and not await self._owner_is_gone(record):
             return
-        if self.allowed and record.lost and store.hosted():
-            raise declared_lost(store.store_id)
+        if self.allowed and record.lost and self._replicas.router.all_hosted():
+            raise declared_lost(storage.store_id)
         if self.allowed and verdict is StartVerdict.FORGOT:
             if judge(self.identity, replace(record, heartbeat_number=0)) is StartVerdict.GO:
                 raise MemberRefused(
-                    f"{store.db.path} is an older copy: store {store.store_id} has run on since it was made",
+                    f"{storage.db.path} is an older copy: store {storage.store_id} has run on since it was made",
                     hint="start it again while a coordinator answers, and its replicas are rebuilt",
                 )
             raise MemberRefused(
-                f"store {store.store_id} was started at {record.address}: {store.db.path} may not act as it any more",
+                f"store {storage.store_id} was started at {record.address}: "
+                f"{storage.db.path} may not act as it any more",
                 hint="one process serves a store",
             )
-        registered = await self._control.get_store(store.store_id)
+        registered = await self._control.get_store(storage.store_id)
         if registered is not None and registered.state is StoreState.TOMBSTONE:
             raise MemberRefused(
-                f"store {store.store_id} has left the cluster for good",
+                f"store {storage.store_id} has left the cluster for good",
                 hint="start a store with an id of its own, on an empty directory",
             )
         known = await self.check_regions()
@@ -97,38 +102,40 @@ class StoreIdClaim:
             self.removed = self._removed(known)
             if record.lost:
                 self.removed += self._superseded(known)
-            if verdict is StartVerdict.FORGOT or not store.meta.all_regions():
-                lost = self._forgotten([region for region in known if region.peer_on(store.store_id) is not None])
-                store.children.forget_gaps()
+            if verdict is StartVerdict.FORGOT or not storage.meta.all_regions():
+                lost = self._forgotten([region for region in known if region.peer_on(storage.store_id) is not None])
+                storage.gaps.forget()
         token = self._make_token()
         # Save this before asking the meta-root. Once it has granted the token, nothing else shows that these replicas
         # are lost.
-        self.identity = self.identity.asking(legacy.draining_token(token) if store.drains and not record.v4 else token)
-        store.lost.add(*lost)
-        store.meta.save_identity(self.identity)
+        self.identity = self.identity.asking(
+            legacy.draining_token(token) if storage.drains and not record.v4 else token
+        )
+        storage.lost.add(*lost)
+        storage.meta.save_identity(self.identity)
         number = record.incarnation + (record.lost or record.token != self.identity.next_token)
         try:
             await self._publish_start(number, format_v4=record.v4)
         except MemberRefused as error:
-            raise Unavailable(f"another process starts as store {store.store_id} now: {error}") from None
+            raise Unavailable(f"another process starts as store {storage.store_id} now: {error}") from None
         self.identity = self.identity.granted(record.cluster_id, number)
-        store.meta.save_identity(self.identity)
-        if not store.meta.format_v3():
-            store.meta.save_format_v3()
-            store.db._set_table_format(None)
-        if record.v4 and not store.meta.format_v4():
-            store.meta.save_format_v4()
+        storage.meta.save_identity(self.identity)
+        if not storage.meta.format_v3():
+            storage.meta.save_format_v3()
+            storage.db._set_table_format(None)
+        if record.v4 and not storage.meta.format_v4():
+            storage.meta.save_format_v4()
         self.done = self.allowed = True
         self.waits_for = ""
         for replica in lost:
             logger.warning("%s", replica.text)
 
     async def _publish_start(self, number: int, *, format_v4: bool) -> None:
-        store, token = self._store, self.identity.next_token
-        started = StoreStarted(store.store_id, number, token, store.address)
-        drains = legacy.says_drains(token) or (format_v4 and store.drains)
+        storage, token = self._storage, self.identity.next_token
+        started = StoreStarted(storage.store_id, number, token, storage.address)
+        drains = legacy.says_drains(token) or (format_v4 and storage.drains)
         if format_v4:
-            await self._control.publish_all([started, StoreDrainSet(store.store_id, drains)])
+            await self._control.publish_all([started, StoreDrainSet(storage.store_id, drains)])
         else:
             await self._control.publish(started)
         self._recorded_drains = drains
@@ -139,13 +146,13 @@ class StoreIdClaim:
         Raises MemberRefused if this directory was promoted separately and one of its regions conflicts with the
         cluster's, because clients would then see different data at different times.
         """
-        store = self._store
+        storage = self._storage
         known = await self._control.all_regions()
-        for mine in store.meta.regions():
+        for mine in storage.meta.regions():
             other = in_the_way(mine, known) if len(mine.peers) == 1 else None
             if other is not None:
                 raise MemberRefused(
-                    f"{store.db.path} was promoted on its own: the cluster has a region {other.region_id} with other "
+                    f"{storage.db.path} was promoted on its own: the cluster has a region {other.region_id} with other "
                     f"data in the place of its region {mine.region_id}",
                     hint="give the store an empty directory; copy what this one holds: nokv export, nokv import",
                 )
@@ -158,16 +165,19 @@ class StoreIdClaim:
         answers and knows of no later start. A store learns the number of a start before it accepts a vote or an
         acknowledgement from it.
         """
-        store = self._store
-        if store.waiting and not store.meta.format_v3():
+        storage = self._storage
+        if self._replicas.waiting and not storage.meta.format_v3():
             self.waits_for = f"no coordinator has confirmed that the format {FORMAT_V3} is on"
             return
         if self.identity.incarnation:
-            others = {peer.store_id for region in store.waiting for peer in region.peers} - {store.store_id}
+            others = {peer.store_id for region in self._replicas.waiting for peer in region.peers} - {storage.store_id}
             for other in others:
-                if await self._peers.start_known(store.address_of(other), store.store_id) > self.identity.incarnation:
+                if (
+                    await self._peers.start_known(storage.other_stores.address_of(other), storage.store_id)
+                    > self.identity.incarnation
+                ):
                     raise MemberRefused(
-                        f"store {store.store_id} was started again since {store.db.path} was its directory",
+                        f"store {storage.store_id} was started again since {storage.db.path} was its directory",
                         hint="this is an older copy: start it when a coordinator answers, and it is rebuilt",
                     )
         self.allowed = True
@@ -175,11 +185,11 @@ class StoreIdClaim:
 
     async def check_with(self, other: int) -> None:
         """Raise MemberRefused if the store `other` knows of a later incarnation of this store."""
-        store = self._store
-        known = await self._peers.start_known(store.address_of(other), store.store_id)
+        storage = self._storage
+        known = await self._peers.start_known(storage.other_stores.address_of(other), storage.store_id)
         if self.allowed and 0 < self.identity.incarnation < known:
             raise MemberRefused(
-                f"store {other} reports that store {store.store_id} was started again, or was declared lost",
+                f"store {other} reports that store {storage.store_id} was started again, or was declared lost",
                 hint="unless another process serves this store, start it again while a coordinator answers",
             )
 
@@ -191,7 +201,7 @@ class StoreIdClaim:
         if not self.done:
             return
         try:
-            self._store.meta.save_heartbeat_number(self.heartbeat_number + 1)
+            self._storage.meta.save_heartbeat_number(self.heartbeat_number + 1)
         except (ReadOnly, OSError) as error:  # The heartbeat must go out, because it reports the full disk.
             logger.debug("the heartbeat keeps the number of the last one: %s", error)
             return
@@ -200,39 +210,39 @@ class StoreIdClaim:
     @property
     def is_drain_recorded(self) -> bool:
         """True if the rooted log says correctly whether the store drains."""
-        return self._recorded_drains == self._store.drains
+        return self._recorded_drains == self._storage.drains
 
     def renew(self) -> None:
         """Request a new incarnation for the running process, so that an earlier copy of its directory counts as old."""
         self.done = False
 
     async def _owner_is_gone(self, record: StoreRecord) -> bool:
-        store = self._store
+        storage = self._storage
         answers: bool | None = None
-        if record.address not in ("", store.address):
-            answers = await self._peers.is_store(record.address, store.store_id)
-        if not owner_may_live(record, store.address, answers):
+        if record.address not in ("", storage.address):
+            answers = await self._peers.is_store(record.address, storage.store_id)
+        if not owner_may_live(record, storage.address, answers):
             return True
         if answers:
             raise MemberRefused(
-                f"store {store.store_id} runs at {record.address}: {store.db.path} may not act as it",
+                f"store {storage.store_id} runs at {record.address}: {storage.db.path} may not act as it",
                 hint="give a new store an id of its own; to move the store, stop the other process first",
             )
         heard_s = (record.heard_ms or 0) // 1000
         self.waits_for = (
-            f"the machine of store {store.store_id} ({record.address}) does not answer, but the store was heard "
+            f"the machine of store {storage.store_id} ({record.address}) does not answer, but the store was heard "
             f"{heard_s} s ago: it may still run there"
         )
         return False
 
     def _removed(self, known: list[Region]) -> list[Region]:
         """Return the regions that have removed this directory's peer. It must not vote in them any more."""
-        store = self._store
-        here = {region.region_id: region for region in store.meta.regions()}
+        storage = self._storage
+        here = {region.region_id: region for region in storage.meta.regions()}
         found = []
         for region in known:
             mine = here.get(region.region_id)
-            own = mine.peer_on(store.store_id) if mine is not None else None
+            own = mine.peer_on(storage.store_id) if mine is not None else None
             if mine is None or own is None or region.epoch.conf_version <= mine.epoch.conf_version:
                 continue
             if region.peer(own.peer_id) is None:
@@ -241,20 +251,20 @@ class StoreIdClaim:
 
     def _superseded(self, known: list[Region]) -> list[Region]:
         """Return the local regions that the meta-root does not list, and whose keys now belong to other stores."""
-        store = self._store
+        storage = self._storage
         known_ids = {region.region_id for region in known}
-        elsewhere = [region for region in known if region.peer_on(store.store_id) is None]
+        elsewhere = [region for region in known if region.peer_on(storage.store_id) is None]
         return [
             mine
-            for mine in store.meta.regions()
+            for mine in storage.meta.regions()
             if mine.region_id not in known_ids
             and any(one.overlaps(mine) and one.epoch.version > mine.epoch.version for one in elsewhere)
         ]
 
     def _forgotten(self, known: list[Region]) -> list[LostReplica]:
         """Return the replicas that may have lost votes or entries because the directory is not the store's newest."""
-        store = self._store
-        here = {region.region_id: region for region in store.meta.regions()}
+        storage = self._storage
+        here = {region.region_id: region for region in storage.meta.regions()}
         lost: list[LostReplica] = []
         newest = dict(here)
         for region in known:
@@ -263,7 +273,7 @@ class StoreIdClaim:
             if mine is None or mine.epoch.conf_version <= region.epoch.conf_version:
                 newest[region.region_id] = region
         for region in newest.values():
-            own = region.peer_on(store.store_id)
+            own = region.peer_on(storage.store_id)
             mine = here.get(region.region_id)
             if own is None or (mine is None and not region.may_have_voted(own)):
                 continue

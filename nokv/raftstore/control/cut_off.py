@@ -1,23 +1,23 @@
 """Moves the leaderships of a store that gets no timestamps to stores that do. One event loop.
 
-A leader without timestamps can only write undated, and its region then refuses scans and transactions (kv/undated.py).
-It cannot publish splits or receive operations either. If no store reaches a coordinator, moving would not help. So a
-leadership only goes to a store that has heard a clearly later timestamp, which also keeps it from moving in circles.
+A leader without timestamps can only write undated, and its region then refuses scans and transactions
+(meta/undated.py). It cannot publish splits or receive operations either. If no store reaches a coordinator, moving
+would not help. So a leadership only goes to a store that has heard a clearly later timestamp, which also keeps it from
+moving in circles.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
 
 from nokv.errors import NoKVError
+from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.peer_stores import PeerStores
+from nokv.raftstore.replica.leadership import hand_over
+from nokv.raftstore.replica.timestamp_gate import TimestampGate
+from nokv.raftstore.store import RegionStore
 from nokv.timestamps import physical_ms
-
-if TYPE_CHECKING:
-    from nokv.raftstore.peer_stores import PeerStores
-    from nokv.raftstore.replica.timestamp_gate import TimestampGate
-    from nokv.raftstore.store import RegionStore
 
 __all__ = ["CutOffLeaders", "hand_over_all"]
 
@@ -31,12 +31,12 @@ TRANSFERS_MAX = 256
 """Maximum number of leader transfers that one check starts."""
 
 
-def hand_over_all(store: RegionStore, targets: set[int], reason: str) -> None:
-    """Start to transfer the leaderships of `store` to the stores in `targets`, at most TRANSFERS_MAX of them."""
+def hand_over_all(router: Router, targets: set[int], reason: str) -> None:
+    """Start to transfer the leaderships of a store to the stores in `targets`, at most TRANSFERS_MAX of them."""
     moved = 0
-    for mine in store.leaders.led():
+    for mine in router.leaders.led():
         if moved < TRANSFERS_MAX and not mine.raw.state.lead_transferee:
-            moved += store.topology.hand_over(mine, reason.replace("this store", f"store {store.store_id}"), targets)
+            moved += hand_over(mine, reason.replace("this store", f"store {router.store_id}"), targets)
     if moved:
         logger.warning("%s: it hands %d of its regions to the stores %s", reason, moved, sorted(targets))
 
@@ -71,7 +71,7 @@ class CutOffLeaders:
             self._forget_questions()
             return
         store, led = self._store, self._store.leaders.led()
-        others = {peer.store_id for mine in led for peer in mine.region.peers} - {store.store_id}
+        others = {peer.store_id for mine in led for peer in mine.region.peers} - {store.storage.store_id}
         for store_id in sorted(others - self._questions.keys()):
             self._questions[store_id] = asyncio.create_task(self._heard_by(store_id))
         if not self._questions:
@@ -82,13 +82,13 @@ class CutOffLeaders:
         later_ms = physical_ms(store.timestamps.newest) + self._interval_s * 1000
         connected = {store_id for store_id, timestamp in heard.items() if physical_ms(timestamp) > later_ms}
         # After an outage of the coordinators, one store is the first to reach them. The others get time to follow.
-        now_ns, wait_ns = store.now_ns(), max(self._interval_s, RECONNECT_S) * 1e9
+        now_ns, wait_ns = store.runtime.now_ns(), max(self._interval_s, RECONNECT_S) * 1e9
         settled = {one for one in connected if now_ns - self._connected_ns.setdefault(one, now_ns) >= wait_ns}
         if settled and self._gate.unreachable:
-            hand_over_all(store, settled, "this store reaches no coordinator")
+            hand_over_all(store.router, settled, "this store reaches no coordinator")
 
     async def _heard_by(self, store_id: int) -> int:
-        address = self._store.address_of(store_id)
+        address = self._store.storage.other_stores.address_of(store_id)
         try:
             return await self._peers.heard_timestamp(address) if address else 0
         except NoKVError as error:

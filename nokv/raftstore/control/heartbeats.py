@@ -1,7 +1,7 @@
 """Sends a store's heartbeats to the coordinators, processes the answers, and logs when no coordinator answers.
 
-reporting.py decides which regions are reported, and operations.py runs the operations that come back. The data path
-does not depend on this module. Everything runs on one event loop.
+reporting.py decides which regions are reported, and operations/runner.py runs the operations that come back. The
+data path does not depend on this module. Everything runs on one event loop.
 """
 
 from __future__ import annotations
@@ -10,18 +10,15 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from nokv.control import StoreReport
 from nokv.errors import MemberRefused, NoKVError
 from nokv.raftstore.control.reporting import LeaderReports
 from nokv.raftstore.control_port import CONTROL_TIMEOUT_S, ControlPort
+from nokv.raftstore.operations.runner import OperationRunner
+from nokv.raftstore.store import RegionStore
 from nokv.region import Store
 from nokv.timestamps import compose
-
-if TYPE_CHECKING:
-    from nokv.raftstore.operations.runner import OperationRunner
-    from nokv.raftstore.store import RegionStore
 
 __all__ = ["Heartbeats"]
 
@@ -83,7 +80,10 @@ class Heartbeats:
         """A message if the heartbeats do not reach a lease holder, otherwise "". Gets and puts are served anyway."""
         if self._missed >= BEATS_MISSED_MAX:
             return f"no coordinator takes the heartbeats of this store: {self.last_error}"
-        if self._undated_since_ns is not None and self._store.now_ns() - self._undated_since_ns > UNDATED_NS_MAX:
+        if (
+            self._undated_since_ns is not None
+            and self._store.runtime.now_ns() - self._undated_since_ns > UNDATED_NS_MAX
+        ):
             return "this store gets no timestamps, because none of the coordinators that it reaches holds the lease"
         return ""
 
@@ -122,9 +122,9 @@ class Heartbeats:
         if not self._allowed():
             return
         if not self.registered.is_set():
-            await control.put_store(Store(store.store_id, store.address))
+            await control.put_store(Store(store.storage.store_id, store.storage.address))
             self.registered.set()
-        led, report, asked_ns = store.leaders.led(), self._report(), store.now_ns()
+        led, report, asked_ns = store.leaders.led(), self._report(), store.runtime.now_ns()
         state = (store.leaders.changes, store.sizes.changes, store.loads.changes)
         timestamp, operations = await control.store_heartbeat(report)
         if timestamp > CLOCK_LAG_TS:
@@ -137,11 +137,11 @@ class Heartbeats:
         store.timestamps.horizon = control.horizon
         if control.addresses is not self._known_addresses:
             self._known_addresses = control.addresses
-            store.other_stores.learn_addresses(dict(control.addresses))
+            store.storage.other_stores.learn_addresses(dict(control.addresses))
         for store_id, incarnation in sorted(control.lost_starts.items()):
-            store.other_stores.learn_start(store_id, incarnation)
-        if control.format_v4 and not store.meta.format_v4():
-            store.meta.save_format_v4()
+            store.storage.other_stores.learn_start(store_id, incarnation)
+        if control.format_v4 and not store.storage.meta.format_v4():
+            store.storage.meta.save_format_v4()
         self._operations.reported(len(report.outcomes))
         self._operations.run(operations)
         if not self._views.issuperset(control.views.values()):

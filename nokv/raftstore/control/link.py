@@ -5,11 +5,9 @@ The data path does not depend on this module. Everything runs on one event loop.
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import Callable
 
-from nokv.control import ReplicaProblem, StoreReport
+from nokv.control import StoreReport
 from nokv.env.files import disk_space
 from nokv.errors import NoKVError, PreconditionFailed, WrongCluster
 from nokv.multiraft.transport import RaftTransport
@@ -20,8 +18,7 @@ from nokv.raftstore.control.rebuilder import ReplicaRebuilder
 from nokv.raftstore.control.registrar import Registrar
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.hosting.loads import ProcessorUse
-from nokv.raftstore.operations.publisher import EventPublishing
-from nokv.raftstore.operations.runner import OperationRunner
+from nokv.raftstore.operations.regions import RegionOperations
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.raftstore.store import RegionStore
@@ -31,16 +28,9 @@ from nokv.rpc.cluster import ClusterId
 
 __all__ = ["ControlLink"]
 
-logger = logging.getLogger("nokv.raftstore")
-
-REBUILD_PAUSE_S = 0.5
-
 
 class ControlLink:
-    """A store's connection to the control plane.
-
-    `mode()` returns the mode of the store's directory. `refused` is called if another process owns the store id.
-    """
+    """A store's connection to the control plane. `refused` is called if another process owns the store id."""
 
     def __init__(
         self,
@@ -48,51 +38,49 @@ class ControlLink:
         control: ControlPort,
         peers: PeerStores,
         cluster: ClusterId,
-        operations: OperationRunner,
+        operations: RegionOperations,
         *,
         labels: dict[str, str],
         interval_s: float,
-        mode: Callable[[], str],
-        cpu_clock: Callable[[], int],
-        lease_clock: Callable[[], int],
+        mode: str,
         new_token: Callable[[], str],
         refused: Callable[[NoKVError], None],
     ) -> None:
+        self.mode = mode
+        """The mode of the store's directory, as it is reported."""
         self._store = store
         self._control = control
         self._cluster = cluster
         self._operations = operations
         self._labels = labels
-        self._mode = mode
         self._interval_ns = int(interval_s * 1e9)
         self._count_at_ns = 0
-        self._processor = ProcessorUse(store.now_ns, cpu_clock)
+        self._processor = ProcessorUse(store.runtime.now_ns, store.runtime.busy_clock)
         self._counted = (-1, 0)  # a value of `leaders.changes`, and the number of hosted regions at that time
-        claim = self.claim = StoreIdClaim(store, control, peers, new_token)
+        claim = self.claim = StoreIdClaim(store.storage, store.replicas, control, peers, new_token)
         heartbeats = self.heartbeats = Heartbeats(
             store,
             control,
-            operations,
+            operations.runner,
             interval_s=interval_s,
             allowed=lambda: claim.allowed,
             report=self._report,
             refused=refused,
         )
-        store.timestamps.ask = operations.on_end = heartbeats.soon
-        store.on_leadership = lambda peer: heartbeats.soon()
-        self._gate = store.gate = TimestampGate(control, store.timestamps, store.now_ns, lease_clock)
+        store.timestamps.ask = store.events.on_leadership = operations.runner.on_end = heartbeats.soon
+        self._gate = TimestampGate(control, store.timestamps.heard, store.runtime.now_ns, store.runtime.lease_clock)
+        store.timestamps.gate = self._gate
         self._cut_off = CutOffLeaders(store, self._gate, peers, interval_s)
-        self._rebuilder = ReplicaRebuilder(store, control, peers)
+        self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, peers)
         self.registrar = Registrar(store, claim, heartbeats, cluster, refused)
-        self.publishing = EventPublishing(store, control, heartbeats.registered, self.registrar.check_born)
 
     def start(self, tasks: StoreTasks, transport: RaftTransport) -> None:
         tasks.loop(self._gate.run())
         tasks.loop(self.registrar.run(transport))
-        tasks.loop(self._rebuild_loop(self._rebuilder))
+        tasks.loop(self._rebuilder.run(self.heartbeats.registered))
         tasks.loop(self.heartbeats.run())
         tasks.loop(self._cut_off.run())
-        tasks.loop(self.publishing.run())
+        tasks.loop(self._operations.publisher.run(self.heartbeats.registered, self.registrar.check_born))
 
     @property
     def incarnation(self) -> int:
@@ -116,21 +104,21 @@ class ControlLink:
         store = self._store
         if self._counted[0] != store.leaders.changes:
             self._counted = (store.leaders.changes, len(store.hosted()))
-        if store.now_ns() >= self._count_at_ns:  # Counting costs a sync, and heartbeats may come in bursts.
-            self._count_at_ns = store.now_ns() + self._interval_ns // 2
+        if store.runtime.now_ns() >= self._count_at_ns:  # Counting costs a sync, and heartbeats may come in bursts.
+            self._count_at_ns = store.runtime.now_ns() + self._interval_ns // 2
             self.claim.count_heartbeat()
-        free_bytes, size_bytes = disk_space(store.files, store.db.path)
+        free_bytes, size_bytes = disk_space(store.storage.files, store.storage.db.path)
         return StoreReport(
-            Store(store.store_id, self._store.address),
+            Store(store.storage.store_id, self._store.storage.address),
             region_count=self._counted[1],
             leader_count=len(store.leaders.led()),
-            used_bytes=self._store.db.table_bytes(),
-            mode=self._mode(),
-            outcomes=tuple(self._operations.outcomes()),
+            used_bytes=self._store.storage.db.table_bytes(),
+            mode=self.mode,
+            outcomes=tuple(self._operations.runner.outcomes()),
             incarnation=self.incarnation,
-            problems=tuple(self.replica_problems()),
+            problems=tuple(self._rebuilder.problems()),
             labels=self._labels,
-            drains=self._store.drains,
+            drains=self._store.storage.drains,
             cpu_percent=self._processor.percent(),
             operations_per_s=store.loads.total(),
             disk_free_bytes=free_bytes,
@@ -138,29 +126,10 @@ class ControlLink:
             number=self.claim.heartbeat_number,
         )
 
-    def replica_problems(self) -> list[ReplicaProblem]:
-        """Return a description of each lost replica. Such replicas neither vote nor serve."""
-        found = []
-        for lost in self._store.lost:
-            obstacle = self._rebuilder.obstacles.get(lost.region_id, "")
-            detail = f"{lost.text} (now: {obstacle})" if obstacle else lost.text
-            found.append(ReplicaProblem(lost.region_id, lost.peer_id, detail))
-        return found
-
     def problems(self) -> list[str]:
         """Return the problems of this store, the worst first. The list is empty if there are none."""
         found = []
         if not self.claim.allowed:
             found.append(f"no replica votes yet: {self.claim.waits_for}")
-        found += [problem.detail for problem in self.replica_problems()]
+        found += [problem.detail for problem in self._rebuilder.problems()]
         return found
-
-    async def _rebuild_loop(self, rebuilder: ReplicaRebuilder) -> None:
-        await self.heartbeats.registered.wait()
-        while True:
-            await asyncio.sleep(REBUILD_PAUSE_S)
-            if rebuilder.has_work:
-                try:
-                    await rebuilder.run()
-                except Exception:  # the replica is still reported as lost, and the next round tries again
-                    logger.exception("filling lost replicas again failed in a way that is not known")

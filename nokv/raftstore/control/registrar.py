@@ -1,6 +1,6 @@
 """Repeats a store's claim to its id until the truth has recorded it, and renews it from time to time.
 
-`ownership.py` has the steps of one attempt. This module decides when to try, what the replicas do meanwhile, and which
+claim.py has the steps of one attempt. This module decides when to try, what the replicas do meanwhile, and which
 stores to ask when no coordinator answers. It runs on one event loop.
 """
 
@@ -10,17 +10,14 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from nokv.errors import MemberRefused, NoKVError, WrongCluster
+from nokv.multiraft.transport import RaftTransport
+from nokv.raftstore.control.claim import StoreIdClaim
+from nokv.raftstore.control.heartbeats import Heartbeats
 from nokv.raftstore.control_port import CONTROL_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from nokv.multiraft.transport import RaftTransport
-    from nokv.raftstore.control.claim import StoreIdClaim
-    from nokv.raftstore.control.heartbeats import Heartbeats
-    from nokv.raftstore.store import RegionStore
-    from nokv.rpc.cluster import ClusterId
+from nokv.raftstore.store import RegionStore
+from nokv.rpc.cluster import ClusterId
 
 __all__ = ["Registrar"]
 
@@ -65,10 +62,10 @@ class Registrar:
                     await self._try()
             except (MemberRefused, WrongCluster) as error:
                 self._refused(error)
-            for store_id in self._store.other_stores.known():
+            for store_id in self._store.storage.other_stores.known():
                 transport.hang_up(store_id)  # the next stream announces the new incarnation
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._store.options.start_renewal_s):
+                async with asyncio.timeout(self._store.runtime.options.start_renewal_s):
                     while self._claim.is_drain_recorded or not self._claim.done:
                         await self._drain_changed.wait()
                         self._drain_changed.clear()
@@ -93,10 +90,10 @@ class Registrar:
                 await self._ask_others()
         if claim.waits_for != self._said and not claim.allowed:
             self._said = claim.waits_for
-            logger.warning("store %d waits: %s", self._store.store_id, self._said)
+            logger.warning("store %d waits: %s", self._store.storage.store_id, self._said)
         if claim.allowed and not allowed:
             self._store.trust(claim.removed)
-            self._store.topology.publish_bootstrap()
+            self._store.outbox.add_descriptors(self._store.hosted())
             heartbeats.soon()
         if claim.done:
             self._cluster.learn(claim.identity.cluster_id)

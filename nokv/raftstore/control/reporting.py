@@ -9,15 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from nokv.control import LeaderReport
+from nokv.raftstore.data.sizes import RegionSize
 from nokv.raftstore.hosting.loads import IDLE, RegionLoad
+from nokv.raftstore.replica.peer import StorePeer
 from nokv.region import Region
-
-if TYPE_CHECKING:
-    from nokv.raftstore.data.sizes import RegionSize
-    from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["PER_HEARTBEAT", "LeaderReports"]
 

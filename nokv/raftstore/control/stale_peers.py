@@ -15,16 +15,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING
 
 from nokv.errors import NoKVError
-
-if TYPE_CHECKING:
-    from nokv.raftstore.control_port import ControlPort
-    from nokv.raftstore.peer_stores import PeerStores
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.store import RegionStore
-    from nokv.raftstore.tasks import StoreTasks
+from nokv.raftstore.control_port import ControlPort
+from nokv.raftstore.peer_stores import PeerStores
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.store import RegionStore
+from nokv.raftstore.tasks import StoreTasks
 
 __all__ = ["StalePeerChecker"]
 
@@ -38,7 +35,11 @@ ASK_TIMEOUT_S = 4.0
 
 class StalePeerChecker:
     def __init__(self, store: RegionStore, peers: PeerStores, control: ControlPort, tasks: StoreTasks) -> None:
-        self._store = store
+        self._storage = store.storage
+        self._replicas = store.replicas
+        self._new_replicas = store.new_replicas
+        self._router = store.router
+        self._host = store.host
         self._peers = peers
         self._control = control
         self._tasks = tasks
@@ -51,16 +52,16 @@ class StalePeerChecker:
 
     # -- replicas without a leader ------------------------------------------------------------------------------------
     def tick(self) -> None:
-        leaderless = self._store.leaders.leaderless()
+        leaderless = self._router.leaders.leaderless()
         self._leaderless = {peer.region_id: self._leaderless.get(peer.region_id, 0) + 1 for peer in leaderless}
         for peer in leaderless:
             if self._leaderless[peer.region_id] % LEADERLESS_TICKS_MAX == 0:
                 self._to_ask[peer.region_id] = peer
         self._ticks += 1
-        awake = self._store.host.group_ticks  # a hibernated replica hears from its leader by other means
+        awake = self._host.group_ticks  # a hibernated replica hears from its leader by other means
         if self._ticks % LEADERLESS_TICKS_MAX == 0 and awake != self._awake:
             self._awake = awake
-            silent = [peer for peer in self._store.hosted() if peer.leader is not None and peer.isolated]
+            silent = [peer for peer in self._router.all_hosted() if peer.leader is not None and peer.isolated]
             self._to_ask.update({peer.region_id: peer for peer in silent})
         if self._to_ask and (self._asking is None or self._asking.done()):
             self._asking = self._tasks.spawn(self._ask_memberships())
@@ -72,8 +73,8 @@ class StalePeerChecker:
                 await self._ask_membership(peer)
 
     async def _ask_membership(self, peer: StorePeer) -> None:
-        stores = [other.store_id for other in peer.region.peers if other.store_id != self._store.store_id]
-        addresses = [address for address in map(self._store.address_of, stores) if address]
+        stores = [other.store_id for other in peer.region.peers if other.store_id != self._storage.store_id]
+        addresses = [address for address in map(self._storage.other_stores.address_of, stores) if address]
         unknown_at: list[str] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ASK_TIMEOUT_S), asyncio.TaskGroup() as asking:
@@ -91,9 +92,9 @@ class StalePeerChecker:
             logger.debug("the next round asks again whether region %d exists: %s", peer.region_id, error)
             return
         if region is None:
-            self._store.remove_if_recovered_elsewhere(peer, known)
+            self._replicas.remove_if_recovered_elsewhere(peer, known)
         else:
-            self._store.peer_was_removed(region)
+            self._replicas.peer_was_removed(region)
 
     async def _ask_store(self, address: str, peer: StorePeer, unknown_at: list[str]) -> None:
         """Act on what a store knows about the peer's region. If it knows nothing, add it to `unknown_at`."""
@@ -105,11 +106,11 @@ class StalePeerChecker:
         if found is None and end is None:
             unknown_at.append(address)
         if found is not None and not peer.removed:
-            self._store.peer_was_removed(found)
+            self._replicas.peer_was_removed(found)
             if peer.removed:
                 logger.info("peer %d of region %d was removed meanwhile", peer.peer_id, peer.region_id)
         if end is not None and not peer.removed:
-            self._store.peer_was_merged(*end)
+            self._replicas.peer_was_merged(*end)
             if peer.removed:
                 logger.info("region %d was merged meanwhile, without its replica here", peer.region_id)
 
@@ -120,11 +121,10 @@ class StalePeerChecker:
             self._tasks.spawn(self._identify_peer(from_store, region_id, peer_id, by_leader))
 
     async def _identify_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
-        store = self._store
         try:
-            region, _leader = await self._peers.leader_of(store.address_of(from_store), region_id)
+            region, _leader = await self._peers.leader_of(self._storage.other_stores.address_of(from_store), region_id)
             if region is not None:
-                store.uninitialized.introduced(region, peer_id, by_leader)
+                self._new_replicas.introduced(region, peer_id, by_leader)
         except (NoKVError, ValueError) as error:
             logger.debug("store %d does not say what peer %d is: %s", from_store, peer_id, error)
         finally:

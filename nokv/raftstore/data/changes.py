@@ -5,9 +5,10 @@ This serves the polls of clients of release 0.3.0. Later clients get their chang
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from nokv._ext.cluster.mvcc import TS_MAX, decode_write, encode_key, split_versioned_key, versioned_key
+from nokv.engine.db import DB
 from nokv.errors import Corruption
 from nokv.keyspace import intersection
 from nokv.mvcc.changes import RawChange
@@ -15,9 +16,6 @@ from nokv.mvcc.locks import KIND_DELETE, KIND_PUT
 from nokv.mvcc.ranges import RangeDeletes
 from nokv.mvcc.steps import scan_locks
 from nokv.mvcc.view import FAMILY_DEFAULT, FAMILY_WRITE, ReadView, RegionView
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
 
 __all__ = ["Changes", "changes", "range_deletes", "value_of"]
 

@@ -7,16 +7,13 @@ choice, and the result does not depend on the borders of regions.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import decode_key, encode_key
 from nokv._ext.cluster.walk import Walk
+from nokv.engine.db import DB
 from nokv.keyspace import CATALOG_KEY
 from nokv.mvcc.promoted import Segment
 from nokv.mvcc.view import RegionView
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
 
 __all__ = ["Checksum", "ChecksumPage", "ChecksumReader"]
 

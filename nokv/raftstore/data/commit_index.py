@@ -15,16 +15,14 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import TS_MAX, decode_key, encode_key
 from nokv._ext.cluster.sweep import find_commits, index_batch
+from nokv.engine.db import DB
 from nokv.keyspace import KeyRange
 from nokv.raftstore.meta.localmeta import FAMILY_LOCAL
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
 
 __all__ = ["CommitIndex", "Fill", "IndexedRange", "delete_index", "stored_indexes"]
 

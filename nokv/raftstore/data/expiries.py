@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from nokv._ext.cluster.mvcc import TS_MAX, encode_key, split_versioned_key, write_extras
 from nokv._ext.cluster.walk import Walk
+from nokv.engine.db import DB
+from nokv.engine.handles import Snapshot
 from nokv.mvcc import FAMILY_WRITE
+from nokv.mvcc.view import ReadView
 from nokv.raftstore.data.views import promoted_data
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
-    from nokv.engine.handles import Snapshot
-    from nokv.mvcc.view import ReadView
 
 __all__ = ["expiries"]
 

@@ -1,23 +1,28 @@
-"""Keeps the tombstones of replicas that were removed from this store, and deletes their data with range deletes.
+"""The key ranges that have left this store: removed replicas and gaps. Their data is deleted with range deletes.
 
-A tombstone is permanent. Stopping the replica is the job of replicas.py. Everything runs on one thread.
+A store usually learns of a split from the parent's log, which creates the child. Otherwise it is left with a *gap*:
+
+- After a snapshot of the parent that was taken after the split, the rest of the parent's old range is a gap.
+- If the parent's replica was removed before it reached the split, its whole range is a gap.
+
+Replicas that belong in a gap are new, and get their own snapshot. The tombstone of a removed replica is permanent.
+Stopping the replica is the job of hosting/replicas.py. Everything runs on one thread.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
+from nokv.engine.db import DB
 from nokv.keyspace import KeyRange, complement
+from nokv.multiraft.raftlog import RaftLog
 from nokv.raftstore.data.views import region_ranges
 from nokv.raftstore.meta.collected import removed_records
+from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.region import Peer, Region, RegionState
 
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
-    from nokv.raftstore.meta.localmeta import LocalMeta
-
-__all__ = ["RemovedReplicas"]
+__all__ = ["Gaps", "RemovedReplicas"]
 
 
 class RemovedReplicas:
@@ -65,6 +70,72 @@ class RemovedReplicas:
         spans = _without(self._clearing, owned)
         self._db._clear_ranges([one for span in spans for one in region_ranges(self._db, Region(0, *span))])
         self._clearing.clear()
+
+
+class Gaps:
+    """The ranges whose split this store has missed, by the id of the region that gave them up."""
+
+    def __init__(self, meta: LocalMeta, raftlog: RaftLog, removed: RemovedReplicas) -> None:
+        self._meta = meta
+        self._raftlog = raftlog
+        self._removed = removed
+        self._gaps = {gap.region_id: gap for gap in meta.gaps()}
+
+    def after_snapshot(self, before: Sequence[Region], after: Region) -> Region | None:
+        """Return the gap that results when a snapshot replaces the regions `before` with `after`.
+
+        The result includes the region's earlier gap. Return None if no new range is given up. The gap is always above
+        `after`, because a region keeps the lower part in a split.
+        """
+        if not before or not after.end_key:
+            return None
+        end = _furthest(region.end_key for region in before)
+        if end == after.end_key or (end and end < after.end_key):
+            return None
+        known = self._gaps.get(after.region_id)
+        if known is not None:
+            end = _furthest((end, known.end_key))
+        return Region(after.region_id, after.end_key, end, after.epoch, state=RegionState.TOMBSTONE)
+
+    def add_range(self, region: Region) -> None:
+        """Durably record the range of a lagging replica as a gap, because the replica is no longer a member.
+
+        `region` is the replica's own, outdated descriptor.
+        """
+        known = self._gaps.get(region.region_id)
+        end = region.end_key if known is None else _furthest((region.end_key, known.end_key))
+        gap = Region(region.region_id, region.start_key, end, region.epoch, state=RegionState.TOMBSTONE)
+        self._meta.save_gap(gap)
+        self._gaps[gap.region_id] = gap
+
+    def add(self, gap: Region) -> None:
+        """Register a gap whose record has just become durable, and delete the data in it."""
+        self._gaps[gap.region_id] = gap
+        self.clear()
+
+    def clear(self) -> None:
+        """Schedule the deletion of the data in the gaps that belongs to no local replica."""
+        for gap in self._gaps.values():
+            self._removed.clear(gap)
+
+    def forget(self) -> None:
+        """Forget all gaps, because this directory is an older copy and may not know of replicas created in them."""
+        if self._gaps:
+            self._meta.delete_gaps(list(self._gaps))
+            self._gaps.clear()
+
+    def is_new(self, region: Region) -> bool:
+        """Return True if it is certain that no local replica of the region has forgotten a vote or an entry."""
+        raftlog, region_id = self._raftlog, region.region_id
+        if region_id in raftlog.damaged() or (raftlog.has_group(region_id) and raftlog.group(region_id).last_index()):
+            return False
+        return any(gap.contains(region.start_key) for gap in self._gaps.values())
+
+
+def _furthest(ends: Iterable[bytes]) -> bytes:
+    """Return the greatest of these range ends. An empty end is greater than every key."""
+    found = list(ends)
+    return b"" if b"" in found else max(found)
 
 
 def _without(ranges: list[KeyRange], others: list[KeyRange]) -> list[KeyRange]:

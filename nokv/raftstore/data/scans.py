@@ -11,21 +11,19 @@ from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.command import PackedPairs
-from nokv._ext.cluster.mvcc import Budget
+from nokv._ext.cluster.mvcc import Budget, Lifetimes
 from nokv.errors import KeyLocked
 from nokv.mvcc.counting import present_version
 from nokv.mvcc.locks import SCAN_LOCK_OWNERS, encode_lock
+from nokv.mvcc.reader import MvccReader, ReadView
 from nokv.mvcc.steps import scan_locks
+from nokv.raftstore.request import Scan
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
-    from nokv._ext.cluster.mvcc import Lifetimes
-    from nokv.mvcc.reader import MvccReader, ReadView
 
-__all__ = ["ANSWER_BYTES_MAX", "SCAN_GROUP_MAX", "UNDIVIDED_BYTES_MAX", "Scan", "run_scan", "wants_versions"]
+__all__ = ["ANSWER_BYTES_MAX", "SCAN_GROUP_MAX", "UNDIVIDED_BYTES_MAX", "run_scan", "wants_versions"]
 
-Scan = tuple[bytes, bytes, int, int]
-"""A scan command: (start, end, limit, flags)."""
 REVERSE, KEYS_ONLY, VERSIONS, LOCKS, FAMILIES = 1, 2, 4, 8, 16
 ANSWER_BYTES_MAX = 2 << 20
 """An answer ends with the value that fills it; the client asks again for the rest."""

@@ -6,9 +6,10 @@ region causes, not how much data a reader sees.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from nokv._ext.cluster.mvcc import split_versioned_key
+from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
 from nokv.mvcc import FAMILY_WRITE, MVCC_FAMILIES
 from nokv.mvcc.promoted import PromotedData
@@ -16,11 +17,7 @@ from nokv.raftstore.data.views import promoted_data, region_ranges
 from nokv.raftstore.plans.split import divides
 from nokv.region import Region
 
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
-    from nokv.raftstore.runtime import StoreContext
-
-__all__ = ["RegionSize", "RegionSizes", "middle_key", "region_size", "user_key"]
+__all__ = ["RegionSize", "middle_key", "region_size", "user_key"]
 
 PIECES = 64
 SMALL_BYTES = 1 << 20
@@ -35,73 +32,6 @@ class RegionSize(NamedTuple):
     used_bytes: int = 0
     keys: int = 0
     """The estimated number of keys. A key with a long value counts twice, because the value is stored separately."""
-
-
-NOTHING = RegionSize()
-CHECK_TICKS = 50
-CHECKED_MAX = 500
-"""Maximum number of regions that one round measures. That takes a few milliseconds."""
-
-
-class RegionSizes:
-    """The last measured sizes of the regions that a store leads. Call `tick` once per Raft tick."""
-
-    def __init__(self, store: StoreContext) -> None:
-        self.changes = 0
-        """A counter that increases whenever sizes may have changed."""
-        self._store = store
-        self._known: dict[int, RegionSize] = {}  # the oldest measurement comes first
-        self._seen: dict[int, tuple[int, int]] = {}  # region -> (bytes in tables, range version) when it was measured
-        self._ticks = 0
-        self._checking = False
-        self._state: tuple[int, int] | None = None  # the store's state for which all sizes are up to date
-
-    def of(self, region_id: int) -> RegionSize:
-        return self._known.get(region_id, NOTHING)
-
-    def is_measured(self, region: Region) -> bool:
-        """Return True if `of` has a size for the region's present range."""
-        seen = self._seen.get(region.region_id)
-        return seen is not None and seen[1] == region.epoch.version
-
-    def tick(self) -> None:
-        self._ticks += 1
-        if self._ticks % CHECK_TICKS == 1 and not self._checking:
-            self._check()
-
-    def _check(self) -> None:
-        """Measure new regions in the background, and some of the others in rotation if the tables have changed."""
-        store = self._store
-        state = (store.leaders.changes, store.db.table_bytes())
-        if state == self._state:
-            return
-        led = {peer.region_id: peer.region for peer in store.leaders.led()}
-        self._known = {region_id: size for region_id, size in self._known.items() if region_id in led}
-        self._seen = {region_id: seen for region_id, seen in self._seen.items() if region_id in led}
-        in_tables = state[1]
-        due = [region for region_id, region in led.items() if region_id not in self._known]
-        due += [
-            led[region_id]
-            for region_id in self._known
-            if self._seen.get(region_id) != (in_tables, led[region_id].epoch.version)
-        ]
-        del due[CHECKED_MAX:]
-        if not due:
-            self._state = state
-            return
-        self._checking = True
-
-        def done(found: list[RegionSize] | None, error: BaseException | None) -> None:
-            self._checking = False
-            self.changes += 1
-            if error is not None:
-                raise error
-            for region, size in zip(due, found or (), strict=True):
-                self._known.pop(region.region_id, None)
-                self._known[region.region_id] = size
-                self._seen[region.region_id] = (in_tables, region.epoch.version)
-
-        store.background(lambda: [region_size(store.db, region) for region in due], done)
 
 
 def region_size(db: DB, region: Region, *, quick: bool = False) -> RegionSize:

@@ -7,11 +7,9 @@ for the commit index, with a ReadIndex request. One thread.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
-if TYPE_CHECKING:
-    from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["CatchingUp"]
 
@@ -20,10 +18,7 @@ ASK_AGAIN_TICKS = 20
 
 
 class CatchingUp:
-    """`ask(peer)` starts a ReadIndex round, whose answer sets `peer.leader_commit`."""
-
-    def __init__(self, ask: Callable[[StorePeer], None]) -> None:
-        self._ask = ask
+    def __init__(self) -> None:
         self._ticks = 0
         self._peers: OrderedDict[StorePeer, int] = OrderedDict()  # each with the tick of its next question
 
@@ -40,7 +35,7 @@ class CatchingUp:
             if not _is_behind(peer):
                 continue
             if due <= self._ticks and not peer.leader_commit and peer.can_ask_leader and not peer.is_leader:
-                self._ask(peer)
+                peer.ask_leader_commit()
                 due = self._ticks + ASK_AGAIN_TICKS
             self._peers[peer] = due
 

@@ -7,12 +7,9 @@ Everything runs on one thread.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
 
 from nokv.env import Clock
-
-if TYPE_CHECKING:
-    from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["Leaders"]
 

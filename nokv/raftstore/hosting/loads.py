@@ -1,16 +1,16 @@
 """Measures the reads and writes per second of the regions that a store leads, and its use of the processor.
 
-The queue of each region counts its requests (kv/requests.py), and the counts are sampled periodically. The reported
+The queue of each region counts its requests, and the counts are sampled periodically. The reported
 rates change only in steps, so a region under a steady load causes no new reports. Everything runs on one thread.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from nokv.raftstore.runtime import StoreContext
+from nokv.multiraft.host import MultiRaftHost
+from nokv.raftstore.hosting.leaders import Leaders
 
 __all__ = ["IDLE", "ProcessorUse", "RegionLoad", "RegionLoads", "told_rate"]
 
@@ -40,14 +40,16 @@ def told_rate(told: int, rate: float) -> int:
 class RegionLoads:
     """The load of each region that a store leads. Call `tick` once per Raft tick."""
 
-    def __init__(self, store: StoreContext) -> None:
+    def __init__(self, leaders: Leaders, host: MultiRaftHost, now_ns: Callable[[], int]) -> None:
         self.changes = 0
         """A counter that increases whenever the reported load of a region changes."""
-        self._store = store
+        self._leaders = leaders
+        self._host = host
+        self._now_ns = now_ns
         self._counts: dict[int, tuple[int, int]] = {}  # region -> (reads, writes) at the last sample
         self._rates: dict[int, tuple[float, float]] = {}  # smoothed rates of the regions that are not idle
         self._told: dict[int, RegionLoad] = {}
-        self._looked_ns = store.now_ns()
+        self._looked_ns = now_ns()
         self._awake = -1  # the host's activity at the last sample
         self._ticks = 0
 
@@ -69,18 +71,18 @@ class RegionLoads:
             self._check()
 
     def _check(self) -> None:
-        host = self._store.host
+        host = self._host
         awake, before_awake = host.group_ticks + host.checked_reads, self._awake
         self._awake = awake
         if awake == before_awake and not self._rates and not self._told:
-            self._looked_ns = self._store.now_ns()
+            self._looked_ns = self._now_ns()
             return  # all regions are hibernated, and none was read
-        now_ns = self._store.now_ns()
+        now_ns = self._now_ns()
         seconds, self._looked_ns = (now_ns - self._looked_ns) / 1e9, now_ns
         if seconds <= 0:
             return
         counts, rates = {}, {}
-        for peer in self._store.leaders.led():
+        for peer in self._leaders.led():
             region_id, requests = peer.region_id, peer.requests
             count = counts[region_id] = (requests.reads_taken, requests.writes_taken)
             before = self._counts.get(region_id, count)  # a new leader may have answered reads as a follower

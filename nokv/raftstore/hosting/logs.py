@@ -7,14 +7,11 @@ must be replayed from the log.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from nokv.multiraft.retention import needed_index
-
-if TYPE_CHECKING:
-    from nokv.raftstore.meta.localmeta import LocalMeta
-    from nokv.raftstore.options import StoreOptions
-    from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.meta.localmeta import LocalMeta
+from nokv.raftstore.options import StoreOptions
+from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["cut_logs", "logs_need_flush"]
 
@@ -22,9 +19,7 @@ Exported = Callable[[int], int | None]
 """Returns the applied index of the outgoing snapshot of a region, or None if it has none."""
 
 
-def cut_logs(
-    peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions, exported: Exported = lambda _: None
-) -> None:
+def cut_logs(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions, exported: Exported) -> None:
     """Truncate the logs that are too long.
 
     If all logs together exceed their limit, the longest are truncated first, and keep no entries for followers.

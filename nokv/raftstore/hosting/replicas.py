@@ -3,55 +3,159 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Protocol
 
 from nokv.errors import Corruption
 from nokv.multiraft.history import step_logger
+from nokv.multiraft.host import MultiRaftHost
 from nokv.raft import LogLost, RaftConfig, RawNode
 from nokv.raftstore.diagnostics import TopologyOutcome
+from nokv.raftstore.hosting.catching_up import CatchingUp
 from nokv.raftstore.hosting.promises import VotePromises
+from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.meta.localmeta import ApplyState
+from nokv.raftstore.plans.merge import MergeEntry
 from nokv.raftstore.plans.rebuild import LossReason, LostReplica
-from nokv.raftstore.replica.peer import PeerStore, StorePeer
-from nokv.raftstore.runtime import StoreContext
-from nokv.region import Region
+from nokv.raftstore.replica.applier import Applier
+from nokv.raftstore.replica.peer import ReplicaListener, StorePeer
+from nokv.raftstore.replica.rounds import Rounds
+from nokv.raftstore.replica.timestamps import HeardTimestamps
+from nokv.raftstore.runtime import Runtime
+from nokv.raftstore.storage import Storage
+from nokv.region import Region, RegionState
 
-__all__ = ["ReplicaOwner", "Replicas"]
+__all__ = ["HostingListener", "Replicas"]
 
 logger = logging.getLogger("nokv.raftstore")
 
+EMPTY_MAX = 1024
+EMPTY_TICKS_MAX = 600
+"""An empty replica is dropped if it has received no snapshot after this many ticks."""
 
-class ReplicaOwner(PeerStore, Protocol):
-    def peer_started(self, peer: StorePeer, /) -> None:
+
+class HostingListener(ReplicaListener, Protocol):
+    """Also receives the start and the removal of replicas, and supplies the sources of their merges."""
+
+    def started(self, peer: StorePeer, /) -> None:
         """Called before Raft drives the new replica."""
-        ...
 
-    def peer_stopped(self, peer: StorePeer, /) -> None: ...
-    def keep_changes(self, region_id: int, /) -> None:
-        """Make durable what the region's log has done to other regions, because that log is about to be removed."""
-        ...
+    def removing_log(self, region_id: int, /) -> None:
+        """Called before a region's log is removed, so that what it has done to other regions can be made durable."""
+
+    def source_of(self, step: MergeEntry, /) -> Applier:
+        """Return the applier of a merge's source, applied up to FREEZE. Raises LogLost if the source is incomplete."""
 
 
 class Replicas:
-    def __init__(self, store: StoreContext, owner: ReplicaOwner, promises: VotePromises) -> None:
+    """Starts and stops the replicas in `router`. Set `listener` before the first one starts."""
+
+    listener: HostingListener
+
+    def __init__(
+        self,
+        storage: Storage,
+        router: Router,
+        host: MultiRaftHost,
+        timestamps: HeardTimestamps,
+        runtime: Runtime,
+        vote_promise_ns: int,
+    ) -> None:
+        self.router = router
         self.trusted = True
         """False until the directory is known to be the store's newest. No replica may be created before that."""
-        self._store = store
-        self._owner = owner
-        self._promises = promises
+        self.waiting: list[Region] = []
+        """The regions whose replicas wait for `trust`."""
+        self.catching_up = CatchingUp()
+        self.rounds = Rounds(
+            lambda act: runtime.schedule(partial(host.run_with_cycle, act)), runtime.now_ns, runtime.busy_clock
+        )
+        self._storage = storage
+        self._host = host
+        self._timestamps = timestamps
+        self._runtime = runtime
+        self._promises = VotePromises(storage.meta, runtime.lease_clock, vote_promise_ns)
+        self._empty: dict[StorePeer, int] = {}  # the ticks for which each empty replica still waits for a snapshot
+
+    def open(self, *, trusted: bool) -> None:
+        """Start the replicas that the local metadata describes.
+
+        If `trusted` is false, it is not known yet whether this directory is the store's newest. Replicas that have
+        other members then wait until `trust` is called. So do all replicas that an earlier release has left without
+        the format cluster-v3, because their first write may rule out the way back.
+        """
+        storage, posture = self._storage, self._runtime.diagnostics.restart
+        self.trusted = trusted
+        self._promises.open()
+        posture.raft_group_count = len(storage.raftlog.group_ids())
+        for region in storage.meta.all_regions():
+            if region.state is RegionState.TOMBSTONE:
+                storage.removed.found(region, clear=True)
+                if storage.raftlog.has_group(region.region_id):
+                    storage.raftlog.group(region.region_id).remove()
+                continue
+            posture.region_count += 1
+            if trusted or (len(region.peers) == 1 and storage.meta.format_v3()):
+                self.open_peer(region)
+            else:
+                self.waiting.append(region)
+        if self.waiting and not storage.meta.format_v3():
+            storage.db._set_table_format(2)  # Every release reads it, so a flush does not rule out the way back.
+        self.catching_up.add(self.router.all_hosted())
+        if trusted:
+            storage.gaps.clear()
+
+    def trust(self, removed: Sequence[Region]) -> None:
+        """Start the waiting replicas, except lost ones, because the directory is known to be the store's newest.
+
+        `removed` lists the regions that no longer have a peer on this store, as the meta-root describes them.
+        """
+        storage = self._storage
+        self.trusted = True
+        for lost in storage.lost:
+            peer = self.router.find(lost.region_id)
+            if peer is not None and peer.peer_id == lost.peer_id:  # it did not wait, being the only voter in this copy
+                self._host.remove_group(lost.region_id)
+                self._stop_peer(peer, "its directory is an older copy")
+        held, self.waiting = self.waiting, []
+        gone = {region.region_id for region in removed}
+        for region in held:
+            own = region.peer_on(storage.store_id)
+            if region.region_id in gone and own is not None:
+                if storage.lost.find(region.region_id) is None:  # an older copy may not know what its range has held
+                    storage.gaps.add_range(region)
+                self.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
+            else:
+                self.open_peer(region)
+        self.catching_up.add(self.router.all_hosted())
+        storage.gaps.clear()
+
+    def tick(self) -> None:
+        self._promises.tick()
+        self.router.leaders.tick()
+        self.catching_up.tick()
+        for peer, left in list(self._empty.items()):
+            if peer.hosted or peer.removed:
+                del self._empty[peer]
+            elif left > 1:
+                self._empty[peer] = left - 1
+            else:
+                self.drop_empty_peer(peer.region_id)
 
     # -- starting peers -----------------------------------------------------------------------------------------------
     def open_peer(self, region: Region) -> None:
         """Start the replica that the local metadata describes, unless it is lost."""
-        own = region.peer_on(self._store.store_id)
-        if own is not None and self._store.lost.is_lost(region.region_id, own.peer_id):
-            return  # a lost peer id never starts again (membership/lost_replicas.py)
+        own = region.peer_on(self._storage.store_id)
+        if own is not None and self._storage.lost.is_lost(region.region_id, own.peer_id):
+            return  # a lost peer id never starts again (plans/rebuild.py)
         try:
             self._start_peer(region)
         except Corruption as error:
             # The log ends before the data, so this replica must not vote. The other regions are not affected.
-            self._store.diagnostics.restart.missing_raft_pointers.append(region.region_id)
-            self._store.diagnostics.transition(
+            self._runtime.diagnostics.restart.missing_raft_pointers.append(region.region_id)
+            self._runtime.diagnostics.transition(
                 f"restart/{region.region_id}",
                 kind="restart",
                 region_id=region.region_id,
@@ -59,28 +163,34 @@ class Replicas:
                 detail=str(error),
             )
             if own is not None and len(region.peers) > 1:
-                self._store.lost.add(LostReplica(region.region_id, own.peer_id, LossReason.DAMAGED, str(error)))
+                self._storage.lost.add(LostReplica(region.region_id, own.peer_id, LossReason.DAMAGED, str(error)))
 
     def _start_peer(self, region: Region) -> None:
-        own = region.peer_on(self._store.store_id)
+        own = region.peer_on(self._storage.store_id)
         if own is None:
-            raise Corruption(f"region {region.region_id} in local metadata has no peer on store {self._store.store_id}")
-        applied = self._store.meta.applied(region.region_id)
+            raise Corruption(
+                f"region {region.region_id} in local metadata has no peer on store {self._storage.store_id}"
+            )
+        applied = self._storage.meta.applied(region.region_id)
         if applied is None:
             raise Corruption(f"region {region.region_id} has no apply state in local metadata")
-        if not self._store.raftlog.has_group(region.region_id) and not applied.from_snapshot:
+        if not self._storage.raftlog.has_group(region.region_id) and not applied.from_snapshot:
             raise Corruption(f"region {region.region_id} has no raft log")
-        log = self._store.raftlog.group(region.region_id)
+        log = self._storage.raftlog.group(region.region_id)
         log.recover_applied(applied.index, applied.term, applied.conf_state, from_snapshot=applied.from_snapshot)
         self._add_peer(region.region_id, own.peer_id, region, applied)
 
+    @property
+    def takes_empty_peer(self) -> bool:
+        return self.trusted and len(self._empty) < EMPTY_MAX
+
     def add_empty_peer(self, region_id: int, peer_id: int) -> None:
         """Start a replica that serves nothing until its first snapshot. Raises Corruption if an old log prevents it."""
-        self._add_peer(region_id, peer_id, None, ApplyState())
+        self._empty[self._add_peer(region_id, peer_id, None, ApplyState())] = EMPTY_TICKS_MAX
 
-    def _add_peer(self, region_id: int, peer_id: int, region: Region | None, applied: ApplyState) -> None:
-        log = self._store.raftlog.group(region_id)
-        options = self._store.options
+    def _add_peer(self, region_id: int, peer_id: int, region: Region | None, applied: ApplyState) -> StorePeer:
+        storage, options, listener = self._storage, self._runtime.options, self.listener
+        log = storage.raftlog.group(region_id)
         config = RaftConfig(
             id=peer_id,
             logger=step_logger(region_id),
@@ -102,72 +212,125 @@ class Replicas:
             quiet_after_ticks=options.quiet_after_ticks,
         )
         self._promises.configure(config)
-        raw = RawNode(config, log, self._store.randrange)
-        peer = StorePeer(self._owner, region_id, peer_id, raw, log, region, applied)
-        self._store.router.add(peer)
-        self._store.leaders.follow(peer)
-        self._owner.peer_started(peer)
-        self._store.host.add_group(region_id, peer.raw, peer)
+        raw = RawNode(config, log, self._runtime.randrange)
+        applier = Applier(
+            storage.db,
+            storage.meta,
+            region_id,
+            peer_id,
+            region,
+            applied,
+            raw.apply_conf_change,
+            storage.locked_keys,
+            listener.source_of,
+        )
+        peer = StorePeer(
+            raw,
+            log,
+            applier,
+            runtime=self._runtime,
+            timestamps=self._timestamps,
+            host=self._host,
+            rounds=self.rounds,
+            address_of=storage.other_stores.address_of,
+            listener=listener,
+        )
+        self.router.add(peer)
+        self.router.leaders.follow(peer)
+        listener.started(peer)
+        self._host.add_group(region_id, peer.raw, peer)
         if region is not None and [p.peer_id for p in region.peers] == [peer_id]:
-            self._store.host.campaign(region_id)  # the only voter need not wait for the election timeout
+            self._host.campaign(region_id)  # the only voter need not wait for the election timeout
+        return peer
 
     # -- stopping peers -----------------------------------------------------------------------------------------------
     def replica_lost(self, peer: StorePeer, error: LogLost) -> None:
         """Record a replica as lost after its Raft group was stopped. Its data is kept, but no longer served."""
         reason = LossReason.DIVERGED if error.diverged else LossReason.SHORTER
         replica = LostReplica(peer.region_id, peer.peer_id, reason, str(error))
-        self._store.lost.add(replica)
+        self._storage.lost.add(replica)
         logger.error("%s: %s", replica.text, error)
-        self.stop_peer(peer, "its log was lost")
-
-    def source_lost(self, peer: StorePeer, error: LogLost) -> None:
-        """Record a replica as lost because the data of its merge's source is missing here. It will be rebuilt."""
-        self._store.host.remove_group(peer.region_id)
-        self.replica_lost(peer, error)
+        self._stop_peer(peer, "its log was lost")
 
     def end_peer(self, peer: StorePeer, tombstone: Region) -> None:
         """Stop a replica whose region was merged into its neighbour. The data now belongs to that neighbour."""
-        self._store.host.remove_group(peer.region_id)
-        self._store.removed.found(tombstone, clear=False)
-        self.stop_peer(peer, "the region has become a part of its neighbour")
+        self._host.remove_group(peer.region_id)
+        self._storage.removed.found(tombstone, clear=False)
+        self._stop_peer(peer, "the region has become a part of its neighbour")
 
-    def stop_peer(self, peer: StorePeer, why: str) -> None:
+    def _stop_peer(self, peer: StorePeer, why: str) -> None:
         """Stop a replica and answer its pending requests. Its data is kept, but no longer served."""
         peer.mark_removed()
         peer.close(why)
-        self._store.router.remove(peer.region_id)
-        self._owner.peer_stopped(peer)
-        self._store.leaders.follow(peer)
+        self.router.remove(peer.region_id)
+        self.router.leaders.follow(peer)
 
     def remove_peer(self, peer: StorePeer, region: Region) -> None:
         """Remove a replica that is no longer a member of its region.
 
         The tombstone is made durable first, and then the log is removed. The data is deleted at the next tick.
         """
-        self._owner.keep_changes(peer.region_id)
+        self.listener.removing_log(peer.region_id)
         peer.mark_removed()
-        self._store.removed.add(region, peer.peer_id)
+        self._storage.removed.add(region, peer.peer_id)
         peer.close("the peer was removed")
-        self._store.host.remove_group(peer.region_id)
+        self._host.remove_group(peer.region_id)
         peer.log.remove()
-        if self._store.raftlog.oldest_needed() is None:  # No further write would free the old segments.
-            self._store.raftlog.maintain()
-        self._store.router.remove(peer.region_id)
-        self._store.leaders.follow(peer)
+        if self._storage.raftlog.oldest_needed() is None:  # No further write would free the old segments.
+            self._storage.raftlog.maintain()
+        self.router.remove(peer.region_id)
+        self.router.leaders.follow(peer)
 
     def drop_empty_peer(self, region_id: int) -> None:
         """Drop a replica that has received no snapshot. Its hard state is kept, in case the leader tries again."""
-        peer = self._store.router.find(region_id)
+        peer = self.router.find(region_id)
         if peer is not None and not peer.hosted:
             peer.mark_removed()
-            self._store.host.remove_group(region_id)
-            self._store.router.remove(region_id)
+            self._host.remove_group(region_id)
+            self.router.remove(region_id)
 
     def leave(self, lost: LostReplica) -> None:
         """Clean up a lost replica that was removed from its region, and delete its data as for any removed replica."""
-        region = self._store.meta.region(lost.region_id)
-        if region is not None and self._store.router.find(lost.region_id) is None:
-            self._owner.keep_changes(lost.region_id)
-            self._store.removed.add(region, lost.peer_id)
-            self._store.raftlog.remove(lost.region_id)
-        self._store.lost.settled(lost.region_id)
+        region = self._storage.meta.region(lost.region_id)
+        if region is not None and self.router.find(lost.region_id) is None:
+            self.listener.removing_log(lost.region_id)
+            self._storage.removed.add(region, lost.peer_id)
+            self._storage.raftlog.remove(lost.region_id)
+        self._storage.lost.settled(lost.region_id)
+
+    # -- replicas that the others have left behind ---------------------------------------------------------------------
+    def peer_was_removed(self, region: Region) -> None:
+        """Remove the local peer if `region`, a descriptor from elsewhere, is newer and does not list it."""
+        peer = self.router.find(region.region_id)
+        if peer is None or not peer.hosted or region.state is RegionState.TOMBSTONE:
+            return
+        if region.epoch.conf_version > peer.region.epoch.conf_version and region.peer(peer.peer_id) is None:
+            self._leave_behind(peer, region)
+
+    def peer_was_merged(self, region: Region, target_id: int) -> None:
+        """Handle another store's report that a region was merged into `target_id`. `region` is its last descriptor."""
+        peer, target = self.router.find(region.region_id), self.router.find(target_id)
+        if peer is None or not peer.hosted or peer.region.epoch.is_recovered_since(region.epoch):
+            return
+        if region.peer(peer.peer_id) is not None and target is not None and target.hosted:
+            return  # the target's log or its next snapshot will end this replica
+        self._leave_behind(peer, region)
+
+    def remove_if_recovered_elsewhere(self, peer: StorePeer, known: Sequence[Region]) -> None:
+        """Remove a replica whose keys have all been recovered on other stores. `known` has the rooted regions."""
+        if not peer.hosted:
+            return
+        mine = peer.region
+        owners = [region for region in known if region.overlaps(mine)]
+        for owner in owners:
+            if owner.peer_on(self._storage.store_id) is not None or not owner.epoch.is_recovered_since(mine.epoch):
+                return
+        if owners:
+            logger.info("region %d is removed, because its keys were recovered on other stores", mine.region_id)
+            self._leave_behind(peer, mine)
+
+    def _leave_behind(self, peer: StorePeer, region: Region) -> None:
+        """Remove a lagging replica. Its tombstone keeps the replica's own epoch, as later changes are unknown here."""
+        self._storage.gaps.add_range(peer.region)
+        self.remove_peer(peer, replace(region, epoch=peer.region.epoch))
+        self._storage.gaps.clear()

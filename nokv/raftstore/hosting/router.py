@@ -1,15 +1,19 @@
-"""Finds the peer that serves a region on this store, and builds the errors for misrouted requests. One thread."""
+"""Finds the replica that serves a region on this store, and builds the errors for misrouted requests. One thread."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Iterator
+from typing import Protocol
 
-from nokv.errors import EpochNotMatch, RegionNotFound, StoreNotMatch
+from nokv.errors import EpochNotMatch, KeyNotInRegion, NotLeader, RegionNotFound, StoreNotMatch
+from nokv.mvcc.requests import Step, StepGroup
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome
+from nokv.raftstore.hosting.leaders import Leaders
+from nokv.raftstore.meta.former_replicas import MergedRegions
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.request import KvRequest, Reply
+from nokv.raftstore.runtime import Runtime
 from nokv.region import Region
-
-if TYPE_CHECKING:
-    from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["Epoch", "Router"]
 
@@ -27,10 +31,15 @@ class Epoch(Protocol):
 
 
 class Router:
-    def __init__(self, store_id: int) -> None:
-        self.successor_of: Callable[[int], int] = lambda region_id: 0
-        """Returns the id of the region into which a region was merged, or 0."""
-        self._store_id = store_id
+    """The replicas of one store, by region."""
+
+    def __init__(self, store_id: int, merged: MergedRegions, runtime: Runtime) -> None:
+        self.store_id = store_id
+        self.leaders = Leaders(runtime.clock)
+        self.closed = False
+        """True once the store stops, and takes no more requests."""
+        self._merged = merged
+        self._runtime = runtime
         self._peers: dict[int, StorePeer] = {}
         self._children: dict[int, list[int]] = {}  # region id -> regions split from it since the store started
 
@@ -75,11 +84,27 @@ class Router:
             raise self._not_hosted(region_id)
         return peer
 
+    def leading(self, region_id: int) -> StorePeer:
+        """Return the peer that leads the region. Raises RegionNotFound or NotLeader if this store has none."""
+        peer = self.hosted(region_id)
+        if not peer.is_leader:
+            raise peer.not_leader()
+        return peer
+
+    def all_hosted(self) -> list[StorePeer]:
+        return [peer for peer in self if peer.hosted]
+
+    def node_of(self, region_id: int, peer_id: int) -> int | None:
+        """Return the id of the store that hosts this member of a region, or None if it is not a known member."""
+        peer = self._peers.get(region_id)
+        member = peer.region.peer(peer_id) if peer is not None and peer.hosted else None
+        return None if member is None else member.store_id
+
     def _not_hosted(self, region_id: int) -> RegionNotFound:
-        return RegionNotFound(f"store {self._store_id} does not host region {region_id}", region_id=region_id)
+        return RegionNotFound(f"store {self.store_id} does not host region {region_id}", region_id=region_id)
 
     def _merged_or_not_hosted(self, region_id: int) -> EpochNotMatch | RegionNotFound:
-        successor = self._peers.get(self.successor_of(region_id))
+        successor = self._peers.get(self._merged.successor_of(region_id))
         if successor is None or not successor.hosted:
             return self._not_hosted(region_id)
         regions = (successor.region, *self.out_of(successor.region_id))
@@ -99,8 +124,8 @@ class Router:
         The peer must be the leader or, if `follower` is true, a voter that knows its leader. The store id, the region,
         the epoch and the leadership are checked in that order.
         """
-        if store_id != self._store_id:
-            raise StoreNotMatch(f"this is store {self._store_id}, not {store_id}")
+        if store_id != self.store_id:
+            raise StoreNotMatch(f"this is store {self.store_id}, not {store_id}")
         peer = self._peers.get(region_id)
         if peer is None or peer.removed or (region := peer.applier.region) is None:
             raise self._merged_or_not_hosted(region_id)
@@ -115,3 +140,24 @@ class Router:
         if not peer.is_leader and not (follower and peer.can_ask_leader):
             raise peer.not_leader()
         return peer
+
+    def submit_step(self, region_id: int, request: KvRequest) -> None:
+        """Queue a decoded step at the region's leader. Raises a NoKVError if this store cannot serve it."""
+        step = request.step
+        assert step is not None
+        if self.closed:
+            raise NotLeader("the store stops", region_id=region_id)
+        peer = self.leading(region_id)
+        region = peer.region
+        members = step.members if isinstance(step, StepGroup) else ()
+        keys = request.touched_keys().union([member.mutations[0][0] for member in members])
+        if min(keys) < region.start_key or (region.end_key and max(keys) >= region.end_key):
+            raise KeyNotInRegion(f"a key is not in the range of region {region_id}")
+        request.count, request.range_version = len(members), region.epoch.version
+        peer.submit(request)
+        self._runtime.diagnostics.admit(AdmissionKind.WRITE, AdmissionOutcome.ACCEPTED, region_id)
+
+    def submit_group(self, region_id: int, steps: list[Step], reply: Reply) -> None:
+        """Like `submit_step`, for steps of the store itself."""
+        request = KvRequest(region_id, True, b"", reply, self._runtime.deadline_ns(), step=StepGroup(steps))
+        self.submit_step(region_id, request)

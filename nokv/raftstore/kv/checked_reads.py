@@ -3,7 +3,7 @@
 At the end of an event-loop iteration, the store asks for the confirmation (`nokv/_ext/cluster/checks.pyx`), and reads
 at once. Nothing is applied in between, so a confirmation proves that the store led the regions at the instant that it
 read. This needs keys that no write in flight touches. Every other read, and every read whose confirmation fails, takes
-the queue of its region (kv/reads.py). One thread.
+the queue of its region (replica/reads.py). One thread.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
 from nokv._ext.sst.residency import without_waiting
 from nokv.errors import KeyLocked
+from nokv.multiraft.host import MultiRaftHost
 from nokv.raft.config import ReadMode
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX
-from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, Diagnostics
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.reads import NEVER_MS
+from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.request import KvRequest
-from nokv.raftstore.runtime import StoreContext
+from nokv.raftstore.runtime import Runtime
 from nokv.timestamps import physical_ms
 
 __all__ = ["CheckedReads", "RegionRead"]
@@ -40,8 +42,10 @@ class CheckedRead(Protocol):
 class CheckedReads:
     """The reads of one store that have arrived in this iteration."""
 
-    def __init__(self, store: StoreContext) -> None:
-        self.store = store
+    def __init__(self, host: MultiRaftHost, timestamps: HeardTimestamps, runtime: Runtime) -> None:
+        self._host = host
+        self._timestamps = timestamps
+        self._runtime = runtime
         self._waiting: list[CheckedRead] = []
         self._unsettled: dict[StorePeer, set[bytes] | None] = {}  # valid during one flush
 
@@ -50,13 +54,14 @@ class CheckedReads:
 
         Writes in flight are tracked only with a gate, and a leader with a read lease needs no check.
         """
-        store = self.store
-        observed = store.tracers or peer.requests.note is not None
-        return not observed and store.gate is not None and peer.is_leader and peer.raw.state.config.read_mode is _SAFE
+        observed = self._runtime.tracers or peer.requests.note is not None
+        if observed or self._timestamps.gate is None:
+            return False
+        return peer.is_leader and peer.raw.state.config.read_mode is _SAFE
 
     def add(self, read: CheckedRead) -> None:
         if not self._waiting:
-            self.store.schedule(self._flush)
+            self._runtime.schedule(self._flush)
         self._waiting.append(read)
 
     def _flush(self) -> None:
@@ -64,13 +69,13 @@ class CheckedReads:
         for read in waiting:
             read.ask(self)
         self._unsettled.clear()
-        self.store.host.send_checks()
+        self._host.send_checks()
         for read in waiting:
             read.read(self)
 
     def may_read(self, peer: StorePeer, keys: Sequence[bytes]) -> bool:
         """Return True if `peer` leads, and the newest values of its `keys` cannot depend on anything in flight."""
-        if not peer.serves_own_term:
+        if not peer.serves_own_term or self._timestamps.gate is None:  # Without a gate, writes are not tracked.
             return False
         if peer not in self._unsettled:
             self._unsettled[peer] = peer.requests.unsettled_keys()
@@ -96,7 +101,7 @@ class CheckedReads:
             return []  # The caller falls back to the ordinary read, which goes to the disk or reports the failure.
         if lifetimes.next_ms != NEVER_MS:
             newest_ts = max(max(peer.applier.state.max_ts, peer.requests.reads.newest_read_ts) for peer in peers)
-            if lifetimes.next_ms <= max(self.store.time_ms(), physical_ms(newest_ts)):
+            if lifetimes.next_ms <= max(self._timestamps.now_ms(), physical_ms(newest_ts)):
                 return []  # A value may have expired, which takes an entry in the log.
         return values
 
@@ -104,10 +109,12 @@ class CheckedReads:
 class RegionRead:
     """An admitted request for keys of one region. `otherwise()` admits it again, into the region's queue."""
 
-    __slots__ = ("_keys", "_otherwise", "_peer", "_request", "_results", "_store")
+    __slots__ = ("_diagnostics", "_keys", "_otherwise", "_peer", "_request", "_results")
 
-    def __init__(self, store: StoreContext, peer: StorePeer, request: KvRequest, otherwise: Callable[[], None]) -> None:
-        self._store = store
+    def __init__(
+        self, peer: StorePeer, request: KvRequest, diagnostics: Diagnostics, otherwise: Callable[[], None]
+    ) -> None:
+        self._diagnostics = diagnostics
         self._peer = peer
         self._request = request
         self._keys: Sequence[bytes] = request.reads  # type: ignore[assignment]  # They are all gets.
@@ -119,7 +126,7 @@ class RegionRead:
         if not (
             reads.may_read(peer, self._keys)
             and peer.region.epoch.version == request.range_version
-            and self._store.host.check_leader(peer.region_id, self._checked)
+            and peer.host.check_leader(peer.region_id, self._checked)
         ):
             self._give_up()
 
@@ -146,7 +153,7 @@ class RegionRead:
             return
         request.reply(request, None, results, 0)
         self._peer.requests.reads_taken += len(request.reads)
-        self._store.diagnostics.admit(_READ, _ACCEPTED, self._peer.region_id)
+        self._diagnostics.admit(_READ, _ACCEPTED, self._peer.region_id)
 
     def _give_up(self) -> None:
         otherwise, self._otherwise = self._otherwise, None

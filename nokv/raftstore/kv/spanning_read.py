@@ -13,18 +13,17 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from nokv._ext.cluster.command import pack_results, unpack_reads
-from nokv.errors import NoKVError, NotLeader, StoreNotMatch, UsageError
+from nokv._ext.cluster.command import pack_results
+from nokv.errors import NoKVError
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX
-from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome
-from nokv.raftstore.request import KvRequest
-from nokv.raftstore.service.reply_buffer import Outbox
+from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, Diagnostics
+from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.kv.checked_reads import CheckedReads
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.request import KvRequest, Outlet
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
-    from nokv.raftstore.kv.checked_reads import CheckedReads
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.store import RegionStore
 
 __all__ = ["SpanningRead"]
 
@@ -48,46 +47,31 @@ class _Part:
 
 
 class SpanningRead:
-    """One such read, from its arrival to its answer. Its values count as unsent bytes of `outbox` meanwhile."""
+    """One such read, from its arrival to its answer. Its values count as unsent bytes of `outlet` meanwhile."""
 
-    __slots__ = ("_key_regions", "_outbox", "_request", "_results", "_size", "_store", "_unconfirmed")
+    __slots__ = ("_diagnostics", "_key_regions", "_outlet", "_request", "_results", "_router", "_size", "_unconfirmed")
 
-    def __init__(self, store: RegionStore, request: KvRequest, outbox: Outbox, key_regions: Sequence[int]) -> None:
-        """`key_regions` has the region of each key."""
-        self._store = store
+    def __init__(
+        self, router: Router, diagnostics: Diagnostics, request: KvRequest, outlet: Outlet, key_regions: Sequence[int]
+    ) -> None:
+        """`key_regions` has the region of each key of the checked `request`."""
+        self._router = router
+        self._diagnostics = diagnostics
         self._request = request
-        self._outbox = outbox
+        self._outlet = outlet
         self._key_regions = key_regions
         self._results: list[PackedResult] = [NOT_READ] * len(key_regions)
         self._unconfirmed: dict[_Part, None] = {}
         self._size = 0
 
-    def start(self, store_id: int) -> None:
-        store, key_regions = self._store, self._key_regions
-        request = self._request
-        try:
-            if store_id != store.store_id:
-                raise StoreNotMatch(f"this is store {store.store_id}, not {store_id}")
-            if store.admission.closed:
-                raise NotLeader("the store stops", region_id=key_regions[0])
-            request.reads, all_gets = unpack_reads(request.commands, b"", b"")
-            if not all_gets or len(request.reads) != len(key_regions):
-                raise UsageError("a read over several regions has only gets, and names the region of each")
-        except NoKVError as error:
-            request.reply(request, error, b"", 0)
-            return
-        keys = cast("list[bytes]", request.reads)
-        if not store.cleanup.commits or not store.cleanup.defer(keys, partial(store.checked_reads.add, self)):
-            store.checked_reads.add(self)
-
     def ask(self, reads: CheckedReads) -> None:
-        store, all_keys = self._store, cast("list[bytes]", self._request.reads)
-        if self._outbox.full or store.gate is None or store.admission.closed:
-            return  # Without a gate, writes in flight are not tracked.
+        all_keys = cast("list[bytes]", self._request.reads)
+        if self._outlet.full or self._router.closed:
+            return
         by_region: defaultdict[int, list[int]] = defaultdict(list)
         for at, region_id in enumerate(self._key_regions):
             by_region[region_id].append(at)
-        host, find, key_at = store.host, store.router.find, all_keys.__getitem__
+        find, key_at = self._router.find, all_keys.__getitem__
         for region_id, positions in by_region.items():
             peer, keys = find(region_id), list(map(key_at, positions))
             if peer is None or not reads.may_read(peer, keys):
@@ -99,18 +83,19 @@ class SpanningRead:
             else:
                 part = _Part(peer, keys, positions)
                 self._unconfirmed[part] = None
-                part.checked = peer.requests.note is None and host.check_leader(region_id, partial(self._checked, part))
+                if peer.requests.note is None:
+                    part.checked = peer.host.check_leader(region_id, partial(self._checked, part))
 
     def read(self, reads: CheckedReads) -> None:
         parts = list(self._unconfirmed)
-        if not parts or self._outbox.full:
+        if not parts or self._outlet.full:
             self._unconfirmed.clear()
             self._answer()
             return
-        self._store.diagnostics.admit(AdmissionKind.READ, AdmissionOutcome.ACCEPTED, self._key_regions[0])
+        self._diagnostics.admit(AdmissionKind.READ, AdmissionOutcome.ACCEPTED, self._key_regions[0])
         unread = [] if _share_a_reader(parts) and self._read(reads, parts) else parts
         unread = [part for part in unread if not self._read(reads, [part])]
-        self._outbox.unsent_bytes += self._size
+        self._outlet.unsent_bytes += self._size
         for part in unread:
             self._settle(part, confirmed=False)
         for part in parts:
@@ -141,7 +126,7 @@ class SpanningRead:
         if confirmed:
             peer.requests.reads_taken += len(part.keys)
         elif part in self._unconfirmed and peer.is_leader and peer.term == part.term:
-            if self._store.admission.closed or not self._queue_proof(part):
+            if self._router.closed or not self._queue_proof(part):
                 self._settle(part, confirmed=False)
             return
         self._settle(part, confirmed=confirmed)
@@ -151,12 +136,11 @@ class SpanningRead:
             self._settle(part, confirmed=error is None)
 
         try:
-            part.peer.requests.submit(
+            part.peer.submit(
                 KvRequest(0, False, b"", reply, self._request.deadline_ns, reads=part.keys, results=_KNOWN)
             )
         except NoKVError:
             return False  # The ordinary read of these keys reports it.
-        self._store.flush_soon(part.peer)
         return True
 
     def _settle(self, part: _Part, *, confirmed: bool) -> None:
@@ -170,7 +154,7 @@ class SpanningRead:
             self._answer()
 
     def _answer(self) -> None:
-        self._outbox.unsent_bytes -= self._size
+        self._outlet.unsent_bytes -= self._size
         self._request.reply(self._request, None, pack_results(self._results), 0)
 
 

@@ -15,20 +15,19 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import split_versioned_key
+from nokv.engine.db import DB
 from nokv.errors import NoKVError
 from nokv.mvcc.locks import decode_outcome, is_outcome, is_pending
 from nokv.mvcc.requests import Forget
 from nokv.mvcc.view import FAMILY_LOCK, ReadView
+from nokv.raftstore.hosting.leaders import Leaders
 from nokv.raftstore.locks.cleanup import SendStep
+from nokv.raftstore.runtime import Background
 from nokv.raftstore.tasks import outcome_of
 from nokv.region import Region
 from nokv.timestamps import physical_ms
-
-if TYPE_CHECKING:
-    from nokv.raftstore.store import RegionStore
 
 __all__ = ["OutcomeCollector"]
 
@@ -41,47 +40,46 @@ AGE_MIN_MS = 5_000
 PAGE_RECORDS = 256
 
 _START_KEY = attrgetter("start_key")
+_LockOwners = Callable[[], Awaitable[set[int]]]
+"""Asks every region of the cluster, and returns the start_ts of each transaction that has a lock."""
 _Page = tuple[list[Forget], bytes | None]
 
 
 class OutcomeCollector:
-    """Collects the outcomes in the regions that a store leads.
+    """Collects the outcomes in the regions that a store leads. `time_ms()` estimates the coordinator's time."""
 
-    `lock_owners()` asks every region of the cluster, and returns the start_ts of each transaction that has a lock.
-    """
+    def __init__(self, db: DB, leaders: Leaders, time_ms: Callable[[], int], background: Background) -> None:
+        self._db = db
+        self._leaders = leaders
+        self._time_ms = time_ms
+        self._background = background
 
-    def __init__(self, store: RegionStore, lock_owners: Callable[[], Awaitable[set[int]]], send: SendStep) -> None:
-        self._store = store
-        self._lock_owners = lock_owners
-        self._send = send
-
-    async def run(self) -> None:
+    async def run(self, lock_owners: _LockOwners, send: SendStep) -> None:
         while True:
             await asyncio.sleep(ROUND_S)
             try:
-                await self._collect()
+                await self._collect(lock_owners, send)
             except (NoKVError, OSError) as error:  # The next round tries again.
                 logger.debug("the outcomes of transactions stay for now: %s", error)
 
-    async def _collect(self) -> None:
-        store = self._store
-        led = sorted((peer.region for peer in store.leaders.led()), key=_START_KEY)
+    async def _collect(self, lock_owners: _LockOwners, send: SendStep) -> None:
+        led = sorted((peer.region for peer in self._leaders.led()), key=_START_KEY)
         if not led:
             return
-        before_ms = store.time_ms() - AGE_MIN_MS
+        before_ms = self._time_ms() - AGE_MIN_MS
         owners: set[int] | None = None
         cursor: bytes | None = b""
-        with store.db.snapshot() as snapshot:
+        with self._db.snapshot() as snapshot:
             while cursor is not None:
                 steps, cursor = await self._in_thread(partial(_read_page, snapshot, cursor, led, before_ms))
                 if not steps:
                     continue
                 if owners is None:
-                    owners = await self._lock_owners()
-                await asyncio.gather(*(self._send(step) for step in steps if step.start_ts not in owners))
+                    owners = await lock_owners()
+                await asyncio.gather(*(send(step) for step in steps if step.start_ts not in owners))
 
     async def _in_thread(self, read: Callable[[], _Page]) -> _Page:
-        return await outcome_of(lambda done: self._store.background(read, lambda page, error: done(error, page)))
+        return await outcome_of(lambda done: self._background(read, lambda page, error: done(error, page)))
 
 
 def _read_page(view: ReadView, cursor: bytes, regions: list[Region], before_ms: int) -> _Page:

@@ -11,6 +11,7 @@ from nokv._ext.cluster.mvcc import decode_key
 from nokv.errors import NoKVError
 from nokv.mvcc.locks import Lock, LockedKeys, decode_lock, is_lock, lock_key
 from nokv.mvcc.view import FAMILY_LOCK, Pair
+from nokv.raftstore.hosting.leaders import Leaders
 from nokv.raftstore.replica.applier import Applier
 
 __all__ = ["FinishLock", "LockReaper"]
@@ -33,14 +34,12 @@ RECORDS_PER_CHECK = 8192
 class LockReaper:
     """Periodically finishes the expired locks in the regions that this store leads.
 
-    `led()` returns the appliers of those regions. `time_ms()` estimates the coordinator's time.
+    `time_ms()` estimates the coordinator's time.
     """
 
-    def __init__(
-        self, locked: LockedKeys, led: Callable[[], Iterable[Applier]], time_ms: Callable[[], int], finish: FinishLock
-    ) -> None:
+    def __init__(self, locked: LockedKeys, leaders: Leaders, time_ms: Callable[[], int], finish: FinishLock) -> None:
         self._locked = locked
-        self._led = led
+        self._leaders = leaders
         self._time_ms = time_ms
         self._finish = finish
         self._cursors: dict[Applier, bytes] = {}
@@ -49,7 +48,8 @@ class LockReaper:
         for check in count(1):
             await asyncio.sleep(CHECK_S)
             cursors, self._cursors = self._cursors, {}
-            for applier in self._led() if self._locked or check % RANGE_CHECKS == 0 else ():
+            is_due = self._locked or check % RANGE_CHECKS == 0
+            for applier in [peer.applier for peer in self._leaders.led()] if is_due else ():
                 try:
                     await self._finish_ranges(applier)
                     if self._locked:

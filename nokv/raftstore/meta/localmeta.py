@@ -14,13 +14,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.applying import pack_applied
+from nokv.engine.db import DB
 from nokv.errors import Corruption, NotFound, UsageError
 from nokv.metaroot.events import RootEvent
 from nokv.metaroot.wire import event_from_pb, event_to_pb
@@ -33,11 +34,10 @@ from nokv.raftstore.plans.rebuild import LossReason, LostReplica
 from nokv.region import Region, RegionEpoch, RegionState
 from nokv.rpc.regions import region_from_pb, region_to_pb
 
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
-
 __all__ = [
     "FAMILY_LOCAL",
+    "RAFT_INIT_INDEX",
+    "RAFT_INIT_TERM",
     "ApplyState",
     "LocalMeta",
     "StoreIdent",
@@ -52,6 +52,11 @@ __all__ = [
 ]
 
 FAMILY_LOCAL = "local"
+RAFT_INIT_INDEX, RAFT_INIT_TERM = 10, 5
+"""The log of a new region starts as if a snapshot at this index and term had been installed (TiKV's convention).
+
+A peer that joins with an empty log is therefore behind, and gets a snapshot.
+"""
 _VERSION = 1
 _KIND_REGION, _KIND_APPLIED, _KIND_STORE, _KIND_ADDRESS, _KIND_EVENT = 1, 2, 3, 4, 5
 _KIND_IDENTITY, _KIND_LOST, _KIND_STARTED, _KIND_GAP = 6, 7, 8, 9
@@ -84,7 +89,7 @@ class ApplyState:
     max_ts: int = 0  # no later commit of the region gets a timestamp at or below it
     from_snapshot: bool = False  # True if nothing was applied since a snapshot was installed at `index`
     conf_state: ConfState = field(default_factory=ConfState)
-    undated: Spans | None = None  # unreadable timestamps (kv/undated.py), or None if they are not recorded
+    undated: Spans | None = None  # unreadable timestamps (undated.py), or None if they are not recorded
 
 
 @dataclass(frozen=True, slots=True)

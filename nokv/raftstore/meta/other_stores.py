@@ -7,16 +7,14 @@ Everything runs on one thread.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from nokv.raftstore.meta.localmeta import LocalMeta
+from nokv.raftstore.meta.localmeta import LocalMeta
 
-__all__ = ["StoreDirectory"]
+__all__ = ["OtherStores"]
 
 
-class StoreDirectory:
-    """The directory of the other stores. `store_id` and `address` are those of this store."""
+class OtherStores:
+    """The addresses and incarnations of the other stores. `store_id` and `address` are those of this store."""
 
     def __init__(self, store_id: int, address: str, meta: LocalMeta) -> None:
         self.on_address: Callable[[int], None] = lambda store_id: None

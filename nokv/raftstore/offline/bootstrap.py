@@ -2,16 +2,15 @@
 
 Apart from applying the log, this is the only way to create region truth. It writes the local catalog and the Raft state
 of one region with one voter, without an event loop or a coordinator. Every function is durable when it returns, and may
-be called again with the same arguments. The Raft log starts as if a snapshot at index 10, term 5 had been installed
-(TiKV's convention), so a peer that joins with an empty log is behind it and gets a snapshot.
+be called again with the same arguments.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
+from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
 from nokv.keyspace import CATALOG_KEY, Catalog, encode_catalog
 from nokv.multiraft.raftlog import RaftLog
@@ -19,24 +18,11 @@ from nokv.mvcc import FAMILY_WRITE, MVCC_FAMILIES
 from nokv.mvcc.locks import KIND_PUT
 from nokv.raft import ConfState
 from nokv.raftstore.data.views import promoted_record
-from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta, StoreIdent
+from nokv.raftstore.meta.localmeta import RAFT_INIT_INDEX, RAFT_INIT_TERM, ApplyState, LocalMeta, StoreIdent
 from nokv.region import PeerRole, Region
 
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
+__all__ = ["SEED_FAMILIES_KEY", "check_raft_seed", "init_raft_seed", "read_seed_catalog", "write_seed_catalog"]
 
-__all__ = [
-    "RAFT_INIT_INDEX",
-    "RAFT_INIT_TERM",
-    "SEED_FAMILIES_KEY",
-    "check_raft_seed",
-    "init_raft_seed",
-    "read_seed_catalog",
-    "write_seed_catalog",
-]
-
-RAFT_INIT_INDEX = 10
-RAFT_INIT_TERM = 5
 SEED_TS = 1
 """The timestamp of a seed. Every commit is later."""
 SEED_FAMILIES_KEY = versioned_key(CATALOG_KEY, SEED_TS)

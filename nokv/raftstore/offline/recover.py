@@ -14,25 +14,23 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import reduce
-from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import WriteBatch
+from nokv.engine.db import DB
 from nokv.errors import Corruption
 from nokv.multiraft.raftlog import RaftLog
-from nokv.mvcc import FAMILY_LOCK, MvccReader
+from nokv.mvcc import MvccReader
 from nokv.mvcc.locks import LockedKeys
 from nokv.raftstore.data.views import region_view
 from nokv.raftstore.meta import undated
 from nokv.raftstore.meta.collected import collected_key, encode_collected, kept_key
+from nokv.raftstore.meta.former_replicas import LostReplicas
 from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta, versions_record
 from nokv.raftstore.plans.merge import MergeEntry
-from nokv.raftstore.plans.rebuild import LossReason, LostReplica, LostReplicas
+from nokv.raftstore.plans.rebuild import LossReason, LostReplica
 from nokv.raftstore.plans.split import members_of
 from nokv.raftstore.replica.applier import Applier
 from nokv.region import Peer, Region, RegionState
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
 
 __all__ = ["RegionLeft", "Replayed", "adopt_regions", "regions_left", "replay_logs"]
 
@@ -219,14 +217,9 @@ class _Replay:
 
 def _cut_range_records(db: DB, applier: Applier, regions: Sequence[Region]) -> None:
     """Cut the replica's range deletes and range locks at the borders of `regions`, as a split does."""
-    batch, family = WriteBatch(), db.family(FAMILY_LOCK)
+    batch = WriteBatch()
     for border in sorted({key for region in regions for key in (region.start_key, region.end_key) if key}):
-        for key, value in applier.view.ranges.cut(border):
-            applier.view.ranges.apply(key, value)
-            if value is None:
-                batch.delete(key, family)
-            else:
-                batch.put(key, value, family)
+        applier.cut_ranges(border, batch)
     if len(batch):
         db.write(batch, log=False)
 

@@ -7,12 +7,12 @@ had before its promotion are never touched.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.command import is_part
 from nokv._ext.cluster.mvcc import apply_batch
 from nokv._ext.cluster.transaction import holds_records
+from nokv.engine.db import DB
 from nokv.errors import Corruption, NotFound
 from nokv.multiraft.raftlog import RaftLog
 from nokv.mvcc import FAMILY_WRITE, MVCC_FAMILIES
@@ -23,9 +23,6 @@ from nokv.raftstore.meta.localmeta import FAMILY_LOCAL, LocalMeta
 from nokv.raftstore.offline.bootstrap import SEED_FAMILIES_KEY
 from nokv.raftstore.plans.split import is_admin
 from nokv.region import Peer, Region
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
 
 __all__ = ["changed_since_seed", "forget_store"]
 

@@ -1,6 +1,6 @@
 """Chooses where to split a busy region, so that each part gets half of its load. Pure.
 
-For about a second the leader samples the keys that clients ask for (leader.py), and the region is split at their
+For about a second the leader samples the keys that clients ask for (splitter.py), and the region is split at their
 median. A split does not help if one key has most of the load. Nor does it help if the load moves, as when keys are
 written in order, because all of it would soon be in one part again.
 """
@@ -9,12 +9,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.transaction import written_keys
-
-if TYPE_CHECKING:
-    from nokv.raftstore.replica.request_queue import KvRequest
+from nokv.raftstore.request import KvRequest
 
 __all__ = ["NOTED_MIN", "KeyNotes", "load_middle"]
 

@@ -2,34 +2,31 @@
 
 1. Ask the store that is to get a replica whether it can take it.
 2. Publish the plan to the meta-root, if a coordinator answers.
-3. Propose the entry to the region's Raft log, which decides the outcome (peer.py, applier.py).
+3. Propose the entry to the region's Raft log, which decides the outcome (replica/applier.py).
 
-The changes of one region run one at a time. control/topology.py and plan.py decide which changes are allowed.
-Everything runs on one event loop.
+The changes of one region run one at a time. topology/changes.py and plans/membership.py decide which changes are
+allowed. Everything runs on one event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from nokv.control import StoreOperation
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
+from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.diagnostics import TopologyOutcome
+from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, EventPublisher
+from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MembershipChange, MembersMissing
+from nokv.raftstore.store import RegionStore
 from nokv.region import Peer, PeerRole, Region
 
-if TYPE_CHECKING:
-    from nokv.control import StoreOperation
-    from nokv.raftstore.control_port import ControlPort
-    from nokv.raftstore.operations.publisher import EventPublishing
-    from nokv.raftstore.peer_stores import PeerStores
-    from nokv.raftstore.store import RegionStore
+__all__ = ["MemberChanges"]
 
-__all__ = ["CHANGE_TIMEOUT_S", "MemberChanges"]
-
-CHANGE_TIMEOUT_S = 10.0
 HEARD_POLL_S = 0.1
 _T = TypeVar("_T")
 
@@ -41,11 +38,14 @@ def _now() -> float:
 class MemberChanges:
     """Adds, promotes, swaps and removes the members of the regions that this store leads."""
 
-    def __init__(self, store: RegionStore, peers: PeerStores, ids: ControlPort, publishing: EventPublishing) -> None:
-        self._store = store
+    def __init__(self, store: RegionStore, peers: PeerStores, ids: ControlPort, publisher: EventPublisher) -> None:
+        self._router = store.router
+        self._topology = store.topology
+        self._other_stores = store.storage.other_stores
+        self._diagnostics = store.runtime.diagnostics
         self._peers = peers
         self._ids = ids
-        self._publishing = publishing
+        self._publisher = publisher
         self._region_locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by region
 
     def lock(self, region_id: int) -> asyncio.Lock:
@@ -66,27 +66,27 @@ class MemberChanges:
         `address` is the address of the peer's store, in case this store does not know it. Failures are raised as
         NoKVError.
         """
-        store, deadline = self._store, _now() + timeout_s
-        change = store.topology.plan_addition(region_id, peer, address, destination)
-        address = address or store.address_of(peer.store_id)
+        deadline = _now() + timeout_s
+        change = self._topology.plan_addition(region_id, peer, address, destination)
+        address = address or self._other_stores.address_of(peer.store_id)
         try:
-            await self._ask_target(store.router.hosted(region_id).region, change.peer, address)
+            await self._ask_target(self._router.hosted(region_id).region, change.peer, address)
         except NoKVError as error:
-            store.diagnostics.transition(change.transition_id, outcome=TopologyOutcome.REJECTED, detail=str(error))
+            self._diagnostics.transition(change.transition_id, outcome=TopologyOutcome.REJECTED, detail=str(error))
             raise
         return await self._carry_out(change, region_id, deadline)
 
     async def promote(self, region_id: int, peer_id: int, timeout_s: float = CHANGE_TIMEOUT_S) -> Region:
-        region = self._store.router.hosted(region_id).region
+        region = self._router.hosted(region_id).region
         peer = region.peer(peer_id)
         if peer is not None and peer.role is PeerRole.VOTER:
             return region  # the coordinator or an operator has already promoted it
-        plan, deadline = self._store.topology.plan_promotion, _now() + timeout_s
+        plan, deadline = self._topology.plan_promotion, _now() + timeout_s
         change = await self.heard(lambda: plan(region_id, peer_id), timeout_s)
         return await self._carry_out(change, region_id, deadline)
 
     async def remove(self, region_id: int, peer_id: int, timeout_s: float = CHANGE_TIMEOUT_S) -> Region:
-        plan, deadline = self._store.topology.plan_removal, _now() + timeout_s
+        plan, deadline = self._topology.plan_removal, _now() + timeout_s
         change = await self.heard(lambda: plan(region_id, peer_id), timeout_s)
         return await self._carry_out(change, region_id, deadline)
 
@@ -94,7 +94,7 @@ class MemberChanges:
         self, region_id: int, store_ids: Collection[int], conf_version: int, timeout_s: float = CHANGE_TIMEOUT_S
     ) -> Region:
         """Begin to make the replicas on these stores the only voters, if the region still has this `conf_version`."""
-        plan, deadline = self._store.topology.plan_swap, _now() + timeout_s
+        plan, deadline = self._topology.plan_swap, _now() + timeout_s
         change = await self.heard(lambda: plan(region_id, store_ids, conf_version), timeout_s)
         return await self._carry_out(change, region_id, deadline)
 
@@ -106,13 +106,13 @@ class MemberChanges:
         """
         region_id, store_id, peer_id = operation.region_id, operation.target_store, operation.target_peer_id
         async with self.lock(region_id):
-            region = self._store.router.hosted(region_id).region
+            region = self._router.hosted(region_id).region
             if 0 < operation.conf_version < region.epoch.conf_version:
                 return
             peer = region.peer_on(store_id)
             match operation.kind:
                 case "add-learner" if peer is None:
-                    if not self._store.address_of(store_id):
+                    if not self._other_stores.address_of(store_id):
                         raise Unavailable(f"the address of store {store_id} has not come yet")
                     learner = Peer(await self._ids.alloc_id(), store_id, PeerRole.LEARNER)
                     await self.add(region_id, learner, destination=operation.destination)
@@ -137,13 +137,11 @@ class MemberChanges:
     async def _ask_target(self, region: Region, peer: Peer, address: str) -> None:
         if not address:
             raise PreconditionFailed(f"the address of store {peer.store_id} is not known", hint="give store_address")
-        store = self._store
-        addresses = {member.store_id: store.address_of(member.store_id) for member in region.peers}
+        addresses = {member.store_id: self._other_stores.address_of(member.store_id) for member in region.peers}
         addresses = {number: where for number, where in addresses.items() if where}
-        addresses[store.store_id] = store.address
         async with self._peers.at(address) as target:
             await target.prepare_target(region, peer, addresses)
-        store.other_stores.learn_address(peer.store_id, address)
+        self._other_stores.learn_address(peer.store_id, address)
 
     async def _carry_out(self, change: MembershipChange, region_id: int, deadline: float) -> Region:
-        return await self._publishing.carry_out(change, self._store.router.hosted(region_id).region, deadline - _now())
+        return await self._publisher.carry_out(change, self._router.hosted(region_id).region, deadline - _now())

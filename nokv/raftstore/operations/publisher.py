@@ -1,7 +1,7 @@
 """Publishes a store's events to the rooted log: completed changes in order, and the plans of its leaders.
 
-This module decides when to send and when to retry. The queue is in outbox.py. The data path does not depend on either.
-Everything runs on one event loop.
+This module decides when to send and when to retry. The queue is in topology/outbox.py. The data path does not depend
+on either. Everything runs on one event loop.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from nokv.errors import EpochNotMatch, Indeterminate, NoKVError, PreconditionFailed, RetryError, Unavailable
 from nokv.metaroot.changes import source_of_merge
@@ -26,22 +25,21 @@ from nokv.raftstore.control_port import CONTROL_TIMEOUT_S, ControlPort
 from nokv.raftstore.diagnostics import PublishState, TopologyOutcome
 from nokv.raftstore.plans.membership import ChangeKind, MembershipChange
 from nokv.raftstore.plans.merge import MergePlan
+from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.tasks import outcome_of, wait_until
+from nokv.raftstore.topology.changes import Change, RegionTopology
+from nokv.raftstore.topology.outbox import EventOutbox
 from nokv.region import Region
 
-if TYPE_CHECKING:
-    from nokv.raftstore.store import RegionStore
-    from nokv.raftstore.topology.changes import Change
-
-__all__ = ["EventPublishing"]
+__all__ = ["CHANGE_TIMEOUT_S", "EventPublisher"]
 
 logger = logging.getLogger("nokv.raftstore")
 
+CHANGE_TIMEOUT_S = 10.0
 PLANNED_PUBLISH_TIMEOUT_S = 2.0
 PROPOSAL_SHARE = 0.9  # The rest of a timeout is left for the answer to the caller.
 RETRY_MIN_S = 0.1
 RETRY_MAX_S = 5.0
-_Callback = Callable[[], Awaitable[None]]
 _Cancelled = PeerAdditionCancelled | PeerRemovalCancelled | RegionSplitCancelled | RegionMergeCancelled
 _CANCELLED: dict[str, type[_Cancelled]] = {
     "add-peer": PeerAdditionCancelled,
@@ -51,26 +49,27 @@ _CANCELLED: dict[str, type[_Cancelled]] = {
 }
 
 
-class EventPublishing:
-    """Publishes the events of one store. `registered` is set once the meta-root accepts events from the store.
+class EventPublisher:
+    """Publishes the events of one store."""
 
-    `on_born()` is awaited after the meta-root has recorded a region that was promoted on this store.
-    """
-
-    def __init__(self, store: RegionStore, control: ControlPort, registered: asyncio.Event, on_born: _Callback) -> None:
-        self._on_born = on_born
-        self._store = store
+    def __init__(self, outbox: EventOutbox, topology: RegionTopology, control: ControlPort, runtime: Runtime) -> None:
+        self._outbox = outbox
+        self._topology = topology
         self._control = control
-        self._registered = registered
+        self._runtime = runtime
         self._wake = asyncio.Event()
-        store.publisher.wake = self._wake.set
+        outbox.wake = self._wake.set
 
-    async def run(self) -> None:
-        """Publish the queued events in order. Each is retried until the meta-root accepts or refuses it."""
-        publisher, delay_s = self._store.publisher, RETRY_MIN_S
-        await self._registered.wait()
+    async def run(self, registered: asyncio.Event, on_born: Callable[[], Awaitable[None]]) -> None:
+        """Publish the queued events in order. Each is retried until the meta-root accepts or refuses it.
+
+        `registered` is set once the meta-root accepts events from the store. `on_born()` is awaited after it has
+        recorded a region that was promoted on this store.
+        """
+        outbox, delay_s = self._outbox, RETRY_MIN_S
+        await registered.wait()
         while True:
-            pending = publisher.next()
+            pending = outbox.next()
             if pending is None:
                 self._wake.clear()
                 await self._wake.wait()
@@ -82,24 +81,24 @@ class EventPublishing:
                 # Epochs only increase, so the meta-root will never accept this event. The exception is a split, which
                 # may have to wait until another store publishes the merge that preceded it.
                 overtaken = not isinstance(pending.event, RegionSplitCommitted)
-                publisher.failed(pending, str(error), for_good=overtaken)
+                outbox.failed(pending, str(error), for_good=overtaken)
                 if overtaken:
                     logger.info("the rooted log has passed a %s: %s", type(pending.event).__name__, error)
                     continue
             except (Unavailable, RetryError, TimeoutError) as error:
-                publisher.failed(pending, str(error) or type(error).__name__, for_good=False)
+                outbox.failed(pending, str(error) or type(error).__name__, for_good=False)
             except NoKVError as error:
                 logger.warning("the rooted log refuses %s: %s", pending.event, error)
-                publisher.failed(pending, str(error), for_good=True)
+                outbox.failed(pending, str(error), for_good=True)
                 continue
             except Exception as error:  # a bad answer from the control plane must not stop the data path
                 logger.exception("publishing %s failed in a way that is not known", pending.event)
-                publisher.failed(pending, str(error) or type(error).__name__, for_good=False)
+                outbox.failed(pending, str(error) or type(error).__name__, for_good=False)
             else:
-                publisher.succeeded(pending)
+                outbox.succeeded(pending)
                 delay_s = RETRY_MIN_S
                 if isinstance(pending.event, RegionBootstrapped):
-                    await self._on_born()
+                    await on_born()
                 continue
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RETRY_MAX_S)
@@ -111,13 +110,13 @@ class EventPublishing:
         or merge needs its plan, which is cancelled if it fails. The plan of a swap is its first entry. Any error
         except Indeterminate means no change.
         """
-        store, changes_range = self._store, not isinstance(change, MembershipChange)
-        deadline_ns = store.now_ns() + int(timeout_s * PROPOSAL_SHARE * 1e9)
+        changes_range = not isinstance(change, MembershipChange)
+        deadline_ns = self._runtime.now_ns() + int(timeout_s * PROPOSAL_SHARE * 1e9)
         try:
             if not (isinstance(change, MembershipChange) and change.kind is ChangeKind.BEGIN_SWAP):
                 await self.publish_planned(change, region, needed=changes_range)
-            timeout_ms = max((deadline_ns - store.now_ns()) // 1_000_000, 1)
-            return await outcome_of(partial(store.topology.propose, change, region.region_id, timeout_ms))
+            timeout_ms = max((deadline_ns - self._runtime.now_ns()) // 1_000_000, 1)
+            return await outcome_of(partial(self._topology.propose, change, region.region_id, timeout_ms))
         except NoKVError as error:
             if changes_range and not isinstance(error, Indeterminate):
                 logger.info("region %d: %s has failed: %s", region.region_id, change.transition_id, error)
@@ -131,10 +130,10 @@ class EventPublishing:
         `needed`. The plan is sent after the events that are already queued, because the meta-root refuses a plan for a
         region that it does not know yet.
         """
-        diagnostics, publisher = self._store.diagnostics, self._store.publisher
+        diagnostics = self._runtime.diagnostics
         try:
             late = "earlier events were not published"
-            await wait_until(self._store.clock, lambda: not len(publisher), PLANNED_PUBLISH_TIMEOUT_S, late)
+            await wait_until(self._runtime.clock, lambda: not len(self._outbox), PLANNED_PUBLISH_TIMEOUT_S, late)
             async with asyncio.timeout(PLANNED_PUBLISH_TIMEOUT_S):
                 try:
                     await self._control.publish(change.planned(region))
@@ -171,7 +170,7 @@ class EventPublishing:
         A plan is abandoned when its leader died or lost the leadership before proposing it. The meta-root accepts no
         other plan for the region while it is pending.
         """
-        if not self._store.router.hosted(region_id).changes_nothing:
+        if not self._topology.changes_nothing(region_id):
             return False
         plans = [plan for plan in await self._control.planned_changes(region_id) if plan.kind in _CANCELLED]
         if not plans:  # the region may be the source of a planned merge

@@ -2,9 +2,9 @@
 
 1. Get new ids from the coordinator.
 2. Publish the plan to the meta-root. Nothing is proposed without it.
-3. Propose the entry to the region's Raft log, which decides the outcome (peer.py, applier.py).
+3. Propose the entry to the region's Raft log, which decides the outcome (replica/applier.py).
 
-If the entry has no effect, the plan is cancelled. apply.py handles the consequences of applying it. Everything runs on
+If the entry has no effect, the plan is cancelled. events.py handles the consequences of applying it. Everything runs on
 one event loop.
 """
 
@@ -12,20 +12,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
 
 from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, PreconditionFailed
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.sizes import middle_key, region_size
 from nokv.raftstore.operations.hotkeys import NOTED_MIN, KeyNotes, load_middle
-from nokv.raftstore.operations.members import CHANGE_TIMEOUT_S
+from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, EventPublisher
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.store import RegionStore
+from nokv.raftstore.tasks import StoreTasks
 from nokv.region import PeerRole, Region
-
-if TYPE_CHECKING:
-    from nokv.raftstore.operations.publisher import EventPublishing
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.store import RegionStore
-    from nokv.raftstore.tasks import StoreTasks
 
 __all__ = ["Splitter"]
 
@@ -44,11 +40,11 @@ HOT_REST_NS = 300_000_000_000
 class Splitter:
     """Splits the regions that this store leads, on request or automatically."""
 
-    def __init__(self, store: RegionStore, tasks: StoreTasks, ids: ControlPort, publishing: EventPublishing) -> None:
+    def __init__(self, store: RegionStore, tasks: StoreTasks, ids: ControlPort, publisher: EventPublisher) -> None:
         self._store = store
         self._tasks = tasks
         self._ids = ids
-        self._publishing = publishing
+        self._publisher = publisher
         self._rests_until_ns: dict[int, int] = {}  # regions whose automatic split has failed
         self._hot_until_ns: dict[int, int] = {}  # regions whose load cannot be divided
         self._one = asyncio.Lock()  # a region may be both large and busy, so automatic splits run one at a time
@@ -62,12 +58,12 @@ class Splitter:
         topology = self._store.topology
         region = topology.check_split(region_id)
         if not key:
-            key = await self._tasks.in_thread(lambda: middle_key(self._store.db, region))
+            key = await self._tasks.in_thread(lambda: middle_key(self._store.storage.db, region))
         first_id = await self._ids.alloc_id(1 + len(region.peers))
         split = topology.plan_split(region_id, key, first_id)
         if split.epoch != region.epoch:
             raise Busy(f"region {region_id} has changed meanwhile")
-        await self._publishing.carry_out(split, region, timeout_s)
+        await self._publisher.carry_out(split, region, timeout_s)
         children = [region for region in self._store.router.out_of(region_id) if region.region_id == split.child_id]
         if not children:
             raise Indeterminate(f"region {region_id} was split, and its other part is not here any more")
@@ -85,7 +81,7 @@ class Splitter:
     async def shrink(self, region_id: int, above_bytes: int) -> None:
         """Halve a region until it has at most `above_bytes`, so that a new replica gets its data in parts."""
         store = self._store
-        while region_size(store.db, store.router.hosted(region_id).region, quick=True).used_bytes > above_bytes:
+        while region_size(store.storage.db, store.router.hosted(region_id).region, quick=True).used_bytes > above_bytes:
             try:
                 async with self._one:
                     await self.split(region_id, b"")
@@ -101,12 +97,14 @@ class Splitter:
         if not peer.hosted:
             return False
         voters = [member for member in peer.region.peers if member.role is PeerRole.VOTER]
-        rested = self._rests_until_ns.get(peer.region_id, 0) <= self._store.now_ns()
+        rested = self._rests_until_ns.get(peer.region_id, 0) <= self._store.runtime.now_ns()
         return rested and peer.changes_nothing and 1 < len(voters) == len(peer.region.peers)
 
     async def _split_if_large(self, peer: StorePeer, above_bytes: int) -> None:
         store, region = self._store, peer.region
-        size = await self._tasks.in_thread(lambda: region_size(store.db, region))  # the cached size may be outdated
+        size = await self._tasks.in_thread(
+            lambda: region_size(store.storage.db, region)
+        )  # the cached size may be outdated
         if size.used_bytes <= above_bytes:
             return
         await self._split_by_itself(peer, region, b"", f"{size.used_bytes // 1_000_000} MB")
@@ -124,7 +122,7 @@ class Splitter:
                     checks[region_id] = 0
 
     def _may_split_load(self, peer: StorePeer) -> bool:
-        rested = self._hot_until_ns.get(peer.region_id, 0) <= self._store.now_ns()
+        rested = self._hot_until_ns.get(peer.region_id, 0) <= self._store.runtime.now_ns()
         return rested and self._may_grow_apart(peer)
 
     async def _split_load(self, peer: StorePeer) -> None:
@@ -139,7 +137,7 @@ class Splitter:
         key, problem = load_middle(notes.keys)
         operations = f"{sum(self._store.loads.of(region.region_id)):,} operations a second"
         if problem:
-            self._hot_until_ns[region.region_id] = self._store.now_ns() + HOT_REST_NS
+            self._hot_until_ns[region.region_id] = self._store.runtime.now_ns() + HOT_REST_NS
             text = "region %d has %s, and a split would not help: %s; `nokv hot` lists its busiest keys"
             logger.warning(text, region.region_id, operations, problem)
         else:
@@ -153,7 +151,7 @@ class Splitter:
             try:
                 _, child = await self.split(region.region_id, key)
             except NoKVError as error:
-                self._rests_until_ns[region.region_id] = self._store.now_ns() + REST_NS
+                self._rests_until_ns[region.region_id] = self._store.runtime.now_ns() + REST_NS
                 logger.warning("region %d has %s and cannot be split now: %s", region.region_id, what, error)
             else:
                 self._rests_until_ns.pop(region.region_id, None)

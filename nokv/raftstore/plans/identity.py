@@ -10,7 +10,7 @@ that start knows. A start has three steps:
 So only the directory of the newest start knows the truth's token. An empty disk, an older copy or a machine that is
 switched on again does not, and may have forgotten votes and entries. Such a directory is refused while the owner of the
 id runs. Otherwise it takes the id over, but its replicas do not vote until they have been rebuilt
-(`membership/lost_replicas.py`).
+(rebuild.py).
 
 A copy that was made since the newest start has the right token. To recognise it, the store numbers its heartbeats, and
 writes each number into the directory before it sends it. A directory is an older copy if a coordinator has seen a

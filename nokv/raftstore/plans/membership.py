@@ -78,7 +78,7 @@ CAUGHT_UP_ENTRIES = 1_000
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """The addition, promotion or removal of one peer, or the beginning or the end of a swap of voters (swaps.py).
+    """The addition, promotion or removal of one peer, or the beginning or the end of a swap of voters.
 
     `peer` is the peer after the change or, for a removal, before it. For a swap, it is the leader that proposes it.
     """

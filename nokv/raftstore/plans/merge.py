@@ -20,7 +20,7 @@ from enum import Enum, IntEnum, auto
 from nokv._ext.base.crc32c import crc32c
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.metaroot.changes import union
-from nokv.metaroot.events import RegionMergeCommitted, RegionMergePlanned, merge_id
+from nokv.metaroot.events import RegionMergePlanned, merge_id
 from nokv.region import PeerRole, Region, RegionEpoch, RegionState
 
 __all__ = [
@@ -147,20 +147,15 @@ class MergePlan:
         return self.merge.transition_id
 
     def planned(self, _region: Region) -> RegionMergePlanned:
-        return RegionMergePlanned(self.transition_id, after_merge(self.target, frozen(self.source)), self.source)
+        return RegionMergePlanned(self.transition_id, after_merge(self.target, renewed(self.source)), self.source)
 
 
 def _listed(stores: Iterable[int]) -> str:
     return ", ".join(map(str, sorted(stores)))
 
 
-def frozen(source: Region) -> Region:
-    """Return the source's descriptor after FREEZE. Requests that were admitted earlier fail its epoch check."""
-    return renewed(source)
-
-
 def renewed(region: Region) -> Region:
-    """Return the descriptor with the same range and the next range version."""
+    """Return the descriptor with the next range version, whose epoch check refuses the requests admitted earlier."""
     return replace(region, epoch=replace(region.epoch, version=region.epoch.version + 1))
 
 
@@ -172,10 +167,6 @@ def after_merge(target: Region, source: Region) -> Region:
     start, end = union(target, source)
     epoch = replace(target.epoch, version=max(target.epoch.version, source.epoch.version) + 1)
     return replace(target, start_key=start, end_key=end, epoch=epoch)
-
-
-def committed(merge: RegionMerge, target: Region, source: Region) -> RegionMergeCommitted:
-    return RegionMergeCommitted(merge.transition_id, target, source)
 
 
 def gone(source: Region) -> Region:

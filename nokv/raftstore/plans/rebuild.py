@@ -1,4 +1,4 @@
-"""Tracks the replicas that have lost their Raft state, and decides how each is rebuilt from the majority.
+"""Decides how a replica that has lost its Raft state is rebuilt from the majority. Pure.
 
 Raft is safe only if a voter never forgets a vote that it granted or an entry that it acknowledged. A replica whose log
 is missing, outdated or damaged cannot guarantee that, so its peer id never votes again. A rebuild has four stages:
@@ -13,20 +13,17 @@ The new id has never voted or acknowledged anything, so it can safely start empt
 the removal is possible. Without a majority of intact members nothing happens here, and an operator has to decide (`nokv
 region recover`).
 
-This module keeps the durable list of lost replicas and chooses the next step, which `rebuild.py` carries out. Pure
-except for the records. Everything runs on one thread.
+meta/former_replicas.py keeps the list of lost replicas, and control/rebuilder.py carries out the steps.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum
-from typing import Protocol
 
 from nokv.region import PeerRole, Region
 
-__all__ = ["LossReason", "LostReplica", "LostReplicas", "RebuildStep", "is_missed", "next_step"]
+__all__ = ["LossReason", "LostReplica", "RebuildStep", "is_missed", "next_step"]
 
 
 class LossReason(Enum):
@@ -77,55 +74,6 @@ class LostReplica:
         if self.needs_rebuild:
             return f"{what}; it is rebuilt from the others"
         return f"{what}; nothing of it is deleted. Which side to keep is your decision: nokv region recover"
-
-
-class LostRecords(Protocol):
-    """The durable records of lost replicas, which `LocalMeta` keeps."""
-
-    def lost_replicas(self) -> list[LostReplica]: ...
-    def save_lost(self, replicas: Sequence[LostReplica], /) -> None: ...
-    def delete_lost(self, region_id: int, /) -> None: ...
-
-
-class LostReplicas:
-    """The lost replicas of one store, by region. Changes are durable on return."""
-
-    def __init__(self, meta: LostRecords) -> None:
-        self._meta = meta
-        self._lost = {replica.region_id: replica for replica in meta.lost_replicas()}
-
-    def __len__(self) -> int:
-        return len(self._lost)
-
-    def __iter__(self) -> Iterator[LostReplica]:
-        return iter(list(self._lost.values()))
-
-    def find(self, region_id: int) -> LostReplica | None:
-        return self._lost.get(region_id)
-
-    def is_lost(self, region_id: int, peer_id: int) -> bool:
-        """Return True if this peer id is lost, so that it must never vote or answer again."""
-        found = self._lost.get(region_id)
-        return found is not None and found.peer_id == peer_id
-
-    def add(self, *replicas: LostReplica) -> None:
-        """Record lost replicas. A replica that is already lost keeps its first reason, which caused the later ones."""
-        news = [replica for replica in replicas if not self.is_lost(replica.region_id, replica.peer_id)]
-        if news:
-            self._meta.save_lost(news)
-            self._lost.update({replica.region_id: replica for replica in news})
-
-    def asked(self, region_id: int) -> None:
-        """Record, before the old peer is removed, that this store wants a new replica of the region."""
-        found = self._lost[region_id]
-        if not found.asked:
-            asked = replace(found, asked=True)
-            self._meta.save_lost([asked])
-            self._lost[region_id] = asked
-
-    def settled(self, region_id: int) -> None:
-        if self._lost.pop(region_id, None) is not None:
-            self._meta.delete_lost(region_id)
 
 
 class RebuildStep(Enum):

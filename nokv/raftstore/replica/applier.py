@@ -1,8 +1,8 @@
 """Applies the committed entries of one region as one engine batch, which also holds the new apply state.
 
 The applier owns the region's local state: its descriptor, its apply state and its view of the data. Only entries and
-installed snapshots change them, atomically with the data. kv/requests.py handles the requests that wait for an entry,
-and peer.py handles the other consequences of a region change. The applier runs on the store's thread.
+installed snapshots change them, atomically with the data. request_queue.py handles the requests that wait for an
+entry, and peer.py handles the other consequences of a region change. The applier runs on the store's thread.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import WriteBatch, decode_batch
 from nokv._ext.cluster.applying import AppliedWrites, apply_plain
@@ -19,9 +18,11 @@ from nokv._ext.cluster.mvcc import apply_batch, split_versioned_key
 from nokv._ext.cluster.transaction import apply_records, holds_records
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.control import Horizon
-from nokv.metaroot.events import RegionPublished, RootEvent
+from nokv.engine.db import DB
+from nokv.metaroot.events import RegionMergeCommitted, RegionPublished, RootEvent
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader
 from nokv.mvcc.counting import write_counted
+from nokv.mvcc.locks import LockedKeys
 from nokv.raft import ConfChange, ConfChangeV2, ConfState, Entry, EntryKind, decode_conf_change
 from nokv.raftstore.data.commit_index import CommitIndex
 from nokv.raftstore.data.views import region_view
@@ -29,6 +30,8 @@ from nokv.raftstore.meta import undated
 from nokv.raftstore.meta.collected import collected_records, read_collected, read_kept, removed_records
 from nokv.raftstore.meta.horizons import divide, from_pieces
 from nokv.raftstore.meta.localmeta import (
+    RAFT_INIT_INDEX,
+    RAFT_INIT_TERM,
     ApplyState,
     LocalMeta,
     applied_key,
@@ -36,25 +39,11 @@ from nokv.raftstore.meta.localmeta import (
     encode_applied,
     versions_record,
 )
-from nokv.raftstore.offline.bootstrap import RAFT_INIT_INDEX, RAFT_INIT_TERM
 from nokv.raftstore.plans.membership import MembershipChange, decode_change
-from nokv.raftstore.plans.merge import (
-    Frozen,
-    MergeEntry,
-    MergeStep,
-    after_merge,
-    committed,
-    decode_merge_entry,
-    gone,
-    renewed,
-)
+from nokv.raftstore.plans.merge import Frozen, MergeEntry, MergeStep, after_merge, decode_merge_entry, gone, renewed
 from nokv.raftstore.plans.split import RegionSplit, decode_split, is_admin, members_of
 from nokv.raftstore.replica.parts import PartJoiner
 from nokv.region import Region, RegionState
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
-    from nokv.mvcc.locks import LockedKeys
 
 __all__ = ["Applied", "AppliedChange", "AppliedMerge", "AppliedSplit", "AppliedWrites", "Applier"]
 
@@ -133,6 +122,10 @@ class Applier:
         locked_keys: LockedKeys,
         source_of: Callable[[MergeEntry], Applier],
     ) -> None:
+        self.db = db
+        self.locked_keys = locked_keys
+        self.region_id = region_id
+        self.peer_id = peer_id
         self.region = region
         self.state = state
         self.collected_ts = read_collected(db, region_id)
@@ -146,20 +139,21 @@ class Applier:
         self.index: CommitIndex | None = None
         """Set while the region is watched. A merge or a snapshot brings commits from outside the log, and ends it."""
         self.rejected_entries = 0
-        self._db = db
         self._meta = meta
-        self._region_id = region_id
         self._applied_key = applied_key(region_id)
-        self._peer_id = peer_id
         self._apply_conf_change = apply_conf_change
         self._source_of = source_of
         self._write_family: int = db.family(FAMILY_WRITE).id
         self._default_family: int = db.family(FAMILY_DEFAULT).id
         self._lock_family: int = db.family(FAMILY_LOCK).id
-        self._locked_keys = locked_keys
         self._parts = PartJoiner()
         self._loaded_index = 0
         self._load_view()
+
+    @property
+    def collected(self) -> Horizon:
+        """The timestamp of each key below which its versions may be gone."""
+        return Horizon(self.collected_ts, self.kept)
 
     def apply(self, entries: list[Entry]) -> Applied:
         """Write these entries to the engine together with the apply state, except for `Applied.rest`."""
@@ -217,22 +211,22 @@ class Applier:
                     without_waiting(write_counted, data, view, WriteBatch(), *families)
                 except NotInMemory:
                     self._loaded_index = entry.index
-                    return at, partial(write_counted, data, view.at(self._db.snapshot()), WriteBatch(), *families)
+                    return at, partial(write_counted, data, view.at(self.db.snapshot()), WriteBatch(), *families)
         return None
 
     def _load_view(self) -> None:
         """Replace `view` and `reader`, because the region's range or all of its data has changed."""
-        self.view = region_view(self._db, self.region or _NO_KEYS)
-        self.reader = MvccReader(self.view, self._locked_keys)
+        self.view = region_view(self.db, self.region or _NO_KEYS)
+        self.reader = MvccReader(self.view, self.locked_keys)
 
     def _apply_writes(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
         if holds_records(payload):
             families = self._lock_family, self._write_family, self._default_family
-            records = apply_records(payload, batch, *families, self._locked_keys, self.view.ranges.apply)
+            records = apply_records(payload, batch, *families, self.locked_keys, self.view.ranges.apply)
             outcome = None if records is None else (records[0], [records[1]], records[2])
             if records is not None and records[3]:
                 self.counts_versions = True
-                batch.put(*versions_record(self._region_id, True), self._meta.family)
+                batch.put(*versions_record(self.region_id, True), self._meta.family)
         elif self.counts_versions:
             outcome = self._apply_counted(payload, batch, state)
         else:
@@ -264,7 +258,7 @@ class Applier:
         batch.put(self._applied_key, encode_applied(state), self._meta.family)
         if self.index is not None:
             self.index.add_rows(batch)
-        self._db.write(batch, log=False)
+        self.db.write(batch, log=False)
         if self.view.ranges.records:
             self.view.ranges.written(self._committed_keys(batch), self.state.max_ts)
 
@@ -276,7 +270,7 @@ class Applier:
     def _apply_split(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
         """Give the upper part of the range to a new region. No data moves, but range records are cut in two."""
         assert self.region is not None, "entries are applied after the first snapshot only"
-        split = decode_split(self._region_id, payload)
+        split = decode_split(self.region_id, payload)
         halves = split.apply_to(self.region) if split is not None else None
         if split is None or halves is None:
             self.rejected_entries += 1  # the same on every replica
@@ -285,12 +279,7 @@ class Applier:
         parent, child = halves
         event = split.event(parent, child)
         self.region = parent
-        for key, value in self.view.ranges.cut(split.key):
-            self.view.ranges.apply(key, value)
-            if value is None:
-                batch.delete(key, self._lock_family)
-            else:
-                batch.put(key, value, self._lock_family)
+        self.cut_ranges(split.key, batch)
         self._meta.put_region(batch, parent)
         self._meta.put_event(batch, parent, event)
         if self._meta.region(child.region_id) is None:  # otherwise a replayed log repeats this split
@@ -300,11 +289,19 @@ class Applier:
             self._meta.put_applied(batch, child.region_id, first)
             self._meta.put_event(batch, child, event)  # the child's leader publishes it before any change of the child
             if self.collected_ts:
-                collected = Horizon(self.collected_ts, self.kept)
-                self._meta.put_records(batch, collected_records(child.region_id, collected, had_kept=False))
+                self._meta.put_records(batch, collected_records(child.region_id, self.collected, had_kept=False))
             if self.counts_versions:
                 batch.put(*versions_record(child.region_id, True), self._meta.family)
         done.splits += (AppliedSplit(split, parent, child, event),)
+
+    def cut_ranges(self, border: bytes, batch: WriteBatch) -> None:
+        """Cut the range deletes and range locks at `border`, in the view and in `batch`."""
+        for key, value in self.view.ranges.cut(border):
+            self.view.ranges.apply(key, value)
+            if value is None:
+                batch.delete(key, self._lock_family)
+            else:
+                batch.put(key, value, self._lock_family)
 
     def _apply_merge_step(
         self, step: MergeEntry, entry: Entry, batch: WriteBatch, state: ApplyState, done: Applied
@@ -346,10 +343,10 @@ class Applier:
         state.undated = undated.joined(state.undated, source.state.undated)
         ended = self._meta.end_records(gone(source.region), Frozen(step.merge, step.index, step.term))
         self._meta.put_records(batch, ended)
-        self._meta.put_records(batch, removed_records(self._db, source.region.region_id))
+        self._meta.put_records(batch, removed_records(self.db, source.region.region_id))
         if collected_ts := max(self.collected_ts, source.collected_ts):
-            pieces = divide(region.start_key, region.end_key, Horizon(self.collected_ts, self.kept))
-            pieces += divide(source.region.start_key, source.region.end_key, Horizon(source.collected_ts, source.kept))
+            pieces = divide(region.start_key, region.end_key, self.collected)
+            pieces += divide(source.region.start_key, source.region.end_key, source.collected)
             collected = from_pieces(collected_ts, pieces)
             self._meta.put_records(batch, collected_records(region.region_id, collected, had_kept=bool(self.kept)))
             self.collected_ts, self.kept = collected
@@ -357,7 +354,7 @@ class Applier:
         if source.counts_versions and not self.counts_versions:
             self.counts_versions = True
             batch.put(*versions_record(region.region_id, True), self._meta.family)
-        return whole, source.region, committed(step.merge, whole, source.region)
+        return whole, source.region, RegionMergeCommitted(step.transition_id, whole, source.region)
 
     def _apply_membership(self, entry: Entry, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
         conf_change = decode_conf_change(entry.kind, entry.data)
@@ -376,7 +373,7 @@ class Applier:
         for one in (conf_change, *change.removals(region)):
             state.conf_state = self._apply_conf_change(one)
         region = self.region = change.apply_to(region)
-        if region.peer(self._peer_id) is None:
+        if region.peer(self.peer_id) is None:
             region = replace(region, state=RegionState.TOMBSTONE)
         event = change.event(region)
         self._meta.put_region(batch, region)
@@ -387,11 +384,11 @@ class Applier:
 
     def installed(self, region: Region, state: ApplyState) -> None:
         """Reload the applier's state after a snapshot has replaced the region's data and records."""
-        self._locked_keys.load(self._db)
+        self.locked_keys.load(self.db)
         self._parts.clear()
         self.region, self.state = region, state
         self.frozen = self.index = None
-        self.collected_ts = read_collected(self._db, self._region_id)
-        self.kept = read_kept(self._db, self._region_id)
-        self.counts_versions = counts_versions(self._db, self._region_id)
+        self.collected_ts = read_collected(self.db, self.region_id)
+        self.kept = read_kept(self.db, self.region_id)
+        self.counts_versions = counts_versions(self.db, self.region_id)
         self._load_view()

@@ -1,9 +1,9 @@
 """One replica of one region on this store. It connects Raft, the region's local state and the clients' requests.
 
 This module tracks the replica's role and the changes that it has proposed as a leader. Requests are queued in
-kv/requests.py, and committed entries are applied in applier.py. `PeerStore` lists everything that a replica needs from
-its store. The MultiRaftHost drives the replica through GroupCallbacks, and the store drives it through `flush` and
-`expire`, all on one thread. The module uses neither asyncio nor gRPC.
+request_queue.py, and committed entries are applied in applier.py. The replica reports what concerns other regions to a
+`ReplicaListener`. The MultiRaftHost drives it through GroupCallbacks, and `Rounds` through `flush` and `expire`, all
+on one thread. The module uses neither asyncio nor gRPC.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, NotLeader, PreconditionFailed, RegionNotFound
+from nokv.multiraft.host import MultiRaftHost
 from nokv.multiraft.ports import GroupCallbacks, SnapshotPayload
+from nokv.multiraft.raftlog import GroupLog
 from nokv.raft import (
-    ConfChange,
-    ConfChangeV2,
     Entry,
     EntryKind,
     LogLost,
@@ -29,19 +29,19 @@ from nokv.raft import (
     ReadState,
     SoftState,
 )
-from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta
+from nokv.raftstore.meta.localmeta import ApplyState
 from nokv.raftstore.plans.membership import MembershipChange
 from nokv.raftstore.plans.merge import MergeEntry, MergeStep, encode_merge_entry
 from nokv.raftstore.plans.split import RegionSplit, encode_split, is_admin
 from nokv.raftstore.replica.applier import Applied, AppliedChange, AppliedMerge, AppliedSplit, Applier
-from nokv.raftstore.replica.ports import QueueStore
 from nokv.raftstore.replica.request_queue import RequestQueue
+from nokv.raftstore.replica.rounds import Rounds
+from nokv.raftstore.replica.timestamps import HeardTimestamps
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.runtime import Runtime
 from nokv.region import Peer, Region
 
-if TYPE_CHECKING:
-    from nokv.multiraft.raftlog import GroupLog
-
-__all__ = ["ChangeDone", "PeerStore", "StorePeer"]
+__all__ = ["ChangeDone", "ReplicaListener", "StorePeer"]
 
 _LEADER, _NORMAL = NodeRole.LEADER, EntryKind.NORMAL  # Module globals are faster, and every request needs these.
 SILENT = 3
@@ -60,83 +60,24 @@ class PendingChange:
     deadline_ns: int
 
 
-class PeerStore(QueueStore, Protocol):
-    """The interface that a replica needs from its store. Both run on one thread.
+class ReplicaListener(Protocol):
+    """Receives the events of a replica that concern more than the replica itself (events.py)."""
 
-    A test can drive a replica with a small stand-in.
-    """
+    def applied(self, peer: StorePeer, done: Applied, /) -> None:
+        """Called after entries were applied, and before their requests are answered."""
 
-    @property
-    def meta(self) -> LocalMeta: ...
-    def address_of(self, store_id: int) -> str:
-        """Return the address of a store, or "" if it is not known."""
-        ...
+    def leadership_changed(self, peer: StorePeer, was_leader: bool, /) -> None: ...
+    def change_applied(self, peer: StorePeer, applied: AppliedChange, /) -> None: ...
+    def split_applied(self, peer: StorePeer, applied: AppliedSplit, /) -> None: ...
+    def merge_applied(self, peer: StorePeer, applied: AppliedMerge, /) -> None: ...
+    def lost(self, peer: StorePeer, error: LogLost, /) -> None:
+        """Called after the Raft group was stopped, because it lacks entries or the data of a merge's source."""
 
-    # -- calls into Raft ----------------------------------------------------------------------------------------------
-    def propose_change(self, region_id: int, change: ConfChange | ConfChangeV2, /) -> None:
-        """Propose a configuration change. Raises ProposalDropped if Raft does not accept it."""
-        ...
-
-    def step(self, region_id: int, message: Message, /) -> None:
-        """Deliver a message that the replica had deferred."""
-        ...
-
-    def resume(self, region_id: int, /) -> None: ...
-    def flush_soon(self, peer: StorePeer) -> None:
-        """Call `peer.flush` in the next round, which is usually at the end of this event-loop iteration."""
-        ...
-
-    def watch_deadlines(self, peer: StorePeer) -> None:
-        """Call `peer.expire` from time to time while it is `waited_for`."""
-        ...
-
-    # -- snapshots ----------------------------------------------------------------------------------------------------
-    def snapshot_payload(self, region_id: int, message: Message, /) -> SnapshotPayload:
+    def snapshot_requested(self, peer: StorePeer, message: Message, /) -> SnapshotPayload:
         """Return the files to send with this snapshot message."""
-        ...
 
-    def install_snapshot(self, peer: StorePeer, snapshot: RaftSnapshot, /) -> tuple[Region, ApplyState]:
-        """Replace the region's data with the received snapshot. The change is durable on return."""
-        ...
-
-    # -- notifications to the store -----------------------------------------------------------------------------------
-    def written(self, peer: StorePeer, commands: int, size_bytes: int, /) -> None:
-        """Called after the replica has applied a batch of this many commands and bytes."""
-        ...
-
-    def commits_applied(self, peer: StorePeer, /) -> None:
-        """Called after a watched region has applied entries."""
-        ...
-
-    def leader_applied(self, peer: StorePeer, /) -> None: ...
-    def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None: ...
-    def region_changed(self, peer: StorePeer) -> None:
-        """Called after the replica's descriptor has changed."""
-        ...
-
-    def replica_lost(self, peer: StorePeer, error: LogLost) -> None:
-        """Called after Raft has stopped the replica, because its log does not match what it had acknowledged."""
-        ...
-
-    def change_applied(self, peer: StorePeer, applied: AppliedChange) -> None:
-        """Called after a membership change was applied. If it removed this replica, the store stops the replica."""
-        ...
-
-    def split_applied(self, peer: StorePeer, applied: AppliedSplit) -> None:
-        """Called after a split was applied. The store has to start its replica of the new region."""
-        ...
-
-    def source_of(self, step: MergeEntry, /) -> Applier:
-        """Return the applier of a merge's source, applied up to FREEZE. Raises LogLost if the source is incomplete."""
-        ...
-
-    def merge_applied(self, peer: StorePeer, applied: AppliedMerge) -> None:
-        """Called after a merge step was applied. If the region has grown, the store stops the source's replica."""
-        ...
-
-    def source_lost(self, peer: StorePeer, error: LogLost) -> None:
-        """Called if the replica cannot apply a merge because the source's data is missing. The replica is then lost."""
-        ...
+    def snapshot_received(self, peer: StorePeer, snapshot: RaftSnapshot, /) -> None:
+        """Replace the region's data with the snapshot durably, and pass the result to `peer.installed`."""
 
 
 class StorePeer(GroupCallbacks):
@@ -144,36 +85,33 @@ class StorePeer(GroupCallbacks):
 
     def __init__(
         self,
-        store: PeerStore,
-        region_id: int,
-        peer_id: int,
         raw: RawNode,
         log: GroupLog,
-        region: Region | None,
-        applied: ApplyState,
+        applier: Applier,
+        *,
+        runtime: Runtime,
+        timestamps: HeardTimestamps,
+        host: MultiRaftHost,
+        rounds: Rounds,
+        address_of: Callable[[int], str],
+        listener: ReplicaListener,
     ) -> None:
-        self.region_id = region_id
-        self.peer_id = peer_id
+        self.region_id = applier.region_id
+        self.peer_id = applier.peer_id
         self.raw = raw
         self.log = log
+        self.applier = applier
+        self.host = host
         self.removed = self.is_leader = False
         self.last_index_at_start = log.last_index()
         self.leader_commit = 0
         """The answer to the first ReadIndex request of this replica, or 0."""
-        self.applier = Applier(
-            store.db,
-            store.meta,
-            region_id,
-            peer_id,
-            region,
-            applied,
-            raw.apply_conf_change,
-            store.locked_keys,
-            store.source_of,
-        )
-        self.requests = RequestQueue(region_id, store, self.applier, self.not_leader, self._wake)
-        self.requests.freeze(self.applier.frozen is not None)
-        self._store = store
+        self.requests = RequestQueue(applier, runtime, timestamps, host, self.not_leader, self._wake)
+        self.requests.freeze(applier.frozen is not None)
+        self._runtime = runtime
+        self._rounds = rounds
+        self._address_of = address_of
+        self._listener = listener
         self._soft = SoftState(0, NodeRole.FOLLOWER)
         self._change: PendingChange | None = None
         self._stops: list[tuple[int, Callable[[], None]]] = []
@@ -234,7 +172,7 @@ class StorePeer(GroupCallbacks):
         return self.requests.outstanding > 0 or self._change is not None
 
     def address_of(self, peer: Peer | None) -> str:
-        return "" if peer is None else self._store.address_of(peer.store_id)
+        return "" if peer is None else self._address_of(peer.store_id)
 
     def not_leader(self) -> NotLeader:
         """Return the error for a request that only the leader can serve. It names the leader if one is known."""
@@ -248,7 +186,21 @@ class StorePeer(GroupCallbacks):
             address=self.address_of(leader),
         )
 
-    # -- driven by the store ------------------------------------------------------------------------------------------
+    # -- requests -----------------------------------------------------------------------------------------------------
+    def submit(self, request: KvRequest) -> None:
+        """Queue a checked request for the next round. Raises Busy if the region waits to be merged."""
+        self.requests.submit(request)
+        self._rounds.flush_soon(self)
+
+    def pass_time(self, at_least_ts: int = 0) -> None:
+        """Advance the region's time in the next round, for values that have expired or for a watcher."""
+        self.requests.pass_time(at_least_ts)
+        self._rounds.flush_soon(self)
+
+    def ask_leader_commit(self) -> None:
+        """Start a ReadIndex round, whose answer sets `leader_commit`."""
+        self.host.read_index(self.region_id, self._runtime.new_id().to_bytes(8, "big"))
+
     def flush(self) -> None:
         """Hand the requests that arrived since the last flush to Raft. This runs at the end of a loop iteration."""
         if self.serves_own_term:
@@ -259,13 +211,13 @@ class StorePeer(GroupCallbacks):
 
     def _wake(self) -> None:
         if self.is_leader:
-            self._store.flush_soon(self)
+            self._rounds.flush_soon(self)
 
     def expire(self, now_ns: int) -> None:
         """Answer the requests and the pending change if their deadline has passed."""
         self.requests.expire(now_ns)
         if self.requests.reads.doubtful and self.is_leader:
-            self._store.flush_soon(self)
+            self._rounds.flush_soon(self)
         if self._change is not None and self._change.deadline_ns <= now_ns:
             self._finish_change(Indeterminate("the deadline passed after the change was proposed"), None)
 
@@ -282,31 +234,29 @@ class StorePeer(GroupCallbacks):
         """Apply committed entries. One that needs the disk goes back to Raft until a thread has read its keys."""
         if self.applier.counts_versions and (load := self.applier.first_load(entries)) is not None:
             self.raw.put_back(entries[load[0]].index)
-            self._store.load_pages(load[1], partial(self._store.resume, self.region_id))
+            self._runtime.load_pages(load[1], partial(self.host.resume, self.region_id))
             entries = entries[: load[0]]
         self.apply_now(entries)
 
     def apply_now(self, entries: list[Entry]) -> None:
         """Apply committed entries, answer their requests, and then act on any changes of the region."""
-        requests, store = self.requests, self._store
+        requests, tracers = self.requests, self._runtime.tracers
         while entries and not self.removed:
             later: Sequence[Entry] = ()
             if self._stops:
                 entries, later = self._until_stop(entries)
-            for tracer in store.tracers:
+            for tracer in tracers:
                 tracer.applying()
             try:
                 done = self.applier.apply(entries)
             except LogLost as error:  # the data of a merge's source is missing on this store
-                store.source_lost(self, error)
+                self.host.remove_group(self.region_id)
+                self.on_log_lost(error)
                 return
-            for tracer in store.tracers:
+            for tracer in tracers:
                 tracer.applied()
-            if self.applier.index is not None:
-                store.commits_applied(self)
+            self._listener.applied(self, done)
             requests.applied(done)
-            for writes in done.writes:
-                store.written(self, writes.commands, writes.size_bytes)
             if done.splits or done.merges or done.changes or done.changes_without_effect or done.admins_without_effect:
                 self._region_changes(done)
             if self._stops:
@@ -317,9 +267,9 @@ class StorePeer(GroupCallbacks):
         if not self.removed:
             requests.reads.run_confirmed()
             if self.is_leader:
-                store.leader_applied(self)
+                self._rounds.applied(self)
                 if requests.wants_flush:
-                    store.flush_soon(self)
+                    self._rounds.flush_soon(self)
 
     def apply_early(self, entries: list[Entry]) -> bool:
         """Apply entries that only write data. A change of the region touches Raft logs, so it waits for their sync."""
@@ -364,18 +314,18 @@ class StorePeer(GroupCallbacks):
             self._lose_change("leadership moved")
         elif state.leader != leader:
             self.requests.reads.refuse_unconfirmed()
-        self._store.leadership_changed(self, was_leader)
+        self._listener.leadership_changed(self, was_leader)
 
     def on_read_states(self, states: list[ReadState]) -> None:
         self.leader_commit = self.leader_commit or states[0].index
         self.requests.reads.confirmed(states)
         if self.requests.reads.doubtful:
-            self._store.flush_soon(self)
+            self._rounds.flush_soon(self)
 
     def defers_read_index(self, message: Message) -> bool:
-        if not self.is_leader or not self.requests.defer(partial(self._store.step, self.region_id, message)):
+        if not self.is_leader or not self.requests.defer(partial(self.host.step, self.region_id, message)):
             return False
-        self._store.flush_soon(self)
+        self._rounds.flush_soon(self)
         return True
 
     def on_dropped(self, proposals: list[bytes]) -> None:
@@ -383,21 +333,23 @@ class StorePeer(GroupCallbacks):
             self._admin_dropped()
         self.requests.dropped(proposals, leads=self.is_leader)
         if self.requests.wants_flush and self.is_leader:
-            self._store.flush_soon(self)  # other requests may have waited for these proposals
+            self._rounds.flush_soon(self)  # other requests may have waited for these proposals
 
     def snapshot_payload(self, message: Message) -> SnapshotPayload | None:
-        return self._store.snapshot_payload(self.region_id, message)
+        return self._listener.snapshot_requested(self, message)
 
     def on_snapshot(self, snapshot: RaftSnapshot) -> bool:
-        """Install a staged snapshot, with its data and local metadata in one atomic step, and start to host it."""
-        self.applier.installed(*self._store.install_snapshot(self, snapshot))
-        self.requests.freeze(False)
-        self.requests.snapshot_installed()
-        self._store.region_changed(self)
+        self._listener.snapshot_received(self, snapshot)
         return True
 
+    def installed(self, region: Region, state: ApplyState) -> None:
+        """Start to host the data and the local metadata that a snapshot has brought."""
+        self.applier.installed(region, state)
+        self.requests.freeze(False)
+        self.requests.snapshot_installed()
+
     def on_log_lost(self, error: LogLost) -> None:
-        self._store.replica_lost(self, error)
+        self._listener.lost(self, error)
 
     # -- changes of the region that this replica proposes as a leader -------------------------------------------------
     @property
@@ -432,18 +384,18 @@ class StorePeer(GroupCallbacks):
         entry = change.entry(self.region)
         self._change = PendingChange(change, done, deadline_ns)
         try:
-            self._store.propose_change(self.region_id, entry)
+            self.host.propose_conf_change(self.region_id, entry)
         except ProposalDropped as error:
             self._change = None
             raise Busy(f"region {self.region_id}: {error}") from error
-        self._store.watch_deadlines(self)
+        self._rounds.watch_deadlines(self)
 
     def propose_split(self, split: RegionSplit, deadline_ns: int, done: ChangeDone) -> None:
         """Propose a validated split. Writes are kept out of the log until it has been applied."""
         self._check_changes_nothing()
         if split.epoch != self.region.epoch:
             raise EpochNotMatch("the region has changed meanwhile", regions=(self.region,))
-        self._propose_admin(PendingChange(split, done, deadline_ns), encode_split(split, self._store.new_id()))
+        self._propose_admin(PendingChange(split, done, deadline_ns), encode_split(split, self._runtime.new_id()))
 
     def propose_merge_step(self, step: MergeEntry, deadline_ns: int, done: ChangeDone) -> None:
         """Propose a step of a merge. As for a split, writes are held back until it has been applied.
@@ -456,13 +408,13 @@ class StorePeer(GroupCallbacks):
             raise Busy(f"region {self.region_id}: the leader is new, or does this already")
         if not step.fits(self.region, self.applier.frozen):
             raise EpochNotMatch("the region has changed meanwhile", regions=(self.region,))
-        self._propose_admin(PendingChange(step, done, deadline_ns), encode_merge_entry(step, self._store.new_id()))
+        self._propose_admin(PendingChange(step, done, deadline_ns), encode_merge_entry(step, self._runtime.new_id()))
 
     def _propose_admin(self, change: PendingChange, payload: bytes) -> None:
         self._change = change
         self.requests.writes.hold()
-        self._store.propose(self.region_id, payload)
-        self._store.watch_deadlines(self)
+        self.host.propose(self.region_id, payload)
+        self._rounds.watch_deadlines(self)
 
     def _check_changes_nothing(self) -> None:
         if not self.is_leader:
@@ -471,7 +423,7 @@ class StorePeer(GroupCallbacks):
             raise Busy(f"region {self.region_id}: another change is in flight, or the leader is new")
 
     def _split_applied(self, applied: AppliedSplit) -> None:
-        self._store.split_applied(self, applied)
+        self._listener.split_applied(self, applied)
         self.requests.writes.release()
         refusal = EpochNotMatch(f"region {self.region_id} was split", regions=(applied.parent, applied.child))
         self.requests.refuse_queued(refusal)  # these were checked against the former range
@@ -485,7 +437,7 @@ class StorePeer(GroupCallbacks):
             self._finish_change(Busy(f"region {self.region_id} takes no changes now"), None)
 
     def _merge_applied(self, applied: AppliedMerge) -> None:
-        self._store.merge_applied(self, applied)
+        self._listener.merge_applied(self, applied)
         requests, step = self.requests, applied.entry
         requests.writes.release()
         requests.freeze(self.applier.frozen is not None)
@@ -496,7 +448,7 @@ class StorePeer(GroupCallbacks):
             self._finish_change(None, applied.region)
 
     def _change_applied(self, applied: AppliedChange) -> None:
-        self._store.change_applied(self, applied)
+        self._listener.change_applied(self, applied)
         if self._change is not None and self._change.change.transition_id == applied.change.transition_id:
             self._finish_change(None, applied.region)
 

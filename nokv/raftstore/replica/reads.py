@@ -31,6 +31,7 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.keyspace import intersection
+from nokv.multiraft.host import MultiRaftHost
 from nokv.mvcc import TS_MAX, MvccReader
 from nokv.mvcc.counting import present_stamp
 from nokv.mvcc.locks import LockedKeys
@@ -40,8 +41,9 @@ from nokv.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX, run
 from nokv.raftstore.meta import undated
 from nokv.raftstore.meta.horizons import divide
 from nokv.raftstore.replica.applier import Applier
-from nokv.raftstore.replica.ports import QueueStore
+from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.request import KvRequest, Replies
+from nokv.raftstore.runtime import Runtime
 from nokv.region import Region
 from nokv.timestamps import physical_ms
 
@@ -73,7 +75,13 @@ class ReadQueue:
     """The pending reads of one region. `not_leader()` returns the error that names the current leader."""
 
     def __init__(
-        self, region_id: int, store: QueueStore, applier: Applier, replies: Replies, not_leader: Callable[[], NoKVError]
+        self,
+        applier: Applier,
+        runtime: Runtime,
+        timestamps: HeardTimestamps,
+        host: MultiRaftHost,
+        replies: Replies,
+        not_leader: Callable[[], NoKVError],
     ) -> None:
         self.queued: list[KvRequest] = []
         """The reads that no round covers yet."""
@@ -84,8 +92,10 @@ class ReadQueue:
         """The largest timestamp at which this replica has been read. It is not replicated."""
         self.doubtful: list[_Doubtful] = []
         """The reads that wait for the coordinator's time. The next flush checks whether it is known."""
-        self._region_id = region_id
-        self._store = store
+        self._region_id = applier.region_id
+        self._runtime = runtime
+        self._timestamps = timestamps
+        self._host = host
         self._applier = applier
         self._replies = replies
         self._not_leader = not_leader
@@ -115,28 +125,28 @@ class ReadQueue:
             else:
                 ahead = []
         if self.doubtful:
-            newest = max(self._store.newest_timestamp, self.newest_read_ts)
+            newest = max(self._timestamps.newest, self.newest_read_ts)
             sure = [read.request for read in self.doubtful if read.expires_ms <= physical_ms(newest)]
             self.doubtful = [read for read in self.doubtful if read.expires_ms > physical_ms(newest)]
             if sure:
                 ahead, floor = ahead + sure, max(floor, newest)
-            if self.doubtful:
-                self._store.ask_time()
+            if self.doubtful and self._timestamps.ask is not None:
+                self._timestamps.ask()
         return floor, ahead
 
     def ask_index(self, requests: list[KvRequest]) -> None:
         """Start one ReadIndex round for these requests."""
         if requests:
-            context = self._store.new_id().to_bytes(8, "big")
+            context = self._runtime.new_id().to_bytes(8, "big")
             self._rounds[context] = requests
-            for tracer in self._store.tracers:
+            for tracer in self._runtime.tracers:
                 tracer.read_index_asked(self._region_id, context)
-            self._store.read_index(self._region_id, context)
+            self._host.read_index(self._region_id, context)
 
     # -- back from Raft -----------------------------------------------------------------------------------------------
     def confirmed(self, states: list[ReadState]) -> None:
         """A quorum has confirmed the leader, so these reads run when their index is applied."""
-        for tracer in self._store.tracers:
+        for tracer in self._runtime.tracers:
             tracer.read_index_confirmed(self._region_id, states)
         for state in states:
             waiting = self._rounds.pop(state.context, None)
@@ -223,7 +233,7 @@ class ReadQueue:
         replies = self._replies
         if self.closed:
             replies.send(request, RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id))
-        elif request.deadline_ns <= self._store.now_ns():
+        elif request.deadline_ns <= self._runtime.now_ns():
             replies.send(request, DeadlineExceeded("the deadline passed while waiting for the client or the disk"))
         elif not has_room:
             self.run([request])  # its client may have fallen behind meanwhile
@@ -266,10 +276,10 @@ class ReadQueue:
 
         A scan is answered with that result. Gets only load their pages there, and then run again on the event loop.
         """
-        store, ts = self._store, request.read_ts or TS_MAX
-        snapshot = store.db.snapshot()
+        ts = request.read_ts or TS_MAX
+        snapshot = self._applier.db.snapshot()
         view = self._applier.view.at(snapshot)
-        reader = MvccReader(view, LockedKeys(store.locked_keys))
+        reader = MvccReader(view, LockedKeys(self._applier.locked_keys))
         lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
         results = b""
 
@@ -279,17 +289,17 @@ class ReadQueue:
                 if not request.all_gets:
                     steps = _run_commands(view, reader, request, lifetimes)
                     try:
-                        while store.now_ns() < request.deadline_ns:
+                        while self._runtime.now_ns() < request.deadline_ns:
                             next(steps)
                     except StopIteration as end:
                         results = end.value
-                elif store.now_ns() < request.deadline_ns:
+                elif self._runtime.now_ns() < request.deadline_ns:
                     keys = cast("Sequence[bytes]", request.reads)
                     reader.get_many(keys, ts, bytes_max=_answer_bytes_max(request), lifetimes=lifetimes)
 
         def loaded() -> None:
             is_full = request.outlet is not None and request.outlet.full
-            if not results or is_full or self.closed or request.deadline_ns <= store.now_ns():
+            if not results or is_full or self.closed or request.deadline_ns <= self._runtime.now_ns():
                 return self._retry(request)
             try:
                 self._check(request)  # a long scan may have missed after the region had changed
@@ -298,20 +308,20 @@ class ReadQueue:
             self._send(request, results, lifetimes)
 
         request.missed = True
-        store.load_pages(read, loaded)
+        self._runtime.load_pages(read, loaded)
 
     def _begin_long(self, request: KvRequest, lifetimes: Lifetimes) -> None:
         """Read again in steps, from a snapshot of the current state, which later changes of the region do not touch."""
-        snapshot = self._store.db.snapshot()
+        snapshot = self._applier.db.snapshot()
         view = self._applier.view.at(snapshot)
-        reader = MvccReader(view, LockedKeys(self._store.locked_keys))
+        reader = MvccReader(view, LockedKeys(self._applier.locked_keys))
         steps = _run_commands(view, reader, request, lifetimes)
 
         def step() -> bool:
             try:
                 if self.closed:
                     raise RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id)
-                if request.deadline_ns <= self._store.now_ns():
+                if request.deadline_ns <= self._runtime.now_ns():
                     raise DeadlineExceeded("the deadline passed while a scan stepped over deleted keys")
                 next(steps) if request.missed else without_waiting(next, steps)
                 return True
@@ -322,19 +332,20 @@ class ReadQueue:
             snapshot.close()
             return False
 
-        self._store.in_steps(step)
+        self._runtime.in_steps(step)
 
     def _doubt(self, request: KvRequest, expires_ms: int) -> bool:
         """Put off a read without a timestamp if a value that it found may have expired, and return True in that case.
 
         The read is repeated when the region's time has advanced.
         """
-        store = self._store
         seen_expired = physical_ms(self.newest_read_ts) >= expires_ms
-        if not seen_expired and (store.time_ms() < expires_ms or store.newest_timestamp == self._no_news_since):
+        if not seen_expired and (
+            self._timestamps.now_ms() < expires_ms or self._timestamps.newest == self._no_news_since
+        ):
             return False
         if self.leads:
-            self.doubtful.append(_Doubtful(request, expires_ms, store.now_ns() + NO_TIME_NS))
+            self.doubtful.append(_Doubtful(request, expires_ms, self._runtime.now_ns() + NO_TIME_NS))
         else:
             self._replies.send(request, self._not_leader())
         return True
@@ -344,7 +355,7 @@ class ReadQueue:
         late = [read.request for read in self.doubtful if min(read.until_ns, read.request.deadline_ns) <= now_ns]
         if late:
             self.doubtful = [read for read in self.doubtful if read.request not in late]
-            self._no_news_since = self._store.newest_timestamp
+            self._no_news_since = self._timestamps.newest
             self.run(self._replies.expire(late, now_ns, "the time was known"))
 
     def _check(self, request: KvRequest) -> None:
@@ -360,7 +371,7 @@ class ReadQueue:
             return
         if ts > state.max_ts and state.undated is None:
             raise self._not_leader()  # only a leader can guarantee that nothing else commits below it
-        if ts < applier.collected_ts and not _is_kept(request, region, Horizon(applier.collected_ts, applier.kept)):
+        if ts < applier.collected_ts and not _is_kept(request, region, applier.collected):
             raise PreconditionFailed(
                 f"timestamp {ts} is too old: versions before {applier.collected_ts} may be gone",
                 hint="take a new snapshot",
@@ -385,7 +396,7 @@ class ReadQueue:
                         hint="ask for fewer keys at once, or update the client",
                     )
                 request.go_on_ts = request.read_ts or max(self._applier.state.max_ts, 1)
-                self._store.keep_versions(request.go_on_ts)
+                self._timestamps.pin(request.go_on_ts)
                 if not request.read_ts:  # this timestamp is valid only for this region, not for the whole cluster
                     self._continuations.append(request.go_on_ts)
             return pack_results(values)

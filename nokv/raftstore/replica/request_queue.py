@@ -1,4 +1,4 @@
-"""The requests of one region: admission, and the order between its reads (reads.py) and its writes (writes.py).
+"""The requests of one region, and the order between its reads (reads.py) and its writes (writes.py).
 
     requests of one event-loop iteration -> one entry for the writes, one ReadIndex round for the reads
     committed entries                    -> the answers
@@ -14,14 +14,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nokv.errors import Busy, NoKVError
+from nokv.multiraft.host import MultiRaftHost
 from nokv.raftstore.data.scans import wants_versions
 from nokv.raftstore.replica.applier import Applied, Applier
-from nokv.raftstore.replica.ports import QueueStore
 from nokv.raftstore.replica.reads import ReadQueue
+from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.replica.writes import WriteQueue
-from nokv.raftstore.request import KvRequest, Outlet, Replies, Reply
+from nokv.raftstore.request import KvRequest, Replies
+from nokv.raftstore.runtime import Runtime
 
-__all__ = ["KvRequest", "Outlet", "Reply", "RequestQueue"]
+__all__ = ["RequestQueue"]
 
 FOLLOWER_WAIT_NS = 500_000_000
 """A follower that has not heard from its leader, or not caught up, within this time refuses the read."""
@@ -40,9 +42,10 @@ class RequestQueue:
 
     def __init__(
         self,
-        region_id: int,
-        store: QueueStore,
         applier: Applier,
+        runtime: Runtime,
+        timestamps: HeardTimestamps,
+        host: MultiRaftHost,
         not_leader: Callable[[], NoKVError],
         wake: Callable[[], None],
     ) -> None:
@@ -51,10 +54,10 @@ class RequestQueue:
         self.note: Callable[[KvRequest], None] | None = None
         """If set, it is called with every request. The splitter samples keys in this way."""
         self._replies = Replies()
-        self.reads = ReadQueue(region_id, store, applier, self._replies, not_leader)
-        self.writes = WriteQueue(region_id, store, applier, self._replies, wake)
-        self._region_id = region_id
-        self._store = store
+        self.reads = ReadQueue(applier, runtime, timestamps, host, self._replies, not_leader)
+        self.writes = WriteQueue(applier, runtime, timestamps, host, self._replies, wake)
+        self._region_id = applier.region_id
+        self._now_ns = runtime.now_ns
         self._applier = applier
         self._not_leader = not_leader
         self._is_frozen = False
@@ -176,7 +179,7 @@ class RequestQueue:
         reads: list[KvRequest] = []
         if asks:
             reads, self.reads.queued = self.reads.queued, []
-            until_ns = self._store.now_ns() + FOLLOWER_WAIT_NS
+            until_ns = self._now_ns() + FOLLOWER_WAIT_NS
             for request in reads:
                 request.deadline_ns = min(request.deadline_ns, until_ns)
         self.refuse_queued()

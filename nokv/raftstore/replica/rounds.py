@@ -10,8 +10,9 @@ distant or failed follower, the store is no longer saturated, and rounds overlap
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol
 
-from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.request_queue import RequestQueue
 
 __all__ = ["Rounds"]
 
@@ -25,6 +26,18 @@ WAIT_TICKS_MAX = 3
 """A round holds back the next one until its third tick at the latest."""
 
 
+class RoundMember(Protocol):
+    """A replica as the rounds see it."""
+
+    removed: bool
+    requests: RequestQueue
+
+    @property
+    def waited_for(self) -> bool: ...
+    def flush(self) -> None: ...
+    def expire(self, now_ns: int, /) -> None: ...
+
+
 class Rounds:
     """The rounds of one store.
 
@@ -35,23 +48,22 @@ class Rounds:
     def __init__(
         self, schedule: Callable[[Callable[[], None]], object], now_ns: Callable[[], int], busy_clock: Callable[[], int]
     ) -> None:
-        self.waited_for: dict[StorePeer, None] = {}
-        """The replicas that may have a request or a change with a deadline."""
         self._schedule = schedule
         self._now_ns = now_ns
         self._busy_clock = busy_clock
-        self._due: dict[StorePeer, None] = {}
-        self._gathered: dict[StorePeer, None] = {}
-        self._under_way: set[StorePeer] = set()  # the regions of the previous round that have applied nothing since
+        self._waited_for: dict[RoundMember, None] = {}  # the replicas that may have a request with a deadline
+        self._due: dict[RoundMember, None] = {}
+        self._gathered: dict[RoundMember, None] = {}
+        self._under_way: set[RoundMember] = set()  # the regions of the previous round that have applied nothing since
         self._round_tick = 0  # when that round began
         self._ticks = 0
         self._measure_until_tick = 0
         self._sample: tuple[int, int] | None = None
         self._busy_share = 0.0
 
-    def flush_soon(self, peer: StorePeer) -> None:
+    def flush_soon(self, peer: RoundMember) -> None:
         """Call `peer.flush` in the next round. A region with queued reads does not wait for the previous round."""
-        self.waited_for[peer] = None
+        self._waited_for[peer] = None
         if self._under_way and not peer.requests.reads.queued:
             self._gathered[peer] = None
             return
@@ -59,7 +71,11 @@ class Rounds:
             self._schedule(self._run)
         self._due[peer] = None
 
-    def applied(self, peer: StorePeer) -> None:
+    def watch_deadlines(self, peer: RoundMember) -> None:
+        """Make `tick` check this replica, which now has a change with a deadline."""
+        self._waited_for[peer] = None
+
+    def applied(self, peer: RoundMember) -> None:
         """Note that a leader has applied entries."""
         if peer in self._under_way:
             self._under_way.remove(peer)
@@ -67,12 +83,19 @@ class Rounds:
                 self._release()
 
     def tick(self) -> None:
+        """End an overdue round, and answer the requests whose deadline has passed. Idle regions cost nothing."""
         self._ticks += 1
         if self._ticks % SAMPLE_TICKS == 0:
             self._measure()
         if self._under_way and self._ticks - self._round_tick >= WAIT_TICKS_MAX:
             self._under_way.clear()
             self._release()
+        now_ns = self._now_ns()
+        for peer in list(self._waited_for):
+            if peer.waited_for:
+                peer.expire(now_ns)
+            else:
+                del self._waited_for[peer]
 
     def _run(self) -> None:
         due, self._due = self._due, {}

@@ -19,7 +19,6 @@ from nokv._ext.cluster.mvcc import TS_MAX, encode_key, lock_start_ts
 from nokv._ext.cluster.steps import GroupRun
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
-from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.requests import (
     LOCKS_AT_ONCE,
     STEP_RECORDS_BYTES_MAX,
@@ -94,13 +93,13 @@ class StepQueue:
     Only a leader that has applied an entry of its own term may call `run` and `sort`.
     """
 
-    def __init__(self, locked: LockedKeys, applier: Applier) -> None:
+    def __init__(self, applier: Applier) -> None:
         self.waiting: list[KvRequest] = []
         self.held: list[KvRequest] = []
         """Plain writes that wait for a step on the same key."""
         self.counts = False
         """True if the log says that the region counts versions, even if that entry is not applied yet."""
-        self._locked = locked
+        self._locked = applier.locked_keys
         self._applier = applier
         self._taken: dict[int, set[bytes]] = {}  # by the id of a proposal: the keys that its records touch
         self._parked: dict[bytes, list[KvRequest]] = {}  # by a locked key: the writes that wait for it

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import Protocol
 
 from nokv.errors import Busy, NoKVError
-from nokv.raftstore.replica.timestamps import HeardTimestamps
 
 __all__ = ["OraclePort", "TimestampGate"]
 
@@ -40,19 +39,23 @@ class OraclePort(Protocol):
 class TimestampGate:
     """Holds requests back until a call to the coordinator has returned a timestamp.
 
-    The calls are numbered from 1. `now_ns` is the store's clock. `lease_clock` must keep running while the machine
-    sleeps.
+    The calls are numbered from 1. `heard(timestamp, asked_ns)` receives each answer. `now_ns` is the store's clock.
+    `lease_clock` must keep running while the machine sleeps.
     """
 
     def __init__(
-        self, oracle: OraclePort, heard: HeardTimestamps, now_ns: Callable[[], int], lease_clock: Callable[[], int]
+        self,
+        oracle: OraclePort,
+        heard: Callable[[int, int], None],
+        now_ns: Callable[[], int],
+        lease_clock: Callable[[], int],
     ) -> None:
         self.calls = 0
         self.answered = 0
         """The number of the last call that brought a timestamp."""
         self.unreachable = False
         """True from the moment when calls have failed for ASK_TIMEOUT_S until one succeeds."""
-        self.heard = heard
+        self._heard = heard
         self._oracle = oracle
         self._now_ns = now_ns
         self._lease_clock = lease_clock
@@ -119,7 +122,7 @@ class TimestampGate:
         except NoKVError:
             return False
         self.answered, self.unreachable = self.calls, False
-        self.heard.heard(timestamp, asked_ns)
+        self._heard(timestamp, asked_ns)
         if self.calls != self._recalled_call:
             self._lease_until_ns = lease_from_ns + lease_ms * 1_000_000
             trip_ns = self._lease_clock() - lease_from_ns

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from nokv._ext.cluster.mvcc import TS_MAX
 from nokv.control import Horizon
 from nokv.env import Clock
 from nokv.errors import Busy, UsageError
-from nokv.timestamps import compose, physical_ms
+from nokv.raftstore.replica.timestamp_gate import TimestampGate
+from nokv.timestamps import LOGICAL_BITS, compose, physical_ms
 
 __all__ = ["HeardTimestamps"]
 
@@ -20,11 +22,17 @@ READ_AHEAD_TS = compose(60_000)
 AHEAD_MAX = 64
 SLOWEST_RATE = 0.75
 """The coordinator's monotonic clock is assumed to run at least this fast, relative to the store's."""
+PIN_NS = 60_000_000_000
+"""How long versions are kept for a client that was told to continue a read at a timestamp."""
+_SECOND_BITS = LOGICAL_BITS + 10  # Pins are grouped by about one second of timestamps.
 
 
 class HeardTimestamps:
     def __init__(self, clock: Clock) -> None:
         self.newest = 0
+        """The newest timestamp from a coordinator. Commits get later ones."""
+        self.gate: TimestampGate | None = None
+        """Gets the timestamps for writes. It is None if there is no control plane."""
         self.safe_point = 0
         """The GC safe point. No client reads below this timestamp any more."""
         self.horizon = Horizon()
@@ -35,6 +43,7 @@ class HeardTimestamps:
         self._asked_ns = 0  # when the request for the latest answer was sent
         self._ahead: dict[int, int] = {}  # future timestamp -> when it was first seen
         self._fenced = (0, 0, 0)  # a timestamp, the fence of its coordinator, and when both had arrived
+        self._pins: dict[int, int] = {}  # second of a timestamp -> until when its versions stay
 
     def heard(self, newest: int, asked_ns: int) -> None:
         """Record a timestamp from the coordinator, which answered a request that was sent at `asked_ns`."""
@@ -61,6 +70,18 @@ class HeardTimestamps:
         The estimate may prompt a request for the real time, but must not decide what has expired.
         """
         return physical_ms(self.newest) + (self._clock.monotonic_ns() - self._asked_ns) // 1_000_000
+
+    def pin(self, timestamp: int) -> None:
+        """Keep the versions of this timestamp for a minute, because a client was told to continue reading at it."""
+        self._pins[timestamp >> _SECOND_BITS] = self._clock.monotonic_ns() + PIN_NS
+
+    def collectable(self) -> tuple[int, Horizon]:
+        """Return the safe point for all keys, and the safe point of each key. Neither passes a pinned timestamp."""
+        now_ns = self._clock.monotonic_ns()
+        self._pins = {second: until_ns for second, until_ns in self._pins.items() if until_ns > now_ns}
+        pinned = min(self._pins) << _SECOND_BITS if self._pins else TS_MAX
+        safe, unwatched_safe = min(self.safe_point, pinned), min(self.horizon.timestamp, pinned)
+        return safe, Horizon(unwatched_safe, self.horizon.kept) if unwatched_safe > safe else Horizon(safe)
 
     def check_read(self, read_ts: int, applied_ts: int) -> None:
         """Raise UsageError or Busy if `read_ts` is too far in the future for a region that is at `applied_ts`.

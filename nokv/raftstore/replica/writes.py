@@ -1,10 +1,10 @@
 """The writes of one region on its leader: their timestamps, their Raft entries, and their answers.
 
-    wait for a timestamp (dating.py) -> wait for steps on the same keys (transactions.py) -> proposed -> applied
+    wait for a timestamp (timestamp_gate.py) -> wait for steps on the same keys (step_queue.py) -> proposed -> applied
 
 A write commits just above the largest of three timestamps: the newest one that was committed or read in the region,
 the newest one from the coordinator, and the newest one that its client has seen. While no coordinator answers, the
-leader records in the log that its writes are undated (undated.py). One thread.
+leader records in the log that its writes are undated (meta/undated.py). One thread.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ from operator import attrgetter
 from nokv._ext.cluster.command import batch_proposal_id, pack_batch, pack_done
 from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_records
 from nokv.errors import Indeterminate, NoKVError
+from nokv.multiraft.host import MultiRaftHost
 from nokv.mvcc import MvccReader
 from nokv.mvcc.locks import LockedKeys
 from nokv.raftstore.meta import undated
 from nokv.raftstore.replica.applier import Applied, Applier
 from nokv.raftstore.replica.parts import WHOLE_BYTES_MAX, cut
-from nokv.raftstore.replica.ports import QueueStore
 from nokv.raftstore.replica.step_queue import Decisions, StepQueue
 from nokv.raftstore.replica.timestamp_gate import TimestampGate
+from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.request import KvRequest, Replies
+from nokv.raftstore.runtime import Runtime
 
 __all__ = ["WriteQueue"]
 
@@ -56,15 +58,23 @@ class WriteQueue:
     """
 
     def __init__(
-        self, region_id: int, store: QueueStore, applier: Applier, replies: Replies, wake: Callable[[], None]
+        self,
+        applier: Applier,
+        runtime: Runtime,
+        timestamps: HeardTimestamps,
+        host: MultiRaftHost,
+        replies: Replies,
+        wake: Callable[[], None],
     ) -> None:
         self.newest_ts = applier.state.max_ts
         """The largest timestamp that was given to a write or a read here, applied or not."""
         self.held = False
         """True while a split or merge is in the log. A write behind it could be for a key that has left by then."""
-        self.steps = StepQueue(store.locked_keys, applier)
-        self._region_id = region_id
-        self._store = store
+        self.steps = StepQueue(applier)
+        self._region_id = applier.region_id
+        self._runtime = runtime
+        self._timestamps = timestamps
+        self._host = host
         self._applier = applier
         self._replies = replies
         self._wake = wake
@@ -80,7 +90,7 @@ class WriteQueue:
 
     def submit(self, request: KvRequest) -> None:
         self._arrivals = request.arrival = self._arrivals + 1
-        gate = self._store.gate
+        gate = self._timestamps.gate
         if gate is not None and (request.step is None or request.is_dated):
             request.ticket = gate.ticket()
             if request.ticket > gate.answered or self._gated:
@@ -120,7 +130,7 @@ class WriteQueue:
 
     def unsettled(self) -> list[KvRequest]:
         """Return the writes that may still commit below a timestamp that a client already has."""
-        if self._store.gate is None or not self.has_requests:
+        if self._timestamps.gate is None or not self.has_requests:
             return []
         everything = chain(self._gated, self._plain, self.steps.requests(), self.in_log())
         return [request for request in everything if request.is_dated]
@@ -131,7 +141,7 @@ class WriteQueue:
 
         `floor_reads` wait for an entry that replicates `floor`. Call this only if `accepts_entries` is true.
         """
-        gate = self._store.gate
+        gate = self._timestamps.gate
         if gate is not None and (self._gated or self._close_ticket is not None or self._applier.state.undated != ()):
             self._pass_gate(gate)
         unchanged = self._run_steps() if self.steps.concerns(self._plain) else []
@@ -151,7 +161,9 @@ class WriteQueue:
             if undated.is_open(spans):
                 ready, self._close_ticket = len(gated), None
             else:
-                self._mark(undated.OPEN_ID, max(gate.heard.lower_bound(), *(request.read_ts for request in gated)))
+                self._mark(
+                    undated.OPEN_ID, max(self._timestamps.lower_bound(), *(request.read_ts for request in gated))
+                )
         for request in gated[:ready]:
             (self._plain if request.step is None else self.steps.waiting).append(request)
         del gated[:ready]
@@ -168,9 +180,9 @@ class WriteQueue:
         spans = self._applier.state.undated
         if spans is not None and not (spans and undated.is_open(spans)):
             return False
-        if self._store.gate is None or self._applier.frozen is not None:
+        if self._timestamps.gate is None or self._applier.frozen is not None:
             return False
-        return not self._is_marking() and self._store.now_ns() >= self._close_from_ns
+        return not self._is_marking() and self._runtime.now_ns() >= self._close_from_ns
 
     def _is_marking(self) -> bool:
         """Return True if an entry that changes the spans is under way."""
@@ -178,33 +190,33 @@ class WriteQueue:
 
     def _mark(self, proposal_id: int, at_least_ts: int) -> None:
         self._close_ticket = None
-        self.newest_ts = max(self.newest_ts, self._store.newest_timestamp, at_least_ts)
+        self.newest_ts = max(self.newest_ts, self._timestamps.newest, at_least_ts)
         self._send(proposal_id, pack_batch(proposal_id, self.newest_ts, []), _Proposal())
 
     def pass_time(self) -> None:
         """Replicate the coordinator's time, so that values expire in a region without writes."""
-        self.newest_ts = max(self.newest_ts, self._store.newest_timestamp)
-        self._store.propose(self._region_id, pack_batch(self._store.new_id(), self.newest_ts, []))
+        self.newest_ts = max(self.newest_ts, self._timestamps.newest)
+        self._host.propose(self._region_id, pack_batch(self._runtime.new_id(), self.newest_ts, []))
 
     def count_versions(self, reads: list[KvRequest]) -> None:
         """Make the region count versions. `reads` asked for versions, and run when the entry is applied."""
         self.newest_ts = max(self.newest_ts, *(request.read_ts for request in reads))
         self.steps.counts = True
-        proposal_id = self._store.new_id()
+        proposal_id = self._runtime.new_id()
         payload = pack_records(proposal_id, self.newest_ts, [(4, COUNTS_VERSIONS, b"")])
         self._send(proposal_id, payload, _Proposal(reads=reads))
 
     def _run_steps(self) -> list[KvRequest]:
         """Propose the steps that may go, and keep back the plain writes that must not go beside them."""
-        steps, now_ns = self.steps, self._store.now_ns()
+        steps, now_ns = self.steps, self._runtime.now_ns()
         self._plain = steps.release() + self._plain
-        newest_ts = max(self.newest_ts, self._store.newest_timestamp, *map(_READ_TS, steps.waiting))
-        decided = Decisions(newest_ts, self._store.time_ms())
+        newest_ts = max(self.newest_ts, self._timestamps.newest, *map(_READ_TS, steps.waiting))
+        decided = Decisions(newest_ts, self._timestamps.now_ms())
         if steps.waiting:
             steps.run(self.in_log(), self._plain, decided, now_ns)
         for write in decided.writes:
             self.newest_ts = max(self.newest_ts, write.ts)
-            proposal_id = self._store.new_id()
+            proposal_id = self._runtime.new_id()
             steps.proposed(proposal_id, write)
             self._send(proposal_id, pack_records(proposal_id, write.ts, write.records), _Proposal(write.requests))
         queued = len(self._plain)
@@ -220,7 +232,7 @@ class WriteQueue:
     def _load(self, request: KvRequest) -> None:
         """Read the keys of a step on another thread, which brings them into memory, and then flush again."""
         keys = [key for key in request.touched_keys() if isinstance(key, bytes)]
-        snapshot = self._store.db.snapshot()
+        snapshot = self._applier.db.snapshot()
         reader = MvccReader(self._applier.view.at(snapshot), LockedKeys())
 
         def read() -> None:
@@ -232,12 +244,11 @@ class WriteQueue:
             request.loading = False
             self._wake()
 
-        self._store.load_pages(read, retry)
+        self._runtime.load_pages(read, retry)
 
     def _propose_plain(self, floor: int, floor_reads: list[KvRequest]) -> None:
-        store = self._store
         writes, self._plain = self._plain, []
-        commit_ts = max(self.newest_ts, store.newest_timestamp)
+        commit_ts = max(self.newest_ts, self._timestamps.newest)
         for request in writes:
             if request.read_ts > commit_ts:  # the newest timestamp that its client has seen
                 commit_ts = request.read_ts
@@ -253,7 +264,7 @@ class WriteQueue:
                 groups.append((commit_ts, commands))
                 size += len(commands)
             self.newest_ts = commit_ts
-            proposal_id = store.new_id()
+            proposal_id = self._runtime.new_id()
             self._proposed[proposal_id] = _Proposal(writes[: len(groups)], floor_reads)
             writes, floor_reads = writes[len(groups) :], []
             if len(groups) == 1 and size > WHOLE_BYTES_MAX:
@@ -261,7 +272,7 @@ class WriteQueue:
                 self._plain = writes
                 self.propose_parts()
                 return
-            store.propose(self._region_id, pack_batch(proposal_id, floor, groups))
+            self._host.propose(self._region_id, pack_batch(proposal_id, floor, groups))
 
     def propose_parts(self) -> None:
         """Propose the next few parts of a large batch, so that heartbeats and reads go on between them."""
@@ -272,13 +283,13 @@ class WriteQueue:
                 self._wake()  # for the requests that waited behind it
             else:
                 self._parts_ahead += 1
-                self._store.propose(self._region_id, part)
+                self._host.propose(self._region_id, part)
 
     def _send(self, proposal_id: int, payload: bytes, proposal: _Proposal) -> None:
         self._proposed[proposal_id] = proposal
         for request in proposal.writes:
             request.in_log = True
-        self._store.propose(self._region_id, payload)
+        self._host.propose(self._region_id, payload)
 
     def hold(self) -> None:
         """Keep writes out of the log until `release`, because a split or merge is being proposed."""
@@ -316,7 +327,7 @@ class WriteQueue:
             gated, self._gated = self._gated, []
             self._replies.refuse(gated, refusal)
         elif proposal_id == undated.CLOSE_ID:
-            self._close_from_ns = self._store.now_ns() + CLOSE_PAUSE_NS
+            self._close_from_ns = self._runtime.now_ns() + CLOSE_PAUSE_NS
         self._refuse(proposal_id, refusal)
 
     def _end(self, proposal_id: int) -> _Proposal | None:
@@ -350,7 +361,7 @@ class WriteQueue:
         self._parts, self._parts_ahead = None, 0
         self.release()
         unknown = Indeterminate(f"region {self._region_id}: {why} before the write was applied")
-        until_ns = self._store.now_ns() + SUCCESSOR_NS
+        until_ns = self._runtime.now_ns() + SUCCESSOR_NS
         proposed, self._proposed = self._proposed, {}
         for proposal_id, proposal in proposed.items():
             self._replies.refuse(proposal.reads, not_leader)

@@ -1,1 +1,1 @@
-"""The gRPC services of a store, and the diagnostics that they report. Read `admin.py` first."""
+"""The gRPC services of a store, and the diagnostics that they report. Read `kv.py` first."""

@@ -8,20 +8,17 @@ from collections.abc import Iterable
 from dataclasses import asdict
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import decode_key, lock_start_ts
+from nokv.engine.db import DB
 from nokv.errors import UsageError
 from nokv.mvcc import FAMILY_LOCK
 from nokv.mvcc.locks import is_lock
 from nokv.pb import diagnostics_pb2 as pb
 from nokv.raftstore.activity.sample import KEY_BYTES_MAX, KeyCounts
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.store import RegionStore
 from nokv.timestamps import physical_ms
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.store import RegionStore
 
 __all__ = ["blockers", "hot_keys", "slow_requests"]
 
@@ -74,7 +71,7 @@ def slow_requests(store: RegionStore) -> pb.SlowRequestsResponse:
 
 async def blockers(store: RegionStore) -> pb.BlockersResponse:
     """Return the locks of each transaction in the regions that the store leads, and the watched ranges."""
-    locks = await asyncio.to_thread(_read_locks, store.db, list(islice(store.locked_keys, LOCKS_MAX)))
+    locks = await asyncio.to_thread(_read_locks, store.storage.db, list(islice(store.storage.locked_keys, LOCKS_MAX)))
     for peer in store.hosted():
         locks += [(record.low, record.start_ts) for record in peer.applier.view.ranges.locks.values()]
     response = pb.BlockersResponse()
@@ -86,9 +83,9 @@ async def blockers(store: RegionStore) -> pb.BlockersResponse:
         if led.id_of(key):
             keys_of.setdefault(start_ts, set()).add(key)
     for start_ts, keys in keys_of.items():
-        age_ms = max(store.time_ms() - physical_ms(start_ts), 0)
+        age_ms = max(store.timestamps.now_ms() - physical_ms(start_ts), 0)
         response.locks.add(start_ts=start_ts, key=min(keys)[:KEY_BYTES_MAX], keys=len(keys), age_ms=age_ms)
-    now_ns = store.now_ns()
+    now_ns = store.runtime.now_ns()
     for one in store.watchers.clients.current(now_ns):
         age_ms = (now_ns - one.since_ns) // 1_000_000
         response.watched.add(start_key=one.low, end_key=one.high, client=one.client, age_ms=age_ms)

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
+from nokv.engine.db import DB
 from nokv.raftstore.data.views import region_ranges
+from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.runtime import Lane
+from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import outcome_of
 from nokv.region import Region
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.store import RegionStore
 
 __all__ = ["compact"]
 
@@ -25,8 +22,8 @@ async def compact(store: RegionStore, start: bytes, end: bytes) -> None:
     for peer in store.hosted():
         if peer.hosted and peer.region.overlaps(span):
             await outcome_of(partial(_sweep, store, peer))
-    work = partial(_compact, store.db, span)
-    await outcome_of(lambda done: store.background(work, lambda result, error: done(error, result), Lane.JOBS))
+    work = partial(_compact, store.storage.db, span)
+    await outcome_of(lambda done: store.runtime.background(work, lambda result, error: done(error, result), Lane.JOBS))
     store.cut_logs()
 
 

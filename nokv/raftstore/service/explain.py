@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from time import perf_counter_ns
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.command import pack_gets, unpack_results
 from nokv._ext.cluster.mvcc import decode_write, encode_key, versioned_key
@@ -21,13 +20,9 @@ from nokv.errors import NoKVError
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_PLAIN, FAMILY_WRITE, TS_MAX
 from nokv.pb import admin_pb2
 from nokv.raft import ReadState
-from nokv.raftstore.request import commands_for
-from nokv.raftstore.tracer import Tracer
-
-if TYPE_CHECKING:
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.replica.request_queue import KvRequest
-    from nokv.raftstore.store import RegionStore
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.request import KvRequest, Tracer, commands_for
+from nokv.raftstore.store import RegionStore
 
 __all__ = ["explain_get"]
 
@@ -38,15 +33,15 @@ DEADLINE_MS = 5000
 async def explain_get(store: RegionStore, region_id: int, key: bytes) -> admin_pb2.ExplainGetResponse:
     """Get `key` and return the stages of that get. Raises the errors of a get."""
     peer = store.router.hosted(region_id)
-    get = _Get(store, peer, key)
-    store.tracers.append(get)
+    get = _Get(peer, key)
+    store.runtime.tracers.append(get)
     try:
-        group = commands_for(peer.region, store.store_id, pack_gets([key]))
+        group = commands_for(peer.region, store.storage.store_id, pack_gets([key]))
         group.deadline_ms = DEADLINE_MS
-        store.submit(group, get.reply, get)
+        store.admission.submit(group, get.reply, get)
         await get.answered.wait()
     finally:
-        store.tracers.remove(get)
+        store.runtime.tracers.remove(get)
     if get.error is not None:
         raise get.error
     answer = admin_pb2.ExplainGetResponse(found=get.value is not None, value_bytes=len(get.value or b""))
@@ -59,7 +54,7 @@ async def explain_get(store: RegionStore, region_id: int, key: bytes) -> admin_p
 class _Get(Tracer):
     """The state of one explained get. It is also the `Outlet` of its request."""
 
-    def __init__(self, store: RegionStore, peer: StorePeer, key: bytes) -> None:
+    def __init__(self, peer: StorePeer, key: bytes) -> None:
         self.full, self.unsent_bytes = True, 0
         self.watching = 0
         self.client = ""
@@ -67,7 +62,7 @@ class _Get(Tracer):
         self.value: bytes | None = None
         self.error: NoKVError | None = None
         self.answered = asyncio.Event()
-        self._store, self._peer, self._key = store, peer, key
+        self._peer, self._key = peer, key
         self._round: bytes | None = None  # the context of the first ReadIndex round after the submit
         self._behind = 0
         self.began_ns = self._last_ns = perf_counter_ns()
@@ -100,7 +95,7 @@ class _Get(Tracer):
         resume()
 
     def _look_up(self) -> list[ExplainedStep]:
-        lookup = Lookup(self._store.db)
+        lookup = Lookup(self._peer.applier.db)
         newest = lookup.first_with_prefix(FAMILY_WRITE, encode_key(self._key), "cluster's writes")
         if newest is None or not self._peer.applier.reader.rewritten(self._key, TS_MAX):
             lookup.key(FAMILY_PLAIN, self._key, "promoted data")

@@ -5,7 +5,7 @@ as requests, which are small, and run when the client has taken some answers. A 
 bounded amount of memory, however much it asks for. An answer larger than `PIECE_BYTES` is sent in pieces, and small
 answers overtake it.
 
-The requests belong to the store, and the gRPC call to handlers.py. Everything runs on one event loop.
+The requests belong to the store, and the gRPC call to kv.py. Everything runs on one event loop.
 """
 
 from __future__ import annotations
@@ -15,14 +15,12 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from nokv._ext.cluster.protowire import RegionReply
-from nokv.errors import AmbiguousTimestamp, EpochNotMatch, NoKVError, NotLeader, UsageError
-from nokv.pb import kv_pb2
+from nokv.errors import NoKVError, UsageError
 from nokv.raftstore.data.scans import UNDIVIDED_BYTES_MAX
-from nokv.raftstore.replica.request_queue import KvRequest
-from nokv.rpc.errors import kind_of
-from nokv.rpc.regions import peer_to_pb, region_to_pb
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.service.errors import error_to_pb
 
-__all__ = ["PIECE_BYTES", "UNSENT_BYTES_MAX", "Outbox"]
+__all__ = ["PIECE_BYTES", "UNSENT_BYTES_MAX", "ReplyBuffer"]
 
 UNANSWERED_MAX = 65_536
 """Maximum number of unanswered groups on one stream. At this bound the store stops reading from the stream.
@@ -35,7 +33,7 @@ PIECE_BYTES = 256 << 10
 MESSAGE_BYTES = 4 << 20
 
 
-class Outbox:
+class ReplyBuffer:
     """The unsent answers of one stream. The store calls `reply` and `hold`, and the stream's writer calls `take`."""
 
     def __init__(self, send_now: Callable[[list[RegionReply]], bool] = lambda _: False) -> None:
@@ -205,18 +203,3 @@ class Outbox:
             return piece
         head.results = results[at:end]
         return head
-
-
-def error_to_pb(error: NoKVError) -> kv_pb2.RegionError:
-    """Convert an error into the answer to one request of a stream."""
-    message = kv_pb2.RegionError(kind=kind_of(error).value, message=str(error))  # type: ignore[arg-type]
-    if isinstance(error, NotLeader):
-        message.not_leader.region_id = error.region_id
-        message.not_leader.address = error.address
-        if error.leader is not None:
-            message.not_leader.leader.CopyFrom(peer_to_pb(error.leader))
-    elif isinstance(error, EpochNotMatch):
-        message.current_regions.extend(region_to_pb(region) for region in error.regions)
-    elif isinstance(error, AmbiguousTimestamp):
-        message.ambiguous = True
-    return message

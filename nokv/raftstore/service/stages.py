@@ -12,21 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.command import is_part, unpack_batch
 from nokv._ext.cluster.transaction import holds_records
 from nokv.env.stopwatch import Instant, Passed, now
-from nokv.errors import Busy
+from nokv.errors import Busy, NoKVError
+from nokv.multiraft.raftlog import SaveItem
 from nokv.raft import Entry, EntryKind, ReadState
+from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.plans.split import is_admin
-from nokv.raftstore.tracer import Tracer
-
-if TYPE_CHECKING:
-    from nokv.errors import NoKVError
-    from nokv.multiraft.raftlog import SaveItem
-    from nokv.raftstore.replica.request_queue import KvRequest, Reply
-    from nokv.raftstore.store import RegionStore
+from nokv.raftstore.request import KvRequest, Reply, Tracer
 
 __all__ = ["STAGES", "StageClock"]
 
@@ -39,8 +34,9 @@ STAGES = {
 class StageClock(Tracer):
     """The tracer that adds up the stages of one store's operations between `start` and `stop`."""
 
-    def __init__(self, store: RegionStore, clock: Callable[[], Instant] = now) -> None:
-        self._store = store
+    def __init__(self, router: Router, tracers: list[Tracer], clock: Callable[[], Instant] = now) -> None:
+        self._router = router
+        self._tracers = tracers
         self._clock = clock
         self._reset()
 
@@ -55,15 +51,15 @@ class StageClock(Tracer):
 
     def start(self) -> None:
         """Begin a measurement. Raises Busy if one is running."""
-        if self in self._store.tracers:
+        if self in self._tracers:
             raise Busy("another client is profiling this store")
         self._reset()
-        self._store.tracers.append(self)
+        self._tracers.append(self)
 
     def stop(self) -> dict[tuple[str, str], Passed]:
         """End the measurement, and return its times by operation and stage. Later calls return the same result."""
-        if self in self._store.tracers:
-            self._store.tracers.remove(self)
+        if self in self._tracers:
+            self._tracers.remove(self)
         return self._found
 
     # -- the points ---------------------------------------------------------------------------------------------------
@@ -84,7 +80,7 @@ class StageClock(Tracer):
     def saved(self, items: Sequence[SaveItem]) -> None:
         logged = self._saving, self._clock()
         for group_id, _, entries, _ in items:
-            peer = self._store.router.find(group_id)
+            peer = self._router.find(group_id)
             if peer is not None and peer.is_leader:
                 self._logged |= {(group_id, commit_ts): logged for commit_ts in _commits(entries)}
 
@@ -108,7 +104,7 @@ class StageClock(Tracer):
         answers = self._clock()
         inner(request, error, results, commit_ts)
         logged = self._logged.pop((region_id, commit_ts), None)
-        if error is not None or self not in self._store.tracers:
+        if error is not None or self not in self._tracers:
             return
         if logged is not None and request.count:
             self._add("put", request.count, began, *logged, *self._applied, self._clock())

@@ -41,8 +41,9 @@ from nokv.pb import txn_pb2 as pb
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX
 from nokv.raftstore.request import KvRequest
 from nokv.raftstore.service import txn_wire as wire
-from nokv.raftstore.service.admin import abort
-from nokv.raftstore.service.reply_buffer import Outbox, error_to_pb
+from nokv.raftstore.service.errors import abort, error_to_pb
+from nokv.raftstore.service.reply_buffer import ReplyBuffer
+from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import outcome_of
 from nokv.region import Region
 from nokv.rpc.access import client_of
@@ -53,7 +54,6 @@ from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import Result
-    from nokv.raftstore.store import RegionStore
 
 __all__ = ["ClusterPort", "TxnKvService"]
 
@@ -113,10 +113,10 @@ class TxnKvService:
 
     async def _serve(self, method: str, response_type: Any, request: Any, call: TaskCall) -> Any:
         """Return the response. A caller's mistake becomes a status, and any other error a `region_error`."""
-        outbox = Outbox()  # It stands for the caller inside the store. The answers do not pass through it.
-        outbox.client = client_of(call)
+        outlet = ReplyBuffer()  # It stands for the caller inside the store. The answers do not pass through it.
+        outlet.client = client_of(call)
         try:
-            return await getattr(_TxnCall(self._store, self._cluster, self._family_ids, outbox), method)(request)
+            return await getattr(_TxnCall(self._store, self._cluster, self._family_ids, outlet), method)(request)
         except (UsageError, NotFound) as error:
             await abort(call, error)
         except NoKVError as error:
@@ -130,11 +130,11 @@ class TxnKvService:
 class _TxnCall:
     """One call of the service. Each public method takes a request, and returns the response or raises a NoKVError."""
 
-    def __init__(self, store: RegionStore, cluster: ClusterPort, family_ids: set[int], outbox: Outbox) -> None:
+    def __init__(self, store: RegionStore, cluster: ClusterPort, family_ids: set[int], outlet: ReplyBuffer) -> None:
         self._store = store
         self._cluster = cluster
         self._family_ids = family_ids
-        self._outbox = outbox
+        self._outlet = outlet
 
     # -- reads --------------------------------------------------------------------------------------------------------
     async def KvGet(self, request: pb.KvGetRequest) -> pb.KvGetResponse:
@@ -218,7 +218,7 @@ class _TxnCall:
         return pb.KvCommitResponse(commit_ts=answer.ts)
 
     async def _commit(self, request: pb.KvCommitRequest, keys: list[bytes], others: list[bytes]) -> Answer:
-        # The transaction may have locks that its caller does not name, so only kv/outcomes.py removes the outcome.
+        # The transaction may have locks that its caller does not name, so only locks/outcomes.py removes the outcome.
         step = CommitLocks(
             request.start_ts, wire.without_values(keys), commit_ts=request.commit_ts, records_outcome=True
         )
@@ -331,7 +331,7 @@ class _TxnCall:
         for field, timestamp in timestamps.items():
             wire.check_timestamp(field, timestamp)
         self._region_of(request)  # A store that is not the leader says so at once.
-        gate = self._store.gate
+        gate = self._store.timestamps.gate
         assert gate is not None
         calls_before = gate.calls
         await outcome_of(lambda done: gate.wait(partial(done, None, None)))
@@ -372,8 +372,8 @@ class _TxnCall:
             def reply(_request: KvRequest, error: NoKVError | None, results: bytes, _commit_ts: int) -> None:
                 done(error, results)
 
-            timed_reply = TimedReply(reply, self._store.meter, REQUESTS, group, self._outbox.client)
-            self._store.submit(group, timed_reply, self._outbox, guard)
+            timed_reply = TimedReply(reply, self._store.meter, REQUESTS, group, self._outlet.client)
+            self._store.admission.submit(group, timed_reply, self._outlet, guard)
 
         results: bytes = await outcome_of(start)
         return results

@@ -5,9 +5,9 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import TS_MAX, decode_write, encode_key, split_versioned_key, write_extras
+from nokv.engine.db import DB
 from nokv.engine.live_sample import Sample, sample_live
 from nokv.errors import UsageError
 from nokv.keyspace import FAMILIES_MAX, PLAIN, PREFIX_BYTES, disjoint, in_area, intersection
@@ -18,9 +18,6 @@ from nokv.pb import admin_pb2
 from nokv.raftstore.data.sizes import user_key
 from nokv.raftstore.data.views import region_ranges, region_view
 from nokv.region import Region
-
-if TYPE_CHECKING:
-    from nokv.engine.db import DB
 
 __all__ = ["estimate_usage"]
 

@@ -8,8 +8,8 @@
 One store leads both regions during a merge. If it dies or loses a leadership, the next leader of the source learns the
 outcome from the target's replica on its own store.
 
-This module also tracks frozen regions and the replicas that were merged away. plan.py computes the descriptors, and
-leader.py makes the checks before a merge. Everything runs on one thread.
+This module also tracks the frozen regions. plans/merge.py computes the descriptors, and changes.py makes the checks
+before a merge. Everything runs on one thread.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
 
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, Unavailable
+from nokv.multiraft.host import MultiRaftHost
 from nokv.raft import EntryKind, LogLost
+from nokv.raftstore.hosting.replicas import Replicas
 from nokv.raftstore.plans.merge import (
     Frozen,
     LeftBehind,
@@ -33,15 +34,11 @@ from nokv.raftstore.plans.merge import (
     what_to_do,
 )
 from nokv.raftstore.plans.split import decode_split, is_admin
+from nokv.raftstore.replica.applier import AppliedMerge, Applier
+from nokv.raftstore.replica.leadership import hand_over, transfer_leader
+from nokv.raftstore.replica.peer import ChangeDone, StorePeer
+from nokv.raftstore.storage import Storage
 from nokv.region import Region
-
-if TYPE_CHECKING:
-    from nokv.raftstore.garbage import GarbageCollector
-    from nokv.raftstore.hosting.replicas import Replicas
-    from nokv.raftstore.replica.applier import AppliedMerge, Applier
-    from nokv.raftstore.replica.peer import ChangeDone, StorePeer
-    from nokv.raftstore.runtime import StoreContext
-    from nokv.raftstore.topology.children import Children
 
 __all__ = ["Merges"]
 
@@ -52,8 +49,6 @@ GATHER_NS = 2_000_000_000
 CHECK_TICKS = 5
 """A frozen region whose merge is not running on this store is checked once in this many ticks."""
 STEP_NS = 5_000_000_000
-TOLD_MAX = 64
-"""Maximum number of earlier merges that a snapshot lists."""
 ALL_BYTES = 1 << 62
 
 
@@ -68,26 +63,13 @@ class _Run:
     proposed: bool = False
 
 
-class LeaderMoves(Protocol):
-    def transfer_leader(self, region_id: int, peer_id: int, reason: str, /) -> object: ...
-    def hand_over(self, peer: StorePeer, reason: str, /) -> object: ...
-
-
 class Merges:
-    def __init__(
-        self,
-        store: StoreContext,
-        replicas: Replicas,
-        children: Children,
-        garbage: GarbageCollector,
-        topology: Callable[[], LeaderMoves],
-    ) -> None:
-        self._store = store
+    def __init__(self, storage: Storage, replicas: Replicas, now_ns: Callable[[], int]) -> None:
+        self._storage = storage
+        self._merged = storage.merged
         self._replicas = replicas
-        self._children = children
-        self._garbage = garbage
-        self._topology = topology
-        self._merged = store.meta.merged()  # by source: the merge that ended it
+        self._router = replicas.router
+        self._now_ns = now_ns
         self._unflushed: set[int] = set()  # sources whose merge is not flushed, so a crash would undo it
         self._frozen: dict[int, int] = {}  # region id -> ticks since it was last checked
         self._running: dict[int, _Run] = {}  # by source
@@ -104,23 +86,23 @@ class Merges:
             if error is not None:
                 self._end(run, error)
             else:
-                run.gather_until_ns = min(run.deadline_ns, self._store.now_ns() + GATHER_NS)
-                self._gather(run)
+                run.gather_until_ns = min(run.deadline_ns, self._now_ns() + GATHER_NS)
+                self._gather(run, source.host)
 
-        source = self._store.router.hosted(merge.source_id)
+        source = self._router.hosted(merge.source_id)
         source.propose_merge_step(MergeEntry(MergeStep.FREEZE, merge), run.deadline_ns, frozen)
         self._running[merge.source_id] = run
 
-    def _gather(self, run: _Run) -> None:
+    def _gather(self, run: _Run, host: MultiRaftHost) -> None:
         """Poll until MERGE can be proposed. This does not wait for ticks, because the source is refusing writes."""
         if self._running.get(run.merge.source_id) is run and not run.proposed:
             self._go_on(run)
-            self._store.host.soon(lambda: self._gather(run))
+            host.soon(lambda: self._gather(run, host))
 
     def _go_on(self, run: _Run) -> None:
         """Propose MERGE if every replica of the source has FREEZE, or end the merge if it cannot succeed."""
-        store, merge = self._store, run.merge
-        source, target = store.router.find(merge.source_id), store.router.find(merge.target_id)
+        merge = run.merge
+        source, target = self._router.find(merge.source_id), self._router.find(merge.target_id)
         if source is None or target is None or not source.serves_own_term or not target.serves_own_term:
             self._end(run, Unavailable("the leadership of one of the regions has moved"))
             return
@@ -132,7 +114,7 @@ class Merges:
         there = {peer_id for peer_id, progress in followers.items() if progress.match >= frozen.index}
         behind = [peer.store_id for peer in source.region.peers if peer.peer_id not in there]
         if behind:
-            if store.now_ns() >= run.gather_until_ns:
+            if self._now_ns() >= run.gather_until_ns:
                 names = ", ".join(map(str, sorted(behind)))
                 self._end(run, DeadlineExceeded(f"the replicas of region {merge.source_id} on {names} do not follow"))
             return
@@ -141,7 +123,7 @@ class Merges:
         try:
             target.propose_merge_step(step, run.deadline_ns, partial(self._end, run))
         except Busy as error:
-            if store.now_ns() >= run.gather_until_ns:
+            if self._now_ns() >= run.gather_until_ns:
                 self._end(run, error)
         except NoKVError as error:
             self._end(run, error)
@@ -168,7 +150,7 @@ class Merges:
     def tick(self) -> None:
         """Resolve abandoned merges. Call this once per Raft tick."""
         for region_id, ticks in list(self._frozen.items()):
-            peer = self._store.router.find(region_id)
+            peer = self._router.find(region_id)
             if peer is None or peer.applier.frozen is None:
                 del self._frozen[region_id]
                 continue
@@ -182,14 +164,13 @@ class Merges:
 
     def _resolve_frozen(self, source: StorePeer, merge: RegionMerge) -> None:
         """Take the next step to end an abandoned merge, based on the local state of its target."""
-        store = self._store
-        target = store.router.find(merge.target_id)
+        target = self._router.find(merge.target_id)
         hosted = target is not None and target.hosted
-        known = target.region if target is not None and hosted else store.meta.region(merge.target_id)
+        known = target.region if target is not None and hosted else self._storage.meta.region(merge.target_id)
         leader = target.leader if target is not None else None
         epoch = None if known is None else known.epoch
         leads = target is not None and target.is_leader
-        deadline_ns = store.now_ns() + STEP_NS
+        deadline_ns = self._now_ns() + STEP_NS
         match what_to_do(merge, epoch, hosted=hosted, leads=leads, leader_known=leader is not None):
             case LeftBehind.THAW:
                 source.propose_merge_step(MergeEntry(MergeStep.THAW, merge), deadline_ns, _ignore_result)
@@ -200,14 +181,15 @@ class Merges:
                 assert leader is not None
                 beside = source.region.peer_on(leader.store_id)
                 if beside is not None:
-                    self._topology().transfer_leader(source.region_id, beside.peer_id, "a merge is unfinished")
+                    transfer_leader(source, beside.peer_id, "a merge is unfinished")
             case LeftBehind.HAND_OVER:
-                self._topology().hand_over(source, "a merge is unfinished")
+                hand_over(source, "a merge is unfinished")
             case LeftBehind.WAIT:
                 pass
 
     # -- applied entries ----------------------------------------------------------------------------------------------
-    def applied(self, peer: StorePeer, applied: AppliedMerge) -> None:
+    def applied(self, peer: StorePeer, applied: AppliedMerge) -> StorePeer | None:
+        """Act on an applied step. If it has ended the source's replica, return that replica."""
         step = applied.entry
         if step.step is MergeStep.FREEZE:
             self._frozen[peer.region_id] = 0
@@ -216,18 +198,18 @@ class Merges:
             logger.info("region %d serves again: it was not merged", peer.region_id)
         elif step.step is MergeStep.MERGE:
             assert applied.source is not None
-            source = self._store.router.find(applied.source.region_id)
+            source = self._router.find(applied.source.region_id)
             assert source is not None, "the applier has asked for it"
-            self._garbage.merged(peer, source)
             self._unflushed.add(source.region_id)
             self._take_over(source, applied.source, Frozen(step.merge, step.index, step.term))
             if peer.is_leader:
-                self._store.host.tell_commit(peer.region_id)  # the source's other replicas can then end without delay
-            self._children.save_soon()
+                peer.host.tell_commit(peer.region_id)  # the source's other replicas can then end without delay
+            return source
+        return None
 
     def _take_over(self, source: StorePeer, region: Region, frozen: Frozen) -> None:
         """Stop the source's replica. Its log stays until the merge is flushed, because a crash would replay it."""
-        self._merged[region.region_id] = frozen
+        self._merged.add(frozen)
         self._frozen.pop(region.region_id, None)
         self._replicas.end_peer(source, gone(region))
 
@@ -247,12 +229,12 @@ class Merges:
 
         Return None if there is no such replica, or if its log does not have the entry.
         """
-        store, peer = self._store, self._store.router.find(region_id)
+        peer = self._router.find(region_id)
         if peer is None or not peer.hosted:
             made = self._made_ahead().get(region_id)
             if made is None or self._bring(*made) is None:
                 return None
-            peer = store.router.find(region_id)
+            peer = self._router.find(region_id)
             if peer is None or not peer.hosted:
                 return None
         applied = peer.applied.index
@@ -270,11 +252,11 @@ class Merges:
         After a crash, the engine may have gone back to before a split whose child has changed a lot since then.
         """
         found = {}
-        raftlog = self._store.raftlog
+        raftlog = self._storage.raftlog
         for parent_id in set(raftlog.group_ids()) - set(raftlog.damaged()):
-            if self.has_ended(parent_id):
+            if self._merged.has_ended(parent_id):
                 continue
-            log, parent = raftlog.group(parent_id), self._store.router.find(parent_id)
+            log, parent = raftlog.group(parent_id), self._router.find(parent_id)
             applied = parent.applied.index if parent is not None else 0
             for entry in log.entries(max(log.first_index(), applied + 1), log.last_index() + 1, ALL_BYTES):
                 if entry.kind is EntryKind.NORMAL and is_admin(entry.data):
@@ -287,21 +269,16 @@ class Merges:
     def depend_on(self, region_id: int) -> bool:
         """Return True if a crash now would bring back a region that was merged into this one."""
         self.flushed()
-        return any(self._merged[source_id].merge.target_id == region_id for source_id in self._unflushed)
+        return any(self._merged.target_of(source_id) == region_id for source_id in self._unflushed)
 
     def flushed(self) -> None:
         """Remove the logs of sources whose merge has been flushed. Call this after a flush, and periodically."""
         for source_id in list(self._unflushed):
-            if self._store.meta.flushed_gone(source_id):
+            if self._storage.meta.flushed_gone(source_id):
                 self._unflushed.discard(source_id)
-                self._store.raftlog.remove(source_id, sync=False)  # the next start does it again if this is lost
+                self._storage.raftlog.remove(source_id, sync=False)  # the next start does it again if this is lost
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
-    def into(self, region_id: int) -> tuple[Frozen, ...]:
-        """Return the newest merges into this region. A replica that has missed them learns them from its snapshot."""
-        found = [merge for merge in self._merged.values() if merge.merge.target_id == region_id]
-        found.sort(key=lambda merge: merge.merge.target_epoch.version)
-        return tuple(filter(self.stands, found[-TOLD_MAX:]))
 
     def replaced_by(self, merged: tuple[Frozen, ...]) -> list[StorePeer]:
         """Return the local replicas that a snapshot with these merges replaces.
@@ -309,14 +286,14 @@ class Merges:
         Each is first applied as far as its log allows, so that regions that were merged into it end before it does.
         """
         found = []
-        news = [one for one in merged if not self.has_ended(one.merge.source_id)]
+        news = [one for one in merged if not self._merged.has_ended(one.merge.source_id)]
         ahead = self._made_ahead() if news else {}
         for one in news:
             source_id = one.merge.source_id
-            if self._store.router.find(source_id) is None and source_id not in ahead:
+            if self._router.find(source_id) is None and source_id not in ahead:
                 continue  # the region was never on this store
             self._bring(source_id, one.index, one.term)
-            peer = self._store.router.find(source_id)
+            peer = self._router.find(source_id)
             if peer is not None and peer.hosted:
                 found.append(peer)
         return found
@@ -327,38 +304,10 @@ class Merges:
         for one in merged:
             peer = ended.get(one.merge.source_id)
             if peer is None:
-                self._merged[one.merge.source_id] = one
+                self._merged.add(one)
             else:
                 self._take_over(peer, peer.region, one)
-                self._store.raftlog.remove(peer.region_id)
-
-    # -- queries ------------------------------------------------------------------------------------------------------
-    def stands(self, merged: Frozen) -> bool:
-        """Return False if this store knows that a recovery has brought the source of the merge back.
-
-        A recovery follows the rooted log, so it undoes a merge that stores had applied but not published. Those stores
-        still have its record, and pass it on.
-        """
-        source = self._store.meta.region(merged.merge.source_id)
-        return source is None or not source.epoch.is_recovered_since(merged.merge.source_epoch)
-
-    def end_of(self, region_id: int) -> tuple[Region, int] | None:
-        """Return the last descriptor of a region that was merged away and the id of its target, or None."""
-        region = self._store.meta.region(region_id) if self.has_ended(region_id) else None
-        return None if region is None else (region, self._merged[region_id].merge.target_id)
-
-    def has_ended(self, region_id: int) -> bool:
-        return region_id in self._merged and self.stands(self._merged[region_id])
-
-    def successor_of(self, region_id: int) -> int:
-        """Follow the merges that start at this region, and return the id of the last target.
-
-        Return 0 if this store has not seen the region being merged away.
-        """
-        successor = 0
-        while self.has_ended(region_id):
-            successor = region_id = self._merged[region_id].merge.target_id
-        return successor
+                self._storage.raftlog.remove(peer.region_id)
 
 
 def _ignore_result(_error: NoKVError | None, _region: Region | None) -> None:

@@ -15,15 +15,11 @@ put it between the parts of a large write, or depose a leader that has not hande
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container
-from typing import TYPE_CHECKING
 
 from nokv.raft import ConfChangeV2, ProposalDropped
 from nokv.raftstore.plans.membership import plan_swap_end
-
-if TYPE_CHECKING:
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.runtime import StoreContext
+from nokv.raftstore.replica.leadership import hand_over
+from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["Swaps"]
 
@@ -31,11 +27,10 @@ logger = logging.getLogger("nokv.raftstore")
 
 
 class Swaps:
-    """The running swaps. `hand_over(peer, reason, stores)` begins a leader transfer to one of the stores."""
+    """The running swaps in the regions that the store `store_id` leads."""
 
-    def __init__(self, store: StoreContext, hand_over: Callable[[StorePeer, str, Container[int]], object]) -> None:
-        self._store = store
-        self._hand_over = hand_over
+    def __init__(self, store_id: int) -> None:
+        self._store_id = store_id
         self._leaders: dict[int, StorePeer] = {}  # by region
 
     def follow(self, peer: StorePeer) -> None:
@@ -51,17 +46,17 @@ class Swaps:
                 del self._leaders[peer.region_id]
 
     def _advance(self, peer: StorePeer) -> None:
-        store, region, state = self._store, peer.region, peer.raw.state
+        region, state = peer.region, peer.raw.state
         if not peer.serves_own_term or state.pending_conf_index > state.log.applied:
             return
         if state.lead_transferee or peer.requests.writes.sends_parts:
             return
-        if store.store_id not in region.voter_stores():
-            self._hand_over(peer, f"store {store.store_id} gives its replica up", region.voter_stores())
+        if self._store_id not in region.voter_stores():
+            hand_over(peer, f"store {self._store_id} gives its replica up", region.voter_stores())
             return
         entry = ConfChangeV2() if state.membership.is_joint else plan_swap_end(region, peer.peer_id).entry(region)
         try:
-            store.propose_change(peer.region_id, entry)
+            peer.host.propose_conf_change(peer.region_id, entry)
         except ProposalDropped as error:
             logger.debug("region %d: the next tick continues the swap: %s", peer.region_id, error)
 

@@ -1,4 +1,4 @@
-"""Starts, fills and ends the commit indexes of one store (commit_index.py). One thread."""
+"""Starts, fills and ends the commit indexes of one store (data/commit_index.py). One thread."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from nokv._ext.base.batch import WriteBatch
+from nokv.engine.db import DB
 from nokv.errors import Busy, NoKVError, ReadOnly
 from nokv.raftstore.data.commit_index import CommitIndex, Fill, IndexedRange, delete_index, stored_indexes
-from nokv.raftstore.runtime import Lane
-
-if TYPE_CHECKING:
-    from nokv._ext.base.batch import WriteBatch
-    from nokv.raftstore.replica.peer import StorePeer
-    from nokv.raftstore.runtime import StoreContext
+from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.timestamps import HeardTimestamps
+from nokv.raftstore.runtime import Lane, Runtime
 
 __all__ = ["CommitIndexes"]
 
@@ -24,6 +24,9 @@ FORGET_NS = 30_000_000_000
 MARK_NS = 1_000_000_000
 MARKS_MAX = 128
 """At this number, every second one of the older marks is dropped."""
+
+Filled = Callable[[StorePeer, IndexedRange, NoKVError | None], None]
+"""Called when the fill of a range has ended, with an error if it has failed."""
 
 
 class _Mark(NamedTuple):
@@ -34,21 +37,21 @@ class _Mark(NamedTuple):
 
 
 class CommitIndexes:
-    """The indexes of a store's replicas. `filled(peer, indexed, error)` is called when a fill has ended or failed."""
+    """The indexes of a store's replicas."""
 
-    def __init__(
-        self, store: StoreContext, filled: Callable[[StorePeer, IndexedRange, NoKVError | None], None]
-    ) -> None:
+    def __init__(self, db: DB, router: Router, timestamps: HeardTimestamps, runtime: Runtime) -> None:
         self.fills = 0
         """The number of passes over stored versions that have begun."""
-        self._store = store
-        self._filled = filled
+        self._db = db
+        self._router = router
+        self._timestamps = timestamps
+        self._runtime = runtime
         self._indexes: dict[StorePeer, CommitIndex] = {}
-        self._ended = stored_indexes(store.db)  # the numbers of the indexes whose rows are still to be deleted
+        self._ended = stored_indexes(db)  # the numbers of the indexes whose rows are still to be deleted
         self._last_number = max(self._ended, default=0)
         self._marks: list[_Mark] = []
         self._mark_due_ns = 0
-        self._forget_due_ns = store.now_ns() + FORGET_NS
+        self._forget_due_ns = runtime.now_ns() + FORGET_NS
 
     def of(self, peer: StorePeer) -> CommitIndex:
         """Return the index of a replica, after starting it if necessary."""
@@ -56,7 +59,7 @@ class CommitIndexes:
         if applier.index is None:
             self._end(peer)
             self._last_number += 1
-            applier.index = CommitIndex(self._store.db, self._last_number, applier.view.family_ids)
+            applier.index = CommitIndex(self._db, self._last_number, applier.view.family_ids)
             self._indexes[peer] = applier.index
         return applier.index
 
@@ -66,7 +69,7 @@ class CommitIndexes:
             self._ended.append(index.number)
 
     def tick(self) -> None:
-        now_ns = self._store.now_ns()
+        now_ns = self._runtime.now_ns()
         if now_ns >= self._mark_due_ns:
             self._mark_due_ns = now_ns + MARK_NS
             self._mark()
@@ -75,23 +78,23 @@ class CommitIndexes:
                 self._forget_due_ns = now_ns + FORGET_NS
                 self._forget()
             while self._ended:
-                delete_index(self._store.db, self._ended[-1])
+                delete_index(self._db, self._ended[-1])
                 self._ended.pop()
 
     def _forget(self) -> None:
         for peer, index in list(self._indexes.items()):
             is_current = peer.hosted and peer.applier.index is index
             if is_current:
-                index.forget(self._store.timestamps.safe_point)
+                index.forget(self._timestamps.safe_point)
             if not (is_current and index.ranges):
                 self._end(peer)
 
     # -- which tables a fill may skip ---------------------------------------------------------------------------------
     def _mark(self) -> None:
-        marks, sequence = self._marks, self._store.db.sequence
+        marks, sequence = self._marks, self._db.sequence
         if marks and marks[-1].sequence == sequence:
             return
-        max_ts = max((peer.applied.max_ts for peer in self._store.hosted()), default=0)
+        max_ts = max((peer.applied.max_ts for peer in self._router.all_hosted()), default=0)
         marks.append(_Mark(max(max_ts, marks[-1].max_ts if marks else 0), sequence))
         if len(marks) >= MARKS_MAX:
             del marks[1 : MARKS_MAX // 2 : 2]
@@ -105,17 +108,19 @@ class CommitIndexes:
         return self._marks[at - 1].sequence if at else 0
 
     # -- fills --------------------------------------------------------------------------------------------------------
-    def fill(self, peer: StorePeer, indexed: IndexedRange, after_ts: int) -> None:
+    def fill(self, peer: StorePeer, indexed: IndexedRange, after_ts: int, filled: Filled) -> None:
         """Begin to add the commits after this timestamp. If the range has an unfinished fill, continue that instead."""
         index, fill = self.of(peer), indexed.fill
         if fill is None:
             self.fills += 1
             fill = index.begin_fill(indexed, after_ts, self._old_sequence(after_ts))
         if not fill.running:
-            self._fill_step(peer, index, indexed, fill)
+            self._fill_step(peer, index, indexed, fill, filled)
 
-    def _fill_step(self, peer: StorePeer, index: CommitIndex, indexed: IndexedRange, fill: Fill) -> None:
-        snapshot = self._store.db.snapshot()
+    def _fill_step(
+        self, peer: StorePeer, index: CommitIndex, indexed: IndexedRange, fill: Fill, filled: Filled
+    ) -> None:
+        snapshot = self._db.snapshot()
 
         def work() -> tuple[WriteBatch, bytes | None]:
             with snapshot:
@@ -131,14 +136,14 @@ class CommitIndexes:
                 assert found is not None
                 index.write_rows(indexed, fill, *found)
             except (Busy, ReadOnly) as refusal:
-                self._filled(peer, indexed, Busy(f"the store has no room to index the changes: {refusal}"))
+                filled(peer, indexed, Busy(f"the store has no room to index the changes: {refusal}"))
             except NoKVError as failure:
-                self._filled(peer, indexed, failure)
+                filled(peer, indexed, failure)
             else:
                 if indexed.fill is None:
-                    self._filled(peer, indexed, None)
+                    filled(peer, indexed, None)
                 else:
-                    self._fill_step(peer, index, indexed, fill)
+                    self._fill_step(peer, index, indexed, fill, filled)
 
         fill.running = True
-        self._store.background(work, done, Lane.CLIENTS)
+        self._runtime.background(work, done, Lane.CLIENTS)

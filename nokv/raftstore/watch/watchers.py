@@ -4,7 +4,7 @@ A request names a range and the timestamp after which it wants changes. It waits
 range is *resolved* up to the request's `read_ts`. A range is resolved up to the region's largest applied timestamp,
 except that a lock may still commit at its `min_commit_ts`. Both are replicated, so an answer needs no confirmation of
 the leader and stays true after an election. To resolve a quiet region, its leader proposes an entry without writes.
-All pages are read from the replica's index (kv/commit_index.py), however far behind the watcher is.
+All pages are read from the replica's index (data/commit_index.py), however far behind the watcher is.
 docs/internals/execution.md has the whole design. One thread.
 """
 
@@ -19,7 +19,6 @@ from typing import NamedTuple, cast
 
 from nokv._ext.cluster.mvcc import decode_key, encode_key, versioned_key
 from nokv._ext.sst.residency import NotInMemory, without_waiting
-from nokv.control import Horizon
 from nokv.errors import Busy, Corruption, EpochNotMatch, KeyLocked, NoKVError, NotLeader, PreconditionFailed
 from nokv.keyspace import intersection
 from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
@@ -29,12 +28,11 @@ from nokv.mvcc.view import RegionView
 from nokv.raftstore.activity.clients import WatchClients
 from nokv.raftstore.data.changes import range_deletes, value_of
 from nokv.raftstore.data.commit_index import CommitIndex, IndexedRange
-from nokv.raftstore.data.scans import Scan
 from nokv.raftstore.locks.cleanup import CommitCleanup
 from nokv.raftstore.meta.horizons import highest_in
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.request import KvRequest
-from nokv.raftstore.runtime import StoreContext
+from nokv.raftstore.request import KvRequest, Scan
+from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.watch.indexes import CommitIndexes
 
 __all__ = ["Watchers"]
@@ -92,10 +90,10 @@ class _Found(NamedTuple):
 class Watchers:
     """The requests of one store that wait for changes."""
 
-    def __init__(self, store: StoreContext, cleanup: CommitCleanup) -> None:
-        self.indexes = CommitIndexes(store, self._filled)
+    def __init__(self, indexes: CommitIndexes, cleanup: CommitCleanup, runtime: Runtime) -> None:
+        self.indexes = indexes
         self.clients = WatchClients()
-        self._store = store
+        self._runtime = runtime
         self._cleanup = cleanup
         self._waiters: dict[StorePeer, list[_Waiter]] = {}
         self._readers = 0
@@ -107,9 +105,8 @@ class Watchers:
             raise Busy(f"region {peer.region_id}: {WAITING_MAX} watchers are waiting")
         low, high, after_ts, _ = cast("Scan", request.reads[0])
         if request.read_ts > peer.applied.max_ts:
-            peer.requests.pass_time(request.read_ts)
-            self._store.flush_soon(peer)
-        now_ns = self._store.now_ns()
+            peer.pass_time(request.read_ts)
+        now_ns = self._runtime.now_ns()
         if request.outlet is not None:
             request.outlet.watching += 1
             self.clients.note(request.outlet.client, low, high, now_ns)
@@ -134,7 +131,7 @@ class Watchers:
 
     def tick(self) -> None:
         self.indexes.tick()
-        now_ns = self._store.now_ns()
+        now_ns = self._runtime.now_ns()
         for peer in list(self._waiters):
             for waiter in self._waiters.pop(peer, ()):
                 is_late = now_ns - waiter.since_ns >= (WAIT_NS if waiter.needs is None else INDEXING_WAIT_NS)
@@ -170,7 +167,7 @@ class Watchers:
         indexed = index.range_for(waiter.low, waiter.high, waiter.after_ts, max_ts)
         waiter.needs = indexed if waiter.after_ts < indexed.floor else None
         if waiter.needs is not None:
-            self.indexes.fill(peer, indexed, waiter.after_ts)
+            self.indexes.fill(peer, indexed, waiter.after_ts, self._filled)
             if hurried:
                 _answer(waiter, encode_page(ChangePage([], waiter.high, INDEXING)))
             return hurried
@@ -180,7 +177,7 @@ class Watchers:
             return self._read_in_thread(peer, index, waiter)
         page, is_full = at_once
         if page.lock is not None:
-            is_ready = self._store.now_ns() - waiter.since_ns >= LOCK_WAIT_NS
+            is_ready = self._runtime.now_ns() - waiter.since_ns >= LOCK_WAIT_NS
         elif request.read_ts:
             is_ready = is_full or page.resolved_ts >= request.read_ts
         else:
@@ -201,7 +198,7 @@ class Watchers:
         if peer.region.epoch.version != request.range_version:
             raise EpochNotMatch(f"the range of region {peer.region_id} has changed", regions=(peer.region,))
         if waiter.after_ts < collected_ts:  # the sweeps may have spared this range
-            collected_ts = highest_in(waiter.low, waiter.high, Horizon(collected_ts, peer.applier.kept))
+            collected_ts = highest_in(waiter.low, waiter.high, peer.applier.collected)
         if waiter.after_ts < collected_ts:
             raise PreconditionFailed(f"timestamp {waiter.after_ts} is too old: versions before {collected_ts} are gone")
         if request.outlet is not None and request.outlet.full:
@@ -209,7 +206,7 @@ class Watchers:
 
     def _page_at_once(self, peer: StorePeer, index: CommitIndex, waiter: _Waiter) -> tuple[ChangePage, bool] | None:
         """Return the page and whether more changes follow, or None if it needs the disk, many rows or many locks."""
-        view, locked, high = peer.applier.view, self._store.locked_keys, waiter.high
+        view, locked, high = peer.applier.view, peer.applier.locked_keys, waiter.high
         if len(locked) > STORE_LOCKS_MAX:
             return None
         keys = list(locked.between(encode_key(waiter.low), encode_key(high) if high else None)) if locked else []
@@ -236,7 +233,7 @@ class Watchers:
             self._want_reader[peer] = None
             return False
         low, high, max_ts = waiter.low, waiter.high, peer.applied.max_ts
-        snapshot = self._store.db.snapshot()
+        snapshot = peer.applier.db.snapshot()
         view = peer.applier.view.at(snapshot)
         outcome: bytes | NoKVError = Busy("the changes could not be read")
 
@@ -259,7 +256,7 @@ class Watchers:
                 self.changed(first)
 
         self._readers += 1
-        self._store.load_pages(read, done)
+        self._runtime.load_pages(read, done)
         return True
 
 

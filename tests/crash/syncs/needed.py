@@ -128,7 +128,7 @@ NOT_NEEDED = {
     "local/checkup.py:_sync_times_ms:1": PROBE,
     "local/checkup.py:_sync_times_ms:2": PROBE,
     "raftstore/topology/snapshots.py:Staging._open_tables:2": TEMPORARY,
-    "raftstore/topology/snapshots.py:export_region:1": TEMPORARY,
-    "raftstore/topology/snapshots.py:write_file:1": TEMPORARY,
+    "raftstore/data/snapshot.py:export_region:1": TEMPORARY,
+    "raftstore/data/snapshot.py:write_file:1": TEMPORARY,
     "server/stalls.py:_write_to_disk:1": PROBE,
 }

@@ -102,7 +102,9 @@ def test_a_received_table_is_synced_before_its_ingest(monkeypatch):
         db.put(b"key", b"value")
         (table,) = db.export_sst("export", [("plain", None, None)])
     files.makedirs("staging")
-    staging = snapshot.Staging(None, SimpleNamespace(files=[table]), "staging", files)
+    staging = snapshot.Staging(
+        SimpleNamespace(files=[table]), "staging", SimpleNamespace(db=None, files=files), None, None
+    )
     staging.write(table.name, files.read_file(f"export/{table.name}"))
     staging._incoming.close()
     tables = staging._open_tables()

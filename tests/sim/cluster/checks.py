@@ -116,7 +116,7 @@ class ClusterChecks:
             region, index = peer.region, peer.applied.index
             key = (peer.region_id, index, region.start_key, region.end_key)
             locks = [key for key, _ in scan_locks(store.node.db, region.start_key, region.end_key)]
-            if any(encode_key(key) not in store.node.store.locked_keys for key in locks):
+            if any(encode_key(key) not in store.node.store.storage.locked_keys for key in locks):
                 raise Violation(f"{store.name} does not know that keys of region {peer.region_id} are locked: {locks}")
             committed = newest_commit(store.node.db, region)
             if committed > peer.applied.max_ts:

@@ -83,8 +83,8 @@ class Faults:
         """Make replication and the timestamps of writes slower than clients, so that reads meet writes in flight."""
         self.sim.links.delay_s, self.sim.network.delay_s = (0.0001, 0.0005), (0.0005, 0.015)
         for store in self.sim.stores:
-            assert store.node is not None and store.node.store.gate is not None
-            gate = store.node.store.gate
+            assert store.node is not None and store.node.store.timestamps.gate is not None
+            gate = store.node.store.timestamps.gate
             gate._oracle = _LateOracle(gate._oracle, self.random)
 
     def _next(self) -> None:

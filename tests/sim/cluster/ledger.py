@@ -358,7 +358,7 @@ class LedgerSim(ClusterSim):
     def _reading_effects(self) -> Iterator[None]:
         def reading(delete: Any) -> Any:
             def read_first(collector: GarbageCollector, *arguments: Any) -> Any:
-                self.ledger.read_effects(collector._store.db)
+                self.ledger.read_effects(collector._storage.db)
                 self.faults.counts["sweeps"] += 1
                 return delete(collector, *arguments)
 

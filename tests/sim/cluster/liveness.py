@@ -157,7 +157,9 @@ class LivenessSim(ClusterSim):
         """Return True if all processes run, and it is known which stores the regions' majorities need."""
         if not all(each.running for each in self.processes.values()):
             return False
-        if not all(store.serves and store.node is not None and not store.node.store.waiting for store in self.stores):
+        if not all(
+            store.serves and store.node is not None and not store.node.store.replicas.waiting for store in self.stores
+        ):
             return False
         peers = [peer for store in self.stores for peer in store.hosted()]
         return not any(peer.pending_change or self._has_new_members(peer) for peer in peers)

@@ -29,20 +29,22 @@ from nokv.mvcc.requests import (
     StepKind,
 )
 from nokv.mvcc.steps import Answer, Outcome
+from nokv.raftstore.data import snapshot as snapshot_module
 from nokv.raftstore.kv import spanning_steps
 from nokv.raftstore.kv.checked_reads import RegionRead
 from nokv.raftstore.kv.spanning_read import SpanningRead
 from nokv.raftstore.locks.cleanup import CommitCleanup
 from nokv.raftstore.meta import undated
-from nokv.raftstore.operations.publisher import EventPublishing
+from nokv.raftstore.operations.publisher import EventPublisher
 from nokv.raftstore.replica import step_queue as transactions_module
 from nokv.raftstore.replica.applier import Applied, Applier
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.reads import ReadQueue
-from nokv.raftstore.replica.request_queue import KvRequest, RequestQueue
+from nokv.raftstore.replica.request_queue import RequestQueue
 from nokv.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.raftstore.replica.writes import WriteQueue
-from nokv.raftstore.topology import snapshots as snapshot_module
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.topology import snapshots
 from nokv.timestamps import physical_ms
 from tests.sim.control.mutants import CONTROL_MUTANTS, Patch
 
@@ -283,7 +285,7 @@ def _writes_pass_a_split(original: Any) -> Any:
 
 
 def _split_without_a_plan(original: Any) -> Any:
-    async def publish_planned(self: EventPublishing, *_: Any, **__: Any) -> None:
+    async def publish_planned(self: EventPublisher, *_: Any, **__: Any) -> None:
         return None
 
     return publish_planned
@@ -296,7 +298,7 @@ def _apply_state_apart(original: Any) -> Any:
         last = entries[-1]
         state = replace(self.state, index=last.index, term=last.term)
         with self._meta.durably() as batch:
-            self._meta.put_applied(batch, self._region_id, state)
+            self._meta.put_applied(batch, self.region_id, state)
         done: Applied = original(self, entries)
         return done
 
@@ -337,9 +339,12 @@ CLUSTER_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "writes_dated_early": ((TimestampGate, "ticket", _returning(0)),),
     "snapshots_pass_writes": ((RequestQueue, "_order_behind_writes", _unordered(at_timestamp=True)),),
     "undated_spans_ignored": ((undated, "covers", _returning(False)),),
-    "split_without_a_plan": ((EventPublishing, "publish_planned", _split_without_a_plan),),
+    "split_without_a_plan": ((EventPublisher, "publish_planned", _split_without_a_plan),),
     "apply_state_apart": ((Applier, "apply", _apply_state_apart),),
-    "snapshot_without_locks": ((snapshot_module, "region_ranges", _snapshot_without_locks),),
+    "snapshot_without_locks": (
+        (snapshot_module, "region_ranges", _snapshot_without_locks),
+        (snapshots, "region_ranges", _snapshot_without_locks),
+    ),
     "log_not_synced": CONTROL_MUTANTS["log_not_synced"],
 }
 

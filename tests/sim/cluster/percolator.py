@@ -307,5 +307,5 @@ PERCOLATOR_MUTANTS = {
     "other_keys_are_all_keys": ((txn._TxnCall, "KvCommit", _forgetting),),
     "first_key_is_the_primary": ((guards, "guard_commit", lambda _: guards.guard_finish),),
     "silent_region_has_no_locks": ((Unlocker, "lock_owners", _trusting_silence),),
-    "outcomes_stay": ((OutcomeCollector, "_collect", lambda _: lambda _collector: asyncio.sleep(0)),),
+    "outcomes_stay": ((OutcomeCollector, "_collect", lambda _: lambda *_: asyncio.sleep(0)),),
 }

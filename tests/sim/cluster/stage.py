@@ -74,7 +74,9 @@ class Stage:
     def log_work(self) -> tuple[int, int]:
         """Return the number of entries in the leader's logs, and of the syncs of all stores."""
         entries = sum(peer.log.last_index() for peer in self.leader().hosted())
-        return entries, sum(store.node.store.raftlog.syncs for store in self.sim.stores if store.node is not None)
+        return entries, sum(
+            store.node.store.storage.raftlog.syncs for store in self.sim.stores if store.node is not None
+        )
 
 
 def play(script: Callable[[Stage], Awaitable[Any]]) -> Any:

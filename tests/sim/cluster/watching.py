@@ -402,7 +402,7 @@ WATCH_MUTANTS = {
     "collection_ignored": (watchers.Watchers, "_check", _ignore_collection),
     "restore_unnoticed": (ClusterBackend, "founded_ts", _never_founded),
     "fill_ends_early": (CommitIndex, "write_rows", _end_fill_early),
-    "fill_skips_all_tables": (CommitIndexes, "_old_sequence", lambda self, after_ts: self._store.db.sequence),
+    "fill_skips_all_tables": (CommitIndexes, "_old_sequence", lambda self, after_ts: self._db.sequence),
     "page_claims_the_rest": (watchers, "_page", _page_claims_the_rest),
     "repeated_changes_kept": (ChangeOrder, "_add_if_new", _keep_repeated),
 }

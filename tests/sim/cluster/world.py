@@ -33,7 +33,7 @@ from nokv.errors import NoKVError
 from nokv.metaroot.server import RootConfig
 from nokv.raftstore.node import StoreConfig
 from nokv.raftstore.offline import bootstrap
-from nokv.raftstore.store import StoreOptions
+from nokv.raftstore.options import StoreOptions
 from nokv.region import Peer, Region
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.executor import StepExecutor

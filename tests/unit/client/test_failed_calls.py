@@ -28,7 +28,7 @@ from nokv.errors import (
 from nokv.metaroot.client import RootClient
 from nokv.metaroot.service import abort_with
 from nokv.pb import root_pb2, root_pb2_grpc
-from nokv.raftstore.service.admin import abort
+from nokv.raftstore.service.errors import abort
 from nokv.region import Region, RegionEpoch
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server

@@ -408,7 +408,7 @@ async def round_trips(stage):
 
 async def a_distant_coordinator(stage):
     db, loop, sim = await stage.client(), asyncio.get_running_loop(), stage.sim
-    (dating,) = stage.leader().node.store.gate._oracle._dating.values()
+    (dating,) = stage.leader().node.store.timestamps.gate._oracle._dating.values()
     exchange = dating._take
 
     def late(call, response):

@@ -15,8 +15,8 @@ from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.client.wait_clock import WaitClock
 from nokv.errors import Busy
-from nokv.raftstore.replica.request_queue import KvRequest
-from nokv.raftstore.service.admin import KvService
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.service.kv import KvService
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
 from nokv.rpc.transport import open_channel
@@ -28,7 +28,8 @@ class EchoStore:
     def __init__(self) -> None:
         self.kept: list[Any] = []
         self.keeps = False
-        self.on_close: Any = None
+        self.admission = self
+        self.service = KvService(self)  # type: ignore[arg-type]
         self.meter = Meter()
 
     def submit(self, group: RegionCommands, reply: Any, outlet: Any = None) -> None:
@@ -47,7 +48,7 @@ async def store() -> EchoStore:
 @pytest.fixture
 async def stream(store: EchoStore) -> AsyncIterator[StoreStream]:
     server = open_server(65 << 20, ClusterId())
-    KvService(store).register(server)  # type: ignore[arg-type]
+    store.service.register(server)
     port = server.listen(("127.0.0.1", 0))
     await server.start()
     channel = open_channel(f"127.0.0.1:{port}", message_bytes_max=transport.MESSAGE_BYTES_MAX)
@@ -152,7 +153,7 @@ async def test_a_store_that_stops_says_what_it_did_not_read(store: EchoStore, st
     read = stream.submit(group(b"read"), deadline=soon())
     while not store.kept:
         await asyncio.sleep(0.001)
-    store.on_close()
+    store.service.end_streams()
     await asyncio.sleep(0)  # the service has let go of the requests
     unread = stream.submit(group(b"unread"), deadline=soon())
     while not next(reversed(stream._waiting.values())).sent:
@@ -171,7 +172,7 @@ async def test_a_request_that_meets_the_end_of_the_stream_was_not_sent(
 ) -> None:
     """The requests are submitted in each of the loop iterations between the store's stop and the stream's failure."""
     await stream.submit(group(b"a"), deadline=soon())
-    store.on_close()
+    store.service.end_streams()
     for _ in range(iterations):
         await asyncio.sleep(0)
     unread = [stream.submit(group(b"unread"), deadline=soon(), more=True) for _ in range(2)]
@@ -180,7 +181,7 @@ async def test_a_request_that_meets_the_end_of_the_stream_was_not_sent(
 
 
 async def test_a_stream_that_is_opened_after_the_stop_reads_nothing(store: EchoStore, stream: StoreStream) -> None:
-    store.on_close()
+    store.service.end_streams()
     late = StoreStream(stream.address, stream._channel, WaitClock(lambda: False), lambda _: None)
     with pytest.raises(StreamBroken) as caught:
         await late.submit(group(b"unread"), deadline=soon())

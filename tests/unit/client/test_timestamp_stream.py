@@ -62,7 +62,7 @@ async def calls_repeat_the_requests_of_a_broken_stream(stage, calls):
 
 
 async def a_request_ends_write_leases(stage, calls):
-    writer, gate = await stage.client(), stage.leader().node.store.gate
+    writer, gate = await stage.client(), stage.leader().node.store.timestamps.gate
     await asyncio.sleep(6)  # A successor grants no lease in its first seconds.
     control, _ = await busy_client(stage)
     calls.clear()

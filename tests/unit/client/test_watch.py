@@ -114,9 +114,11 @@ async def a_long_fill_is_no_timeout(stage, patch):
     await db.put_many({A + b"%02d" % number: b"" for number in range(20)})
     patch(commit_index, "FILL_ENTRIES", 1)
     store, loop = stage.leader().node.store, asyncio.get_running_loop()
-    background, began_s = store.background, loop.time()
+    background, began_s = store.runtime.background, loop.time()
     patch(
-        store, "background", lambda work, done, *_: asyncio.get_running_loop().call_later(0.4, background, work, done)
+        store.runtime,
+        "background",
+        lambda work, done, *_: asyncio.get_running_loop().call_later(0.4, background, work, done),
     )
     async with db.watch(prefix=A, after=position) as watcher:
         assert len(await taken(watcher, 20)) == 20
@@ -130,12 +132,14 @@ async def the_index_ends_when_the_changes_are_no_longer_kept(stage, patch):
     await position_of(db, prefix=A)
     await db.put(B, b"not watched")
     await asyncio.sleep(3)
-    assert not commit_index.stored_indexes(store.db)
+    assert not commit_index.stored_indexes(store.storage.db)
     await db.put(A, b"")
-    assert commit_index.stored_indexes(store.db)
+    assert commit_index.stored_indexes(store.storage.db)
     store.timestamps.safe_point = await db.timestamp()
     await asyncio.sleep(1)
-    assert not commit_index.stored_indexes(store.db) and all(peer.applier.index is None for peer in store.hosted())
+    assert not commit_index.stored_indexes(store.storage.db) and all(
+        peer.applier.index is None for peer in store.hosted()
+    )
 
 
 async def a_change_arrives_with_the_answer_to_its_put(stage, patch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +18,14 @@ from nokv.multiraft.host import MultiRaftHost
 from nokv.multiraft.raftlog import RaftLog
 from nokv.raftstore.data.digest import region_digest
 from nokv.raftstore.offline import bootstrap
+from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.plans.membership import MembershipChange, MembersMissing
 from nokv.raftstore.plans.merge import MergePlan
 from nokv.raftstore.plans.split import RegionSplit
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.store import RegionStore, StoreOptions
+from nokv.raftstore.runtime import Runtime
+from nokv.raftstore.storage import Storage
+from nokv.raftstore.store import RegionStore
 from nokv.raftstore.topology.changes import RegionTopology
 from nokv.region import Peer, PeerRole, Region
 from nokv.testing.executor import StepExecutor
@@ -36,7 +40,7 @@ def submit(store, *, commands, region_id, store_id, epoch, reply, outlet=None, *
     group = RegionCommands(commands, region_id, store_id, epoch.conf_version, epoch.version)
     for name, value in fields.items():
         setattr(group, name, tuple(value) if name == "passing" else value)
-    store.submit(group, reply, outlet)
+    store.admission.submit(group, reply, outlet)
 
 
 class SimStore:
@@ -60,12 +64,7 @@ class SimStore:
         self.executor = StepExecutor()
         self.db = nokv.open(self.workdir, mode=CLUSTER, executor=self.executor, wal_retainers=("raft",))
         self.raftlog = RaftLog.open(self.db.wal)
-        self.store = RegionStore(
-            self.store_id,
-            f"store-{self.store_id}",
-            self.db,
-            self.raftlog,
-            files=files,
+        runtime = Runtime(
             clock=sim.loop.clock,
             randrange=sim.rng.randrange,
             schedule=sim.loop.call_soon,
@@ -75,24 +74,24 @@ class SimStore:
             failpoint=self._failpoint,
             busy_clock=lambda: self.busy_clock(),
             lease_clock=sim.loop.clock.monotonic_ns,
-            vote_promise_ns=self.vote_promise_ns,
         )
         endpoint = sim.network.endpoint(self.store_id)
-        self.host = MultiRaftHost(
+        make_host = partial(
+            MultiRaftHost,
             self.raftlog,
             endpoint,
             sim.loop,
             tick_interval_s=TICK_S,
-            node_of=self.store.node_of,
-            on_unknown_group=self.store.uninitialized.on_unknown_group,
             on_fatal=self._on_fatal,
             lease_clock=sim.loop.clock.monotonic_ns,
             shared_checks=True,
         )
+        storage = Storage(self.store_id, f"store-{self.store_id}", self.db, self.raftlog, files)
+        self.store = RegionStore(storage, runtime, make_host, vote_promise_ns=self.vote_promise_ns)
+        self.host = self.store.host
         if sim.introduces:
-            self.store.uninitialized.on_unknown_peer = self._on_unknown_peer
+            self.store.new_replicas.on_unknown_peer = self._on_unknown_peer
         endpoint.attach(self.host, self.store.snapshots)
-        self.store.attach(self.host)
         self.store.open(trusted=self.trusted)
         self.host.start()
         self.alive = True
@@ -104,7 +103,7 @@ class SimStore:
         def ask() -> None:
             other = self.sim.stores[from_store]
             if self.alive and other.alive and other.hosts(region_id):
-                self.store.uninitialized.introduced(other.peer(region_id).region, peer_id, by_leader)
+                self.store.new_replicas.introduced(other.peer(region_id).region, peer_id, by_leader)
 
         self.sim.loop.call_later(0.02, ask)
 
@@ -340,7 +339,7 @@ class Sim:
         peer = Peer(peer_id, store_id, PeerRole.LEARNER)
         region = self.leader().peer().region
         addresses = {p.store_id: f"store-{p.store_id}" for p in region.peers}
-        target.store.uninitialized.prepare_target(region, peer, addresses)
+        target.store.new_replicas.prepare_target(region, peer, addresses)
         self.add_learner(peer, f"store-{store_id}")
         self.loop.run_until(target.hosts)
         applied = self.leader().peer().applied.index

@@ -17,7 +17,7 @@ from nokv.raftstore.activity import clients
 from nokv.raftstore.activity.requests import SAMPLES_MAX, RequestActivity
 from nokv.raftstore.activity.sample import COUNTED_MAX, KEY_BYTES_MAX, KeyCounts, KeySample
 from nokv.raftstore.request import KvRequest
-from nokv.raftstore.service.reply_buffer import Outbox
+from nokv.raftstore.service.reply_buffer import ReplyBuffer
 from nokv.testing.clock import FakeClock
 from tests.unit.raftstore.sim import Sim
 
@@ -94,7 +94,7 @@ def test_of_a_flood_of_slow_requests_few_are_kept_and_all_are_counted():
 
 def test_the_client_of_a_lock_is_remembered_while_it_sends_heartbeats(monkeypatch):
     monkeypatch.setattr(clients, "TRANSACTIONS_MAX", 4)
-    known, outbox = clients.lock_clients(), Outbox()
+    known, outbox = clients.lock_clients(), ReplyBuffer()
     outbox.client = "c"
     for start_ts in range(1, 20):
         known.note(StepGroup([Prewrite(start_ts, [(b"k", b"")], primary=b"k", lock_ttl_ms=1)]), outbox)

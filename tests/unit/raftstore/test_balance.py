@@ -19,9 +19,8 @@ from nokv.multiraft.raftlog import RaftLog, WalPort
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.raft import ConfState
 from nokv.raftstore.control.cut_off import CutOffLeaders
-from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta, StoreIdent
+from nokv.raftstore.meta.localmeta import RAFT_INIT_INDEX, RAFT_INIT_TERM, ApplyState, LocalMeta, StoreIdent
 from nokv.raftstore.node import StoreConfig, StoreNode
-from nokv.raftstore.offline.bootstrap import RAFT_INIT_INDEX, RAFT_INIT_TERM
 from nokv.region import Peer, Region
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim

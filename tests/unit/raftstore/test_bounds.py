@@ -93,7 +93,8 @@ def test_reads_wait_for_a_later_call_until_the_coordinator_is_unreachable(monkey
             gate.wait(lambda: resumed.append(round(loop.time() - 1, 2)))
 
         clock, resumed = SimClock(loop), []
-        gate = timestamp_gate.TimestampGate(oracle, HeardTimestamps(clock), clock.monotonic_ns, clock.monotonic_ns)
+        heard = HeardTimestamps(clock)
+        gate = timestamp_gate.TimestampGate(oracle, heard.heard, clock.monotonic_ns, clock.monotonic_ns)
         running = asyncio.create_task(gate.run())
         for _ in range(2):
             wait()
@@ -101,7 +102,7 @@ def test_reads_wait_for_a_later_call_until_the_coordinator_is_unreachable(monkey
         with pytest.raises(Busy, match="waiting"):
             wait()
         await asyncio.sleep(0.92)
-        assert (resumed, gate.calls, gate.heard.newest) == ([0.1, 0.2], 2, 7)
+        assert (resumed, gate.calls, heard.newest) == ([0.1, 0.2], 2, 7)
         oracle.fails = True
         wait()
         await asyncio.sleep(2)

@@ -57,7 +57,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 async def start(cluster: Cluster, store_id: int, address: str = "127.0.0.1:0") -> None:
     """Start a store and give its address to the first store, as a real coordinator's heartbeats would."""
     started = await cluster.start(store_id, address)
-    cluster.nodes[1].store.other_stores.learn_address(store_id, started.address)
+    cluster.nodes[1].store.storage.other_stores.learn_address(store_id, started.address)
 
 
 async def done(cluster: Cluster, kind: str, store_id: int, peer_id: int = 0) -> str:
@@ -88,8 +88,11 @@ async def test_a_replica_comes_and_goes(cluster: Cluster) -> None:
     assert await done(cluster, "remove-peer", 3, third.peer_id) == "applied"
     assert await done(cluster, "remove-peer", 3, third.peer_id) == "applied"
     assert await done(cluster, "remove-peer", 1, 101) == "refused"  # this peer is the leader
-    assert "transfer the leadership first" in first.operations.last_refusal or "leads" in first.operations.last_refusal
-    await first.wait_until(lambda: not len(first.store.publisher), 30, "events are not published")
+    assert (
+        "transfer the leadership first" in first.operations.runner.last_refusal
+        or "leads" in first.operations.runner.last_refusal
+    )
+    await first.wait_until(lambda: not len(first.store.outbox), 30, "events are not published")
     assert [peer.store_id for peer in cluster.control.state.regions[1].peers] == [1, 2]
 
 
@@ -101,7 +104,7 @@ async def test_a_step_waits_for_a_store_that_is_away(cluster: Cluster) -> None:
     address = await cluster.stop(2)
     control.ask("add-learner", 2)
     first = cluster.nodes[1]
-    await first.wait_until(lambda: "store at" in first.operations.last_refusal, 10, "nothing was tried")
+    await first.wait_until(lambda: "store at" in first.operations.runner.last_refusal, 10, "nothing was tried")
     assert control.ended == []
     await cluster.start(2, address)
     await first.wait_until(lambda: bool(control.ended), 20, "it is not tried again")

@@ -36,7 +36,7 @@ def test_the_answer_is_held_and_counted_until_the_check_ends(then):
                 store,
                 request_id=1,
                 region_id=peer.region_id,
-                store_id=store.store_id,
+                store_id=store.storage.store_id,
                 epoch=peer.region.epoch,
                 write=False,
                 commands=pack_gets([b"k"]),

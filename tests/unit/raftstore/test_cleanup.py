@@ -201,7 +201,8 @@ def reaped(locks, seconds, *, ranges=(), alive=(), region=Region(1, b"b", b"y"),
     for low, start_ts, expires_ms in ranges:
         record = RangeRecord(RangeKind.LOCK, low, low + b"z", start_ts, 0, low, expires_ms)
         rows[record.key] = encode_range(record)
-    replica = Replica(region=region, view=RegionView(engine))
+    peer = SimpleNamespace(applier=Replica(region=region, view=RegionView(engine)))
+    leaders = SimpleNamespace(led=lambda: [peer])
 
     async def finish(key, lock, read_ts):
         assert read_ts == 0
@@ -214,7 +215,7 @@ def reaped(locks, seconds, *, ranges=(), alive=(), region=Region(1, b"b", b"y"),
         return 0
 
     async def main():
-        task = asyncio.create_task(reaper.LockReaper(locked, lambda: [replica], lambda: NOW_MS, finish).run())
+        task = asyncio.create_task(reaper.LockReaper(locked, leaders, lambda: NOW_MS, finish).run())
         await asyncio.wait([task], timeout=seconds + 0.5)
         assert not task.done()
 

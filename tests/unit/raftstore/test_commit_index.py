@@ -49,7 +49,7 @@ class Replica:
         return self.index.range_for(low, high, after_ts, self.applied.max_ts)
 
     def fill(self, low, high, after_ts):
-        self.store.indexes.fill(self, indexed := self.watch(low, high, after_ts), after_ts)
+        self.store.indexes.fill(self, indexed := self.watch(low, high, after_ts), after_ts, self.store.on_filled)
         return indexed
 
     def rows(self, after_ts=0, first_key=b""):
@@ -64,9 +64,12 @@ class Store:
 
     def start(self):
         self.replicas = [Replica(self), Replica(self)]
-        self.indexes = CommitIndexes(self, lambda _peer, indexed, error: self.filled.append((indexed, error)))
+        self.indexes = CommitIndexes(self.db, self, self.timestamps, self)
 
-    def hosted(self):
+    def on_filled(self, _peer, indexed, error):
+        self.filled.append((indexed, error))
+
+    def all_hosted(self):
         return [replica for replica in self.replicas if replica.hosted]
 
     def now_ns(self):

@@ -38,7 +38,8 @@ class Oracle:
 def test_the_gate_uses_only_later_calls_and_counts_a_lease_from_the_question():
     async def main():
         clock, oracle = FakeClock(), Oracle()
-        gate = TimestampGate(oracle, HeardTimestamps(clock), clock.monotonic_ns, clock.monotonic_ns)
+        heard = HeardTimestamps(clock)
+        gate = TimestampGate(oracle, heard.heard, clock.monotonic_ns, clock.monotonic_ns)
         running = asyncio.create_task(gate.run())
 
         async def news():
@@ -55,7 +56,7 @@ def test_the_gate_uses_only_later_calls_and_counts_a_lease_from_the_question():
         clock.advance_ms(15)
         second.set_result((2000, 20))
         await news()
-        assert (gate.answered, gate.heard.newest, gate.ticket()) == (2, 2000, 0)
+        assert (gate.answered, heard.newest, gate.ticket()) == (2, 2000, 0)
         clock.advance_ms(5)
         assert gate.ticket() == 3
         (await oracle.calls.get()).set_exception(DeadlineExceeded("no coordinator"))
@@ -75,7 +76,7 @@ def test_the_gate_uses_only_later_calls_and_counts_a_lease_from_the_question():
 def test_a_lease_is_renewed_before_it_ends_and_a_recall_also_ends_the_one_under_way():
     async def main():
         clock, oracle = FakeClock(), Oracle()
-        gate = TimestampGate(oracle, HeardTimestamps(clock), clock.monotonic_ns, clock.monotonic_ns)
+        gate = TimestampGate(oracle, HeardTimestamps(clock).heard, clock.monotonic_ns, clock.monotonic_ns)
         running = asyncio.create_task(gate.run())
 
         async def answer(call):
@@ -153,7 +154,7 @@ def play(program):
 
 def test_snapshots_agree_with_real_time_and_reads_write_nothing():
     async def program(sim, reader, writer):
-        gates = [store.node.store.gate for store in sim.stores]
+        gates = [store.node.store.timestamps.gate for store in sim.stores]
         before = sum(gate.calls for gate in gates)
         for _ in range(30):
             await writer.put(b"0-key", b"old")

@@ -43,7 +43,7 @@ def tell_time(sim: Sim, now_ms: int) -> None:
     """Give every store the timestamp that a heartbeat response from the coordinator would carry."""
     for store in sim.stores.values():
         if store.alive:
-            store.store.timestamps.heard(now_ms << 18, store.store.now_ns())
+            store.store.timestamps.heard(now_ms << 18, store.store.runtime.now_ns())
 
 
 def put(sim: Sim, key: bytes, expires_ms: int, value: bytes = b"v", start_ts: int = START) -> None:
@@ -104,7 +104,7 @@ def test_what_is_gone_stays_gone_after_a_change_of_the_leader(sim: Sim) -> None:
     """The next leader has received no timestamp since it started."""
     put(sim, b"k", START_MS + 60 * SECOND_MS)
     old = sim.leader()
-    old.store.timestamps.heard((START_MS + 61 * SECOND_MS) << 18, old.store.now_ns())
+    old.store.timestamps.heard((START_MS + 61 * SECOND_MS) << 18, old.store.runtime.now_ns())
     assert sim.get([b"k"]) == [None]
     old.crash()
     assert sim.get([b"k"]) == [None]

@@ -18,7 +18,7 @@ import pytest
 from nokv._ext.cluster import command
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.histories.linearizability import Operation, find_violation, register_step
-from nokv.raftstore.store import StoreOptions
+from nokv.raftstore.options import StoreOptions
 from tests.counts import sampled
 from tests.unit.raftstore.sim import Sim, SimStore
 
@@ -55,7 +55,7 @@ def run(directory: Path, seed: int, *, read_lease: bool = False) -> None:
         sim.empty(store_id)
         sim.expand(store_id, store_id * 100 + 1)
     for store in sim.stores.values():
-        store.store.options = store.options = StoreOptions(log_entries_max=25, log_entries_slack=5)
+        store.store.runtime.options = store.options = StoreOptions(log_entries_max=25, log_entries_slack=5)
     sim.network.loss, sim.network.duplication = 0.03, 0.03
     history = History(plain)
     acknowledged = 0

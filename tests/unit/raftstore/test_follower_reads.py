@@ -38,13 +38,13 @@ def read(sim: Sim, at: SimStore, key: bytes = b"k", **more: Any) -> Any:
 def questions(store: SimStore) -> list[bytes]:
     """Return a list that collects the contexts of the ReadIndex requests that this store makes from now on."""
     asked: list[bytes] = []
-    ask = store.store.read_index
+    ask = store.store.host.read_index
 
     def count(region_id: int, context: bytes) -> None:
         asked.append(context)
         ask(region_id, context)
 
-    store.store.read_index = count  # type: ignore[method-assign]
+    store.store.host.read_index = count  # type: ignore[method-assign]
     return asked
 
 
@@ -77,7 +77,7 @@ def test_a_learner_refuses(sim: Sim) -> None:
     store = sim.empty(4)
     addresses = {n: f"store-{n}" for n in (1, 2, 3)}
     peer = Peer(401, 4, PeerRole.LEARNER)
-    store.store.uninitialized.prepare_target(sim.leader().peer().region, peer, addresses)
+    store.store.new_replicas.prepare_target(sim.leader().peer().region, peer, addresses)
     sim.add_learner(peer, "store-4")
     sim.loop.run_until(store.hosts)
     sim.settle()

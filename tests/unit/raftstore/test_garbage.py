@@ -9,8 +9,8 @@ import pytest
 
 from nokv.errors import Corruption, PreconditionFailed
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE
+from nokv.raftstore.data.snapshot import decode_manifest, encode_manifest
 from nokv.raftstore.meta.collected import decode_collected, encode_collected
-from nokv.raftstore.topology.snapshots import decode_manifest, encode_manifest
 
 from .sim import Sim, SimStore
 
@@ -87,7 +87,7 @@ def test_replicas_stay_equal_and_a_new_one_knows_how_far_back_it_can_look(sim: S
 def test_a_client_that_reads_on_holds_it_back(sim: Sim) -> None:
     store = sim.seed({})
     held = sim.put({b"a": b"1"})
-    store.store.garbage.promise(held)
+    store.store.timestamps.pin(held)
     late = sim.put({b"a": b"2"})
     collect(sim, late)
     assert sim.get([b"a"], ts=held) == [b"1"]

@@ -13,7 +13,7 @@ from nokv.mvcc.requests import (
 )
 from nokv.raftstore.operations import hotkeys
 from nokv.raftstore.operations.hotkeys import KeyNotes, load_middle
-from nokv.raftstore.replica.request_queue import KvRequest
+from nokv.raftstore.request import KvRequest
 
 ONE_KEY, MOVES_ON = "most of its load goes to one key", "its load moves on from key to key"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
@@ -36,7 +35,7 @@ class Store:
         self.peers = [SimpleNamespace(region_id=1, requests=self.requests)]
         self.leaders = SimpleNamespace(led=lambda: self.peers)
         self.host = SimpleNamespace(group_ticks=0, checked_reads=0)  # a read does not wake its region
-        self.loads = RegionLoads(cast(Any, self))
+        self.loads = RegionLoads(self.leaders, self.host, self.now_ns)
 
     def now_ns(self) -> int:
         return self.ns

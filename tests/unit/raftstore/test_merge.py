@@ -34,7 +34,7 @@ def agree(sim: Sim, region_id: int, values: dict[bytes, bytes]) -> None:
     sim.settle(region_id)
     assert len({store.digest(region_id) for store in sim.stores.values()}) == 1
     for store in sim.stores.values():
-        assert not len(store.store.lost)
+        assert not len(store.store.storage.lost)
 
 
 @pytest.mark.sample(1)
@@ -157,7 +157,7 @@ def test_a_store_dies_after_each_step(sim: Sim, step: str, who: str, flushed: st
     three(sim)
     for store in sim.stores.values():
         store.db.flush()
-        store.store.children.save_soon = lambda: None  # type: ignore[method-assign]
+        store.store.events._flush_soon = lambda: None  # type: ignore[method-assign]
     _, child = sim.split(MIDDLE)
     source = child.region_id
     values = {b"key-0050": b"low", b"key-0150": b"high"}
@@ -242,7 +242,7 @@ def test_a_replica_whose_neighbour_is_damaged_is_lost_and_the_others_go_on(sim: 
     sim.settle(source)
     for store in sim.stores.values():
         store.db.flush()
-        store.store.children.save_soon = lambda: None  # type: ignore[method-assign]
+        store.store.events._flush_soon = lambda: None  # type: ignore[method-assign]
     sim.put({b"key-0150": b"high"}, region_id=source)
     sim.merge(1, source)
     sim.loop.run_until(lambda: not any(store.hosts(source) for store in sim.stores.values()))
@@ -250,13 +250,13 @@ def test_a_replica_whose_neighbour_is_damaged_is_lost_and_the_others_go_on(sim: 
     hurt.raftlog.remove(source)
     hurt.restart()
     sim.put({b"key-0160": b"after"})
-    sim.loop.run_until(lambda: len(hurt.store.lost) == 2)
+    sim.loop.run_until(lambda: len(hurt.store.storage.lost) == 2)
     assert not hurt.store.hosted()
     assert sim.get([b"key-0150", b"key-0160"]) == [b"high", b"after"]
-    for lost in list(hurt.store.lost):
+    for lost in list(hurt.store.storage.lost):
         hurt.store.replicas.leave(lost)
     sim.loop.run_for(2)
-    assert not len(hurt.store.lost) and not list(hurt.db.scan())
+    assert not len(hurt.store.storage.lost) and not list(hurt.db.scan())
 
 
 def test_a_replica_that_was_removed_before_the_merge_finds_out(sim: Sim) -> None:
@@ -278,11 +278,11 @@ def test_a_replica_that_was_removed_before_the_merge_finds_out(sim: Sim) -> None
     sim.merge(1, child.region_id)
     away.start()
     other = sim.leader().store
-    end = other.merges.end_of(child.region_id)
+    end = other.storage.merged.end_of(child.region_id)
     assert end is not None and end[1] == 1
-    away.store.peer_was_merged(*end)
+    away.store.replicas.peer_was_merged(*end)
     assert not away.hosts(child.region_id) and away.hosts(1)
-    away.store.peer_was_removed(sim.leader().peer().region)
+    away.store.replicas.peer_was_removed(sim.leader().peer().region)
     assert not away.store.hosted()
     sim.loop.run_for(2)
     assert not list(away.db.scan())

@@ -17,8 +17,8 @@ from nokv.raftstore.plans.merge import (
     after_merge,
     decode_frozen,
     encode_frozen,
-    frozen,
     has_passed,
+    renewed,
     what_to_do,
 )
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
@@ -30,7 +30,7 @@ MERGE = MergePlan(LEFT, RIGHT).merge
 
 @pytest.mark.parametrize(("target", "source", "version"), [(LEFT, RIGHT, 9), (RIGHT, LEFT, 8)])
 def test_the_target_covers_both_and_is_newer_than_either(target: Region, source: Region, version: int) -> None:
-    whole = after_merge(target, frozen(source))
+    whole = after_merge(target, renewed(source))
     assert (whole.region_id, whole.peers) == (target.region_id, target.peers)
     assert (whole.start_key, whole.end_key) == (b"", b"")
     assert whole.epoch == RegionEpoch(target.epoch.conf_version, version)
@@ -56,17 +56,17 @@ OTHER = Frozen(replace(MERGE, source_epoch=RegionEpoch(4, 9)), 50, 3)
     ("step", "region", "state", "fits"),
     [
         (MergeStep.FREEZE, RIGHT, None, True),
-        (MergeStep.FREEZE, frozen(RIGHT), FROZEN, False),  # repeated
-        (MergeStep.FREEZE, frozen(RIGHT), None, False),  # another change came first
+        (MergeStep.FREEZE, renewed(RIGHT), FROZEN, False),  # repeated
+        (MergeStep.FREEZE, renewed(RIGHT), None, False),  # another change came first
         (MergeStep.FREEZE, LEFT, None, False),
         (MergeStep.MERGE, LEFT, None, True),
-        (MergeStep.MERGE, frozen(LEFT), None, False),  # declined
+        (MergeStep.MERGE, renewed(LEFT), None, False),  # declined
         (MergeStep.MERGE, replace(LEFT, epoch=RegionEpoch(6, 2)), None, False),  # has other members
         (MergeStep.DECLINE, LEFT, None, True),
         (MergeStep.DECLINE, after_merge(LEFT, RIGHT), None, False),  # too late, already merged
-        (MergeStep.THAW, frozen(RIGHT), FROZEN, True),
-        (MergeStep.THAW, frozen(RIGHT), OTHER, False),  # of an earlier attempt
-        (MergeStep.THAW, frozen(RIGHT), None, False),
+        (MergeStep.THAW, renewed(RIGHT), FROZEN, True),
+        (MergeStep.THAW, renewed(RIGHT), OTHER, False),  # of an earlier attempt
+        (MergeStep.THAW, renewed(RIGHT), None, False),
     ],
 )
 def test_which_entries_have_an_effect(step: MergeStep, region: Region, state: Frozen | None, fits: bool) -> None:

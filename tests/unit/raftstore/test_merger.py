@@ -60,11 +60,11 @@ async def test_the_truth_hears_the_plan_and_the_end(cluster: Cluster) -> None:
     answer = await merge(cluster.clients[1])
     assert (answer.region.region_id, answer.region.start_key, answer.region.end_key) == (1, b"", b"")
     first = cluster.nodes[1]
-    await first.wait_until(lambda: not len(first.store.publisher), 10, "the merge is not published")
+    await first.wait_until(lambda: not len(first.store.outbox), 10, "the merge is not published")
     assert kinds(cluster) == [RegionMergePlanned, RegionMergeCommitted]
     state = cluster.control.state
     assert state.regions[CHILD].state is RegionState.TOMBSTONE and not state.pending_ranges
-    assert state.regions[1] == first.regions()[0] and not first.store.meta.events(1)
+    assert state.regions[1] == first.regions()[0] and not first.store.storage.meta.events(1)
     with pytest.raises(grpc.aio.AioRpcError, match="has none there"):
         await merge(cluster.clients[1])
     status = await cluster.clients[2].admin.RegionStatus(admin_pb2.RegionStatusRequest(region_id=CHILD))
@@ -85,7 +85,7 @@ async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: C
     cluster.control.refuses = RegionMergeCommitted  # type: ignore[attr-defined]
     await merge(cluster.clients[1])
     first = cluster.nodes[1]
-    transition = next(iter(t for t in first.store.diagnostics.topology.values() if t.kind == "merge"))
+    transition = next(iter(t for t in first.store.runtime.diagnostics.topology.values() if t.kind == "merge"))
     assert (transition.outcome.value, transition.publish.value) == ("applied", "terminal-pending")
     address = await cluster.stop(1)  # the publishing store may die
     cluster.control.refuses = None  # type: ignore[attr-defined]
@@ -114,7 +114,7 @@ async def test_a_merge_that_comes_to_nothing_is_taken_back(cluster: Cluster, mon
         with pytest.raises(grpc.aio.AioRpcError, match="takes nothing now"):
             await merge(cluster.clients[1])
     await first.wait_until(lambda: first.store.router.hosted(CHILD).applier.frozen is None, 10, "it is still frozen")
-    await first.wait_until(lambda: not len(first.store.publisher), 10, "not everything is published")
+    await first.wait_until(lambda: not len(first.store.outbox), 10, "not everything is published")
     assert kinds(cluster)[0] is RegionMergePlanned and RegionMergeCommitted not in kinds(cluster)
     state = cluster.control.state
     ended = [change.phase for name, change in state.finished.items() if name.startswith("merge/")]
@@ -129,8 +129,8 @@ async def test_a_merge_that_comes_to_nothing_is_taken_back(cluster: Cluster, mon
 async def test_a_plan_whose_maker_has_died_is_taken_back(cluster: Cluster, side: int) -> None:
     """The plan names two regions, and the next change of either one cancels it."""
     first = cluster.nodes[1]
-    await first.merger._lead(CHILD)
-    plan = await first.merger._plan(1, CHILD)
+    await first.operations.merger._lead(CHILD)
+    plan = await first.operations.merger._plan(1, CHILD)
     await cluster.control.publish(plan.planned(plan.target))
     key = b"key-00500" if side == 1 else b"key-01500"
     await cluster.clients[1].admin.SplitRegion(admin_pb2.SplitRegionRequest(region_id=side, key=key), timeout=10)

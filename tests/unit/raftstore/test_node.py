@@ -39,10 +39,11 @@ from nokv.metaroot.events import (
 from nokv.metaroot.state import RootState
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, meta_pb2, raft_pb2, raft_pb2_grpc
 from nokv.raftstore.control_port import ControlPort
+from nokv.raftstore.data.snapshot import decode_manifest
 from nokv.raftstore.node import StoreConfig, StoreNode
 from nokv.raftstore.offline import bootstrap
 from nokv.raftstore.plans.membership import plan_addition
-from nokv.raftstore.topology.snapshots import RegionSnapshots, decode_manifest
+from nokv.raftstore.topology.snapshots import RegionSnapshots
 from nokv.region import Peer, Region, Store
 from tests.support.addresses import free_address
 from tests.support.knobs import knobs
@@ -300,7 +301,7 @@ async def test_the_whole_life_of_a_region(cluster: Cluster) -> None:
 
     await even_digests()
     kinds = [type(event) for event in cluster.control.events]
-    await first.wait_until(lambda: not len(first.store.publisher), 30, "events are not published")
+    await first.wait_until(lambda: not len(first.store.outbox), 30, "events are not published")
     assert cluster.control.state.pending == {}
     assert PeerAdditionPlanned in kinds
     assert [p.peer_id for p in cluster.control.state.regions[1].peers] == [101, 201, 301]
@@ -344,7 +345,7 @@ async def test_the_whole_life_of_a_region(cluster: Cluster) -> None:
     assert any(t.outcome == "applied" and t.publish == "terminal-pending" for t in status.topology)
     cluster.control.down = False
     second = cluster.nodes[2]
-    await second.wait_until(lambda: not len(second.store.publisher), 10, "the event is still pending")
+    await second.wait_until(lambda: not len(second.store.outbox), 10, "the event is still pending")
     assert isinstance(cluster.control.events[-1], PeerRemoved)
     assert any(isinstance(event, PeerAdded) for event in cluster.control.events)
     await cluster.stop(3)
@@ -484,7 +485,7 @@ async def test_a_leader_without_a_successor_finishes_its_writes_before_it_stops(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nokv.raftstore.node.FINISH_WRITES_S", 60.0)
-    monkeypatch.setattr("nokv.raftstore.topology.changes.successor", lambda *_: 0)
+    monkeypatch.setattr("nokv.raftstore.replica.leadership.successor", lambda *_: 0)
     seed(cluster.directory / "store-1", {b"k": b"old"})
     leader = await cluster.start(1)
     await cluster.start(2)
@@ -639,6 +640,6 @@ async def test_the_event_loop_removes_no_segment_of_the_log(cluster: Cluster, mo
     await asyncio.to_thread(first.db.flush)
     peer = first.store.router.hosted(1)
     peer.log.compact(peer.applied.index)
-    first.store.raftlog.maintain()
+    first.store.storage.raftlog.maintain()
     await first.wait_until(lambda: bool(threads), 30, "no segment was freed")
     assert threading.current_thread() not in threads

@@ -43,12 +43,12 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
 
 def waiting(store: SimStore) -> list[RootEvent]:
     """Return the events that the store would publish, in order."""
-    return [pending.event for pending in store.store.publisher._queue]
+    return [pending.event for pending in store.store.outbox._queue]
 
 
 def publish_all(store: SimStore) -> None:
-    while (pending := store.store.publisher.next()) is not None:
-        store.store.publisher.succeeded(pending)
+    while (pending := store.store.outbox.next()) is not None:
+        store.store.outbox.succeeded(pending)
 
 
 def records(store: SimStore) -> list[tuple[bytes, bytes]]:
@@ -75,7 +75,7 @@ def test_an_event_of_the_first_release_is_published(sim: Sim) -> None:
 def test_changes_of_members_are_stored_as_the_first_release_stores_them(sim: Sim) -> None:
     store = sim.seed({})
     batch = WriteBatch()
-    store.store.meta.put_event(batch, GROWN, ADDED)
+    store.store.storage.meta.put_event(batch, GROWN, ADDED)
     store.db.write(batch)
     assert records(store) == [(OLD_KEY, OLD_RECORD)]
 
@@ -88,11 +88,13 @@ def test_a_split_keeps_what_waits_already(sim: Sim) -> None:
     promoted = PeerAdded("promote", replace(LEARNER, role=PeerRole.VOTER), later)
     batch = WriteBatch()
     for region, event in ((later, promoted), (parent, split), (GROWN, ADDED)):
-        store.store.meta.put_event(batch, region, event)
+        store.store.storage.meta.put_event(batch, region, event)
     store.db.write(batch, sync=True)
     # Release 0.1.0 takes the last eight bytes of a key as one number, and deletes the record by this number.
     assert {len(key) for key, _ in records(store)} == {len(OLD_KEY)}
-    assert [epoch for epoch, _ in store.store.meta.events(1)] == [region.epoch for region in (GROWN, parent, later)]
+    assert [epoch for epoch, _ in store.store.storage.meta.events(1)] == [
+        region.epoch for region in (GROWN, parent, later)
+    ]
     store.restart()
     sim.leader()
     assert waiting(store) == [ADDED, split, promoted]

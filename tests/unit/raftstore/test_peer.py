@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -31,10 +32,10 @@ from nokv.raft import (
 )
 from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta
 from nokv.raftstore.plans.membership import plan_addition, plan_removal
-from nokv.raftstore.replica.applier import AppliedChange
+from nokv.raftstore.replica.applier import AppliedChange, Applier
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.replica.request_queue import KvRequest
 from nokv.raftstore.replica.writes import SUCCESSOR_NS
+from nokv.raftstore.request import KvRequest
 from nokv.region import Peer, PeerRole, Region, RegionState
 
 FIRST, TERM = 10, 5
@@ -43,9 +44,9 @@ REGION = Region(1, peers=VOTERS)
 
 
 class OneStore:
-    """A `PeerStore` for one replica. The replica's proposals wait in `log` until the test commits them."""
+    """Stands for everything around one replica, whose proposals wait in `log` until the test commits them."""
 
-    newest_timestamp = 1000
+    newest = 1000
     gate = None
     tracers = ()
 
@@ -68,17 +69,29 @@ class OneStore:
         storage.set_hard_state(HardState(TERM, 101, FIRST))
         raw = RawNode(RaftConfig(id=101, applied=FIRST), storage, lambda bound: 0)
         state = ApplyState(FIRST, TERM, 1, False, conf)
-        self.peer = StorePeer(self, 1, 101, raw, storage, REGION, state)
+        applier = Applier(self.db, self.meta, 1, 101, REGION, state, raw.apply_conf_change, self.locked_keys, None)
+        events = SimpleNamespace(
+            applied=self.ignore, leadership_changed=self.ignore, change_applied=self.change_applied
+        )
+        rounds = SimpleNamespace(flush_soon=self.flush_soon, watch_deadlines=self.ignore, applied=self.ignore)
+        self.peer = StorePeer(
+            raw,
+            storage,
+            applier,
+            runtime=self,
+            timestamps=self,
+            host=self,
+            rounds=rounds,
+            address_of=self.address_of,
+            listener=events,
+        )
 
-    # -- PeerStore ----------------------------------------------------------------------------------------------------
+    # -- the runtime, the time and the host ---------------------------------------------------------------------------
     def now_ns(self) -> int:
         return self.now
 
-    def time_ms(self) -> int:
-        return self.newest_timestamp >> 18
-
-    def ask_time(self) -> None:
-        return None
+    def now_ms(self) -> int:
+        return self.newest >> 18
 
     def address_of(self, store_id: int) -> str:
         return f"store-{store_id}"
@@ -90,7 +103,7 @@ class OneStore:
     def propose(self, region_id: int, payload: bytes) -> None:
         self._append(EntryKind.NORMAL, payload)
 
-    def propose_change(self, region_id: int, change: ConfChange) -> None:
+    def propose_conf_change(self, region_id: int, change: ConfChange) -> None:
         self._append(EntryKind.CONF_CHANGE, encode_conf_change(change))
 
     def read_index(self, region_id: int, context: bytes) -> None:
@@ -105,8 +118,7 @@ class OneStore:
     def ignore(self, *news: object) -> None:
         """Ignore a notification that these tests do not need."""
 
-    written = keep_versions = leadership_changed = region_changed = watch_deadlines = ignore
-    source_of = leader_applied = ignore
+    pin = ignore
 
     # -- the test's side ----------------------------------------------------------------------------------------------
     def _append(self, kind: EntryKind, data: bytes) -> None:
@@ -264,7 +276,7 @@ def test_members_change_once(store: OneStore) -> None:
     outcomes: list[tuple[NoKVError | None, Region | None]] = []
     store.peer.propose_change(change, 100, lambda error, region: outcomes.append((error, region)))
     # a duplicate, for the old epoch.
-    store.propose_change(1, change.entry(store.peer.region))
+    store.propose_conf_change(1, change.entry(store.peer.region))
     store.commit()
     grown = REGION.with_peers((*VOTERS, learner))
     assert outcomes == [(None, grown)]
@@ -289,7 +301,7 @@ def test_a_change_that_came_second(store: OneStore) -> None:
 def test_a_replica_that_is_removed_leaves_a_tombstone(store: OneStore) -> None:
     change = plan_removal(REGION, 101, leader_peer_id=201)
     store.lead(201)
-    store.propose_change(1, change.entry(store.peer.region))
+    store.propose_conf_change(1, change.entry(store.peer.region))
     store.commit()
     (applied,) = store.applied
     assert applied.region.state is RegionState.TOMBSTONE

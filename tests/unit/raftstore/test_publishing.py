@@ -4,10 +4,10 @@ import asyncio
 from types import SimpleNamespace
 
 from nokv.errors import EpochNotMatch
-from nokv.metaroot.events import RegionPublished
+from nokv.metaroot.events import RegionPublished, RegionSplitCommitted
 from nokv.raftstore.diagnostics import Diagnostics, TopologyOutcome
-from nokv.raftstore.operations.publisher import EventPublishing
-from nokv.raftstore.topology.outbox import PendingEvent, Publisher
+from nokv.raftstore.operations.publisher import EventPublisher
+from nokv.raftstore.topology.outbox import EventOutbox
 from nokv.region import Region
 from nokv.testing.clock import FakeClock
 
@@ -22,14 +22,13 @@ async def test_a_descriptor_that_the_truth_has_passed_is_dropped():
         if event is stale:
             raise EpochNotMatch("region 1 is at a later epoch")
 
-    publisher, registered = Publisher(Diagnostics(FakeClock())), asyncio.Event()
+    outbox = EventOutbox(None, None, Diagnostics(FakeClock()))
+    registered = asyncio.Event()
     registered.set()
     for event in (stale, fresh):
-        publisher.add(PendingEvent(event, terminal=True))
-    publishing = EventPublishing(
-        SimpleNamespace(publisher=publisher), SimpleNamespace(publish=publish), registered, None
-    )
-    task = asyncio.create_task(publishing.run())
+        outbox.add(event)
+    publisher = EventPublisher(outbox, None, SimpleNamespace(publish=publish), None)
+    task = asyncio.create_task(publisher.run(registered, None))
     try:
         assert [await sent.get(), await sent.get()] == [stale, fresh]
     finally:
@@ -40,12 +39,12 @@ def test_publishing_an_old_change_again_neither_dates_it_nor_invents_it():
     clock = FakeClock()
     diagnostics = Diagnostics(clock)
     diagnostics.transition("split/1", kind="split", region_id=1, outcome=TopologyOutcome.APPLIED)
-    applied_ms, publisher = clock.time_ms(), Publisher(diagnostics)
+    applied_ms, outbox = clock.time_ms(), EventOutbox(None, None, diagnostics)
     clock.advance_ms(60_000)
     for number in (1, 2):  # The second was applied before this store started.
-        publisher.add(pending := PendingEvent(RegionPublished(Region(number)), f"split/{number}", terminal=True))
-        publisher.failed(pending, "no coordinator", for_good=False)
-        publisher.succeeded(pending)
+        outbox.add(RegionSplitCommitted(f"split/{number}", Region(number), Region(10 + number)))
+        outbox.failed(pending := outbox.next(), "no coordinator", for_good=False)
+        outbox.succeeded(pending)
     (record,) = diagnostics.topology.values()
     assert (record.time_ms, record.publish.value) == (applied_ms, "terminal-published")
     assert clock.time_ms() > applied_ms

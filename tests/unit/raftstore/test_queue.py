@@ -52,13 +52,10 @@ class Gate:
     def __init__(self):
         self.calls = self.answered = self.bound = 0
         self.unreachable, self.leased, self.watchers = False, True, []
-        self.heard, self.watch = self, self.watchers.append
+        self.watch = self.watchers.append
 
     def ticket(self):
         return 0 if self.leased else self.calls + 1
-
-    def lower_bound(self):
-        return self.bound
 
     def answer(self):
         self.answered = self.calls = self.calls + 1
@@ -66,15 +63,15 @@ class Gate:
 
 
 class Leader:
-    """Implements `QueueStore`. Proposals and ReadIndex rounds wait until the test lets them go on."""
+    """A queue's runtime, timestamps and host. Proposals and ReadIndex rounds wait until the test lets them go on."""
 
     tracers = ()
 
     def __init__(self, db):
         self.db, self.locked_keys, self.gate = db, LockedKeys(), Gate()
-        self.newest_timestamp, self.now, self.estimate_ms = NOW, 0, NOW // MS
+        self.newest, self.now, self.estimate_ms = NOW, 0, NOW // MS
         self.proposals, self.rounds, self.kept, self.steps, self.wakes, self.asked = [], [], [], [], 0, 0
-        self.new_id, self.keep_versions, self.in_steps = (
+        self.new_id, self.pin, self.in_steps = (
             itertools.count(1).__next__,
             self.kept.append,
             self.steps.append,
@@ -83,7 +80,7 @@ class Leader:
             db.family(name, create=True)
         meta, state = LocalMeta(db, create=True), ApplyState(undated=())
         self.applier = Applier(db, meta, 1, 11, Region(1), state, None, self.locked_keys, None)
-        self.queue = RequestQueue(1, self, self.applier, lambda: NotLeader("another leads"), self.wake)
+        self.queue = RequestQueue(self.applier, self, self, self, lambda: NotLeader("another leads"), self.wake)
         self.queue.flush()
 
     def wake(self):
@@ -92,10 +89,13 @@ class Leader:
     def now_ns(self):
         return self.now
 
-    def time_ms(self):
+    def now_ms(self):
         return self.estimate_ms
 
-    def ask_time(self):
+    def lower_bound(self):
+        return self.gate.bound
+
+    def ask(self):
         self.asked += 1
 
     def propose(self, region_id, payload):
@@ -366,7 +366,7 @@ def test_writes_without_a_coordinator_are_enclosed_in_a_span(leader):
     parallel = leader.step(PREWRITE, NOW, b"x", secondaries=[])
     leader.settle()
     leader.gate.answer()
-    leader.newest_timestamp = NOW + 200
+    leader.newest = NOW + 200
     leader.settle()
     assert leader.applier.state.undated == ((NOW + 100, NOW + 200),) and not leader.queue.wants_flush
     gets = [leader.get(b"a", read_ts=NOW + ts) for ts in (100, 101, 200, 201)]
@@ -523,11 +523,11 @@ def test_a_value_that_may_have_expired_waits_for_the_time(leader, expiring):
     leader.estimate_ms = expiring - 1
     early = leader.get(b"a")
     leader.settle()
-    leader.estimate_ms, leader.newest_timestamp = expiring, (expiring - 1) * MS
+    leader.estimate_ms, leader.newest = expiring, (expiring - 1) * MS
     get = leader.get(b"a")
     leader.settle()
     assert outcomes(early, get) == [[b"v"], None] and leader.asked
-    leader.newest_timestamp = expiring * MS
+    leader.newest = expiring * MS
     leader.settle()
     assert outcomes(get) == [[None]] and not leader.queue.wants_flush
 

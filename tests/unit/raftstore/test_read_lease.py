@@ -100,14 +100,14 @@ def test_a_leader_that_is_cut_off_reads_nothing_old(sim: Sim) -> None:
 
 def test_promises_are_remembered(sim: Sim) -> None:
     store = sim.stores[2]
-    assert store.store.meta.vote_promise_ns() == PROMISE_NS
+    assert store.store.storage.meta.vote_promise_ns() == PROMISE_NS
     store.vote_promise_ns = 0  # started without --read-lease
     store.restart()
     now = sim.loop.clock.monotonic_ns()
     assert store.peer().raw.state.promised_until_ns == now + PROMISE_NS
-    assert store.store.meta.vote_promise_ns() == PROMISE_NS  # it may crash again before the promise expires
+    assert store.store.storage.meta.vote_promise_ns() == PROMISE_NS  # it may crash again before the promise expires
     sim.loop.run_for(1.5)
-    assert store.store.meta.vote_promise_ns() == 0
+    assert store.store.storage.meta.vote_promise_ns() == 0
     store.restart()
     assert store.peer().raw.state.promised_until_ns == 0
     assert holds_lease(sim)  # the two others are a quorum

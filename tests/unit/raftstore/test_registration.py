@@ -97,7 +97,7 @@ async def test_a_copy_of_the_running_store_does_not_vote_after_one_more_heartbea
         shutil.move(copy, workdir)
     second = await cluster.start(2, address)
     await second.wait_until(lambda: second.link.claim.done, 30, "the start is not recorded")
-    assert second.store.lost.is_lost(1, 201) is rolled_back
+    assert second.store.storage.lost.is_lost(1, 201) is rolled_back
 
 
 async def test_a_store_refuses_a_replica_until_it_has_room(cluster, monkeypatch):
@@ -142,10 +142,10 @@ async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_
     try:
         await cluster.start(1)
         store = cluster.nodes[1].store
-        assert not store.hosted() and not store.meta.format_v3()
+        assert not store.hosted() and not store.storage.meta.format_v3()
         truth.formats = {"v3": True}
         await cluster.leads(1)
-        assert await cluster.clients[1].get(1, [b"k"]) == [b"old"] and store.meta.format_v3()
+        assert await cluster.clients[1].get(1, [b"k"]) == [b"old"] and store.storage.meta.format_v3()
     finally:
         await cluster.close()
 

@@ -64,8 +64,8 @@ def test_a_snapshot_replaces_the_old_keys_in_one_step(sim: Sim, crash: str) -> N
 def test_a_replica_leaves(sim: Sim, crash: str, returns: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     store = sim.stores[3]
     with monkeypatch.context() as held:
-        held.setattr(store.store.removed, "tick", lambda: None)
-        store.store.peer_was_removed(sim.remove(301))
+        held.setattr(store.store.storage.removed, "tick", lambda: None)
+        store.store.replicas.peer_was_removed(sim.remove(301))
         assert not store.hosts() and len(store.db) == len(PLAIN)
         if "flush" in crash:
             held.undo()
@@ -89,9 +89,9 @@ def test_only_the_part_that_has_not_returned_is_deleted(sim: Sim) -> None:
     store = sim.stores[3]
     sim.split(b"key-0400")
     sim.loop.run_for(2.0)
-    store.store.peer_was_removed(sim.remove(301))
-    with store.store.meta.durably() as batch:  # A tombstone from before the split covers both regions.
-        store.store.meta.put_region(batch, Region(1, peers=(Peer(301, 3),), state=RegionState.TOMBSTONE))
+    store.store.replicas.peer_was_removed(sim.remove(301))
+    with store.store.storage.meta.durably() as batch:  # A tombstone from before the split covers both regions.
+        store.store.storage.meta.put_region(batch, Region(1, peers=(Peer(301, 3),), state=RegionState.TOMBSTONE))
     store.db.put(b"key-0001", b"left behind", sync=True)
     store.restart()
     sim.loop.run_for(1.0)
@@ -105,7 +105,7 @@ def test_a_store_without_replicas_frees_its_log(sim: Sim) -> None:
     sim.settle()
     store.db.flush()
     first = min(Path(store.db.path, "wal").glob("*.wal"))
-    store.store.peer_was_removed(sim.remove(301))
+    store.store.replicas.peer_was_removed(sim.remove(301))
     sim.loop.run_for(1.0)
     store.executor.drain()
     assert not first.exists()

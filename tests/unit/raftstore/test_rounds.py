@@ -87,7 +87,7 @@ def test_a_region_without_a_quorum_delays_the_others_only_briefly(load):
     for store_id in (2, 3):
         follower = load.sim.stores[store_id].host
         follower.remove_group(load.regions[b"a"])
-        follower._on_unknown_group = None  # The store would start the replica again.
+        follower.on_unknown_group = None  # The store would start the replica again.
     (stuck, _), began_ns = load.start(b"a", b"b"), load.sim.loop.clock.monotonic_ns()
     assert load.sim.get([b"d"], region_id=load.regions[b"d"]) == [b""]
     assert load.sim.loop.clock.monotonic_ns() - began_ns < TICK_S * 1e9

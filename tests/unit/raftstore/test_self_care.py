@@ -19,6 +19,7 @@ from nokv.mvcc.requests import (
     Prewrite,
     RollBack,
 )
+from nokv.raftstore.locks.reaper import LockReaper
 from nokv.raftstore.replica import step_queue
 from nokv.timestamps import compose, logical, physical_ms
 from tests.sim.cluster.checks import confirmed_leaders
@@ -67,15 +68,16 @@ def test_stores_finish_the_locks_of_a_dead_client(monkeypatch):
 
         monkeypatch.setattr(Committer, "_commit_primary", hang)
         for store in sim.stores:
-            sim.judge.spawn(store.node._reap_locks(finish))
+            inner = store.node.store
+            sim.judge.spawn(LockReaper(inner.storage.locked_keys, inner.leaders, inner.timestamps.now_ms, finish).run())
         sim.judge.spawn(db.put_many({b"%c%02d" % (first, n): b"" for first in b"0z" for n in range(35)}))  # two phases
         await locked.wait()
         await asyncio.sleep(5)
         leaders = [store.node.store for store, _ in confirmed_leaders(sim.stores)]
-        assert all(len(store.locked_keys) == 70 for store in leaders), "the client is alive"
+        assert all(len(store.storage.locked_keys) == 70 for store in leaders), "the client is alive"
         monkeypatch.setattr(Committer, "_ttl_ms", lambda _: 1)  # its heartbeats no longer extend the locks
         await asyncio.sleep(6)
-        assert not any(store.locked_keys for store in leaders)
+        assert not any(store.storage.locked_keys for store in leaders)
 
     play(sim, program)
 

@@ -70,9 +70,9 @@ def test_every_store_restarts_from_before_the_split(sim: Sim) -> None:
     assert sim.get([b"key-0050"]) == [b"after"]
     sim.settle(child.region_id)
     for store in sim.stores.values():
-        assert not len(store.store.lost)
+        assert not len(store.store.storage.lost)
         assert store.digest(child.region_id) == sim.leader(child.region_id).digest(child.region_id)
-        assert not store.store.diagnostics.topology, "`nokv execution` would date the split at the restart"
+        assert not store.store.runtime.diagnostics.topology, "`nokv execution` would date the split at the restart"
 
 
 @pytest.mark.sample(1)
@@ -97,7 +97,7 @@ def test_a_replica_that_was_away(sim: Sim, introduces: bool, by_snapshot: bool) 
         sim.settle(region_id)
         assert away.digest(region_id) == sim.leader(region_id).digest(region_id), region_id
         assert away.peer(region_id).peer_id == sim.leader(region_id).peer(region_id).region.peer_on(3).peer_id
-    assert not len(away.store.lost)
+    assert not len(away.store.storage.lost)
     sim.loop.run_for(5)
     assert dict(away.db.scan()) == dict(sim.stores[1].db.scan()), "what lay in a gap is still there"
     away.restart()

@@ -16,7 +16,7 @@ import pytest
 from nokv._ext.cluster import command
 from nokv.errors import Indeterminate, NoKVError
 from nokv.histories.linearizability import Operation, find_violation
-from nokv.raftstore.store import StoreOptions
+from nokv.raftstore.options import StoreOptions
 from nokv.region import Peer, PeerRole
 from tests.counts import sampled
 from tests.unit.raftstore.sim import Sim, SimStore, submit
@@ -157,7 +157,7 @@ def change_members(sim: Sim, rng: random.Random, *, removes: bool) -> None:
             peer, address = Peer(sim.next_id, missing[0].store_id, PeerRole.LEARNER), f"store-{missing[0].store_id}"
             change = topology.plan_addition(region_id, peer, address)
             addresses = {member.store_id: f"store-{member.store_id}" for member in region.peers}
-            missing[0].store.uninitialized.prepare_target(region, change.peer, addresses)
+            missing[0].store.new_replicas.prepare_target(region, change.peer, addresses)
         elif removes and len(region.peers) == 3:
             others = [peer.peer_id for peer in region.peers if peer.peer_id != leader.peer_id]
             change = topology.plan_removal(region_id, rng.choice(others))
@@ -176,11 +176,11 @@ def tell_removed(sim: Sim) -> None:
             for other in living:
                 if other is store or peer.removed:
                     continue
-                end = other.store.merges.end_of(peer.region_id)
+                end = other.store.storage.merged.end_of(peer.region_id)
                 if other.hosts(peer.region_id):
-                    store.store.peer_was_removed(other.peer(peer.region_id).region)
+                    store.store.replicas.peer_was_removed(other.peer(peer.region_id).region)
                 elif end is not None:
-                    store.store.peer_was_merged(*end)
+                    store.store.replicas.peer_was_merged(*end)
 
 
 def run(directory: Path, seed: int, *, merges: bool = False) -> int:
@@ -191,7 +191,7 @@ def run(directory: Path, seed: int, *, merges: bool = False) -> int:
         sim.empty(store_id)
         sim.expand(store_id, store_id * 100 + 1)
     for store in sim.stores.values():
-        store.store.options = store.options = StoreOptions(log_entries_max=25, log_entries_slack=5)
+        store.store.runtime.options = store.options = StoreOptions(log_entries_max=25, log_entries_slack=5)
     sim.network.loss, sim.network.duplication = 0.03, 0.03
     clients, moves = Clients(sim, rng), seed % 2 == 1
     """In every second schedule, replicas are also added and removed."""
@@ -265,7 +265,7 @@ def whole(sim: Sim) -> int:
 
     sim.loop.run_until(same)
     for store in sim.stores.values():
-        assert not [lost.text for lost in store.store.lost]
+        assert not [lost.text for lost in store.store.storage.lost]
     regions = catalog(sim.stores[1])
     for _, _, region_id, _ in regions:
         assert len({store.digest(region_id) for store in sim.stores.values()}) == 1

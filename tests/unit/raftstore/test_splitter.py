@@ -68,11 +68,11 @@ async def test_the_truth_hears_the_plan_and_the_end(cluster: Cluster) -> None:
     answer = await split(cluster.clients[1])
     assert (answer.region.end_key, answer.child.start_key, answer.child.region_id) == (MIDDLE, MIDDLE, 1000)
     first = cluster.nodes[1]
-    await first.wait_until(lambda: not len(first.store.publisher), 10, "the split is not published")
+    await first.wait_until(lambda: not len(first.store.outbox), 10, "the split is not published")
     assert kinds(cluster) == [RegionSplitPlanned, RegionSplitCommitted]
     state = cluster.control.state
     assert [state.regions[number].start_key for number in (1, 1000)] == [b"", MIDDLE] and not state.pending_ranges
-    assert not first.store.meta.events(1) and not first.store.meta.events(1000)
+    assert not first.store.storage.meta.events(1) and not first.store.storage.meta.events(1000)
     with pytest.raises(grpc.aio.AioRpcError, match="does not hold this key"):
         await split(cluster.clients[1])
 
@@ -81,7 +81,7 @@ async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: C
     cluster.control.refuses = RegionSplitCommitted  # type: ignore[attr-defined]
     await split(cluster.clients[1])
     first = cluster.nodes[1]
-    transition = next(iter(t for t in first.store.diagnostics.topology.values() if t.kind == "split"))
+    transition = next(iter(t for t in first.store.runtime.diagnostics.topology.values() if t.kind == "split"))
     assert (transition.outcome.value, transition.publish.value) == ("applied", "terminal-pending")
     address = await cluster.stop(1)  # the publishing store may die
     cluster.control.refuses = None  # type: ignore[attr-defined]
@@ -115,7 +115,7 @@ async def test_large_regions_are_halved_by_themselves(cluster: Cluster, monkeypa
     whole = first.store.sizes
     await first.wait_until(lambda: whole.of(1).used_bytes > 0, 10, "the size is not known")
     above = whole.of(1).used_bytes // 2 + 5_000
-    first._tasks.loop(first.splitter.split_large(above))
+    first._tasks.loop(first.operations.splitter.split_large(above))
     await first.wait_until(lambda: len(first.regions()) > 1, 20, "nothing is split")
     sizes = [region.end_key for region in first.regions()]
     assert len(sizes) >= 2
@@ -147,7 +147,7 @@ async def test_a_busy_region_is_split_in_the_middle_of_its_load(
     monkeypatch.setattr(
         splitter, "NOTED_MIN", 2 * len(upper)
     )  # The sorted keys of one request look like a moving load.
-    first._tasks.loop(first.splitter.split_busy(1))
+    first._tasks.loop(first.operations.splitter.split_busy(1))
     await ask(cluster, lambda: upper, lambda: len(first.regions()) > 1)
     assert first.regions()[0].end_key == b"key-01750"
 
@@ -156,7 +156,7 @@ async def test_a_region_with_one_hot_key_rests(
     cluster: Cluster, hurried: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = cluster.nodes[1]
-    first._tasks.loop(first.splitter.split_busy(1))
+    first._tasks.loop(first.operations.splitter.split_busy(1))
     await ask(cluster, lambda: [b"hot"], lambda: "would not help" in caplog.text)
     assert "most of its load goes to one key" in caplog.text
     assert "b'hot'" not in caplog.text
@@ -169,7 +169,7 @@ async def test_a_promoted_region_is_left_alone_until_it_has_its_replicas(tmp_pat
     seed(tmp_path / "store-1", PLAIN)
     await cluster.start(1)
     await cluster.leads(1)
-    found: Splitter = cluster.nodes[1].splitter
+    found: Splitter = cluster.nodes[1].operations.splitter
     peer = cluster.nodes[1].store.router.hosted(1)
     assert not found._may_grow_apart(peer)
     await cluster.start(2)
@@ -181,10 +181,10 @@ async def test_a_promoted_region_is_left_alone_until_it_has_its_replicas(tmp_pat
 async def test_a_large_region_is_split_before_a_coordinator_adds_a_replica(cluster: Cluster) -> None:
     node, ended = cluster.nodes[1], asyncio.get_running_loop().create_future()
     await cluster.start(3)
-    node.store.other_stores.learn_address(3, cluster.nodes[3].address)
+    node.store.storage.other_stores.learn_address(3, cluster.nodes[3].address)
     limit = region_size(node.db, node.regions()[0]).used_bytes // 3
-    node.store.options = replace(node.store.options, split_above_bytes=limit)
-    node._change_region(StoreOperation(1, "add-learner", 1, 0, target_store=3), ended.set_result)
+    node.store.runtime.options = replace(node.store.runtime.options, split_above_bytes=limit)
+    node.operations._change_members(StoreOperation(1, "add-learner", 1, 0, target_store=3), ended.set_result)
     assert await ended is None
     (grown,) = [region for region in node.regions() if region.peer_on(3)]
     assert len(node.regions()) > 1 and region_size(node.db, grown).used_bytes <= limit

@@ -15,6 +15,10 @@ from nokv.raftstore.service.stages import STAGES, StageClock
 from tests.unit.raftstore.sim import Sim
 
 
+def stage_clock(store, *clock):
+    return StageClock(store.router, store.runtime.tracers, *clock)
+
+
 @pytest.fixture
 def sim(tmp_path: Path) -> Iterator[Sim]:
     """Store 1 leads, and 2 and 3 follow."""
@@ -31,7 +35,7 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
 
 def test_every_operation_passes_every_stage(sim: Sim) -> None:
     looks = itertools.count()
-    clock = StageClock(sim.stores[1].store, lambda: (next(looks), 0))
+    clock = stage_clock(sim.stores[1].store, lambda: (next(looks), 0))
     clock.start()
     sim.put({b"a": b"1", b"b": b"2", b"c": b"3"})
     sim.put({b"d": b"4"})
@@ -48,7 +52,7 @@ def test_every_operation_passes_every_stage(sim: Sim) -> None:
 
 def test_what_fails_is_not_counted_and_nothing_stays(sim: Sim) -> None:
     leader, follower = sim.stores[1], sim.stores[2]
-    clocks = [StageClock(leader.store), StageClock(follower.store)]
+    clocks = [stage_clock(leader.store), stage_clock(follower.store)]
     for clock in clocks:
         clock.start()
     with pytest.raises(Busy):
@@ -57,12 +61,12 @@ def test_what_fails_is_not_counted_and_nothing_stays(sim: Sim) -> None:
     assert all(not passed.operations for clock in clocks for passed in clock.stop().values())
     sim.put({b"k": b"1"})
     assert all(not passed.operations for passed in clocks[0].stop().values())
-    assert not leader.store.tracers and not follower.store.tracers
+    assert not leader.store.runtime.tracers and not follower.store.runtime.tracers
 
 
 async def test_gets_are_explained_beside_each_other_and_beside_a_profile(sim: Sim) -> None:
     store = sim.stores[1].store
-    clock = StageClock(store)
+    clock = stage_clock(store)
     clock.start()
     gets = asyncio.gather(*(explain_get(store, sim.stores[1].peer().region_id, key) for key in (b"k", b"missing")))
     await asyncio.sleep(0)
@@ -72,4 +76,4 @@ async def test_gets_are_explained_beside_each_other_and_beside_a_profile(sim: Si
     for answer in answers:
         names = [step.name for step in answer.steps]
         assert names[:3] == ["read index", "apply", "memtable"] and names[-1] == "read"
-    assert clock.stop()["get", "queue"].operations == 3 and not store.tracers
+    assert clock.stop()["get", "queue"].operations == 3 and not store.runtime.tracers

@@ -90,9 +90,9 @@ def test_every_refusal_is_typed(sim: Sim) -> None:
         sim.call(store, write=True, commands=too_large)
     with pytest.raises(UsageError, match="minute in the future"):
         sim.get([b"k"], ts=1 << 63)
-    outcomes = {admission.outcome.value for admission in store.store.diagnostics.last_refusal.values()}
+    outcomes = {admission.outcome.value for admission in store.store.runtime.diagnostics.last_refusal.values()}
     assert outcomes == {"invalid"}
-    counted = {outcome.value for _, outcome in store.store.diagnostics.admissions}
+    counted = {outcome.value for _, outcome in store.store.runtime.diagnostics.admissions}
     assert counted >= {"store-not-match", "not-hosted", "epoch-mismatch", "invalid"}
 
 
@@ -121,7 +121,7 @@ def test_expand_transfer_remove(sim: Sim) -> None:
     sim.stores[3].restart()
     sim.loop.run_for(5)
     assert not sim.stores[3].hosts()
-    assert sim.stores[3].store.meta.regions() == []
+    assert sim.stores[3].store.storage.meta.regions() == []
     assert not list(sim.stores[3].db.scan(limit=1)) and not list(sim.stores[3].db.family("write").scan(limit=1))
     sim.expand(3, 302)  # a new incarnation on the same store
     sim.settle()
@@ -145,7 +145,7 @@ def test_a_follower_that_was_away_catches_up_by_log_and_by_snapshot(sim: Sim) ->
         sim.put({b"key-%04d" % i: None})
     leader = sim.leader()
     leader.db.flush()
-    flushed = leader.store.meta.flushed_applied(1)
+    flushed = leader.store.storage.meta.flushed_applied(1)
     assert flushed is not None and flushed.index == leader.peer().applied.index
     leader.peer().log.compact(flushed.index)
     installs = 0
@@ -166,14 +166,14 @@ def test_a_crash_before_publish_hosts_nothing_and_the_retry_works(sim: Sim) -> N
     target.may_die = True
     target.failpoints["snapshot-before-publish"] = RuntimeError("the process dies here")
     peer = Peer(201, 2)
-    target.store.uninitialized.prepare_target(sim.leader().peer().region, peer, {1: "store-1"})
+    target.store.new_replicas.prepare_target(sim.leader().peer().region, peer, {1: "store-1"})
     sim.add_learner(peer, "store-2")
     sim.loop.run_until(lambda: target.fatal is not None)
     sim.put({b"meanwhile": b"1"})  # the quorum never depended on the learner
     target.crash()
     target.fatal = None
     target.start()
-    assert not target.hosts() and target.store.meta.all_regions() == []
+    assert not target.hosts() and target.store.storage.meta.all_regions() == []
     sim.loop.run_until(target.hosts)
     sim.settle()
     assert target.digest() == sim.leader().digest()
@@ -229,11 +229,11 @@ def test_data_that_wait_for_trust_stay_although_a_removed_region_had_their_keys(
     sim.empty(2)
     sim.expand(2, 201)
     merged = Region(7, b"key-0100", b"", peers=(Peer(701, 1),), state=RegionState.TOMBSTONE)
-    with store.store.meta.durably() as batch:
-        store.store.meta.put_region(batch, merged)
+    with store.store.storage.meta.durably() as batch:
+        store.store.storage.meta.put_region(batch, merged)
     store.trusted = False  # as after a start without a coordinator: region 1 waits
     store.restart()
-    assert [region.region_id for region in store.store.waiting] == [1]
+    assert [region.region_id for region in store.store.replicas.waiting] == [1]
     sim.loop.run_for(2.0)
     store.store.trust()
     sim.settle()
@@ -258,7 +258,7 @@ def test_membership_is_refused_with_a_reason(sim: Sim) -> None:
     with pytest.raises(Busy, match="snapshot"):
         topology.plan_promotion(1, 301)
     with pytest.raises(PreconditionFailed, match=r"not empty|hosts peer"):
-        leader.store.uninitialized.prepare_target(leader.peer().region, Peer(401, 1), {})
+        leader.store.new_replicas.prepare_target(leader.peer().region, Peer(401, 1), {})
 
 
 def test_a_store_with_data_of_its_own_is_no_target(sim: Sim) -> None:
@@ -266,7 +266,7 @@ def test_a_store_with_data_of_its_own_is_no_target(sim: Sim) -> None:
     leader, other = sim.seed(PLAIN), sim.seed({b"own": b"1"}, store_id=2, peer_id=201)
     sim.loop.run_until(lambda: leader.peer().is_leader and other.peer().is_leader)
     with pytest.raises(PreconditionFailed, match="not empty: it hosts region 1 as peer 201, with data of its own"):
-        other.store.uninitialized.prepare_target(leader.peer().region, Peer(201, 2), {1: "store-1"})
+        other.store.new_replicas.prepare_target(leader.peer().region, Peer(201, 2), {1: "store-1"})
     assert sim.get([b"own"], at=other) == [b"1"]
 
 
@@ -295,10 +295,10 @@ def test_a_read_at_a_timestamp_binds_later_leaders(sim: Sim) -> None:
 
 
 def test_long_logs_are_cut_below_what_was_flushed(sim: Sim) -> None:
-    from nokv.raftstore.store import StoreOptions
+    from nokv.raftstore.options import StoreOptions
 
     store = sim.seed(PLAIN)
-    store.store.options = StoreOptions(log_entries_max=20, log_entries_slack=5)
+    store.store.runtime.options = StoreOptions(log_entries_max=20, log_entries_slack=5)
     for i in range(40):
         sim.put({b"k": b"%d" % i})
     store.store.cut_logs()
@@ -311,17 +311,17 @@ def test_long_logs_are_cut_below_what_was_flushed(sim: Sim) -> None:
 
 
 def test_logs_are_cut_by_their_bytes(sim: Sim) -> None:
-    from nokv.raftstore.store import StoreOptions
+    from nokv.raftstore.options import StoreOptions
 
     store = sim.seed(PLAIN)
-    store.store.options = StoreOptions(log_bytes_max=100_000, logs_bytes_max=1 << 20)
+    store.store.runtime.options = StoreOptions(log_bytes_max=100_000, logs_bytes_max=1 << 20)
     log = store.peer().log
     for i in range(30):
         sim.put({b"k": bytes([i]) * 10_000})
     store.db.flush()
     store.store.cut_logs()
     assert 40_000 < log.live_bytes <= 50_000  # half of it is kept for followers
-    store.store.options = StoreOptions(log_bytes_max=100_000, logs_bytes_max=20_000)
+    store.store.runtime.options = StoreOptions(log_bytes_max=100_000, logs_bytes_max=20_000)
     store.store.cut_logs()
     assert log.live_bytes == 0  # the limit for all regions together is exceeded
     store.restart()
@@ -349,9 +349,10 @@ def test_a_received_snapshot_that_raft_does_not_take_is_freed_in_the_background(
     monkeypatch.setattr("nokv.raftstore.topology.snapshots.EXPORT_TICKS_MAX", 1)
     store = sim.seed({})
     snapshots, tables = store.store.snapshots, [object()]
-    directory = Path(snapshots.staging_directory(1))
+    directory = Path(snapshots.export_directory(store.peer()))
+    directory.mkdir()
     manifest = SimpleNamespace(linked=[], region=store.peer().region, applied_index=1, applied_term=1)
-    snapshots.staged(str(directory), manifest, tables)
+    snapshots._arrived(str(directory), manifest, tables)
     snapshots.tick()
     assert directory.exists()
     sim.loop.run_until(lambda: not directory.exists())
@@ -368,7 +369,7 @@ def test_a_replica_that_just_came_outlives_a_restart(sim: Sim) -> None:
     sim.settle()
     for store in sim.stores.values():
         store.restart()
-        assert not len(store.store.lost)
+        assert not len(store.store.storage.lost)
     assert sim.get([b"k"]) == [b"old"]
 
 
@@ -377,7 +378,7 @@ def test_one_export_serves_two_learners_that_are_added_in_turn(sim: Sim, monkeyp
     source, targets = sim.seed(PLAIN), [sim.empty(2), sim.empty(3)]
     for number, target in enumerate(targets, 2):
         peer = Peer(100 * number + 1, number, PeerRole.LEARNER)
-        target.store.uninitialized.prepare_target(source.peer().region, peer, {1: "store-1"})
+        target.store.new_replicas.prepare_target(source.peer().region, peer, {1: "store-1"})
         sim.add_learner(peer, f"store-{number}")
         sim.loop.run_for(0.4)
     sim.loop.run_until(lambda: all(target.hosts() for target in targets))
@@ -414,8 +415,8 @@ def test_a_restart_without_a_raft_log_is_degraded_and_names_the_region(sim: Sim)
     store = sim.seed(PLAIN)
     sim.put({b"x": b"1"})
     store.db.flush()
-    assert store.store.diagnostics.restart.state == "ready"
+    assert store.store.runtime.diagnostics.restart.state == "ready"
     store.raftlog.remove(1)
     store.restart()
-    posture = store.store.diagnostics.restart
+    posture = store.store.runtime.diagnostics.restart
     assert (posture.state, posture.missing_raft_pointers) == ("degraded", [1])

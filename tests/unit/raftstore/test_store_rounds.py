@@ -37,7 +37,7 @@ def test_one_sync_for_the_writes_of_all_regions_and_no_ready_for_their_reads():
                     store,
                     request_id=peer.region_id,
                     region_id=peer.region_id,
-                    store_id=store.store_id,
+                    store_id=store.storage.store_id,
                     epoch=peer.region.epoch,
                     write=True,
                     commands=pack_writes([(peer.region.start_key + b"!", b"new")]),

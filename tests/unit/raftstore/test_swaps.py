@@ -38,7 +38,7 @@ def test_an_impossible_swap_is_refused(sim: Sim) -> None:
     store = sim.leader().store
     with pytest.raises(PreconditionFailed, match="cluster-v4"):
         store.topology.plan_swap(1, [1, 2, 4], CONF_VERSION)
-    store.meta.save_format_v4()
+    store.storage.meta.save_format_v4()
     for store_ids in ([], [1, 2, 3], [1, 2, 5]):
         with pytest.raises(PreconditionFailed):
             store.topology.plan_swap(1, store_ids, CONF_VERSION)
@@ -52,7 +52,7 @@ def test_an_impossible_swap_is_refused(sim: Sim) -> None:
 
 def test_a_joint_configuration_travels_in_a_snapshot_and_outlasts_a_restart(sim: Sim) -> None:
     store, behind = sim.leader().store, sim.stores[2]
-    store.meta.save_format_v4()
+    store.storage.meta.save_format_v4()
     behind.crash()
     with pytest.MonkeyPatch.context() as paused:
         paused.setattr(Swaps, "tick", lambda self: None)
@@ -63,8 +63,8 @@ def test_a_joint_configuration_travels_in_a_snapshot_and_outlasts_a_restart(sim:
         with pytest.raises(Busy):
             store.topology.plan_removal(1, 301)
         sim.loop.run_for(5)
-        store.options = replace(store.options, log_entries_max=1, log_entries_slack=0)
-        store.db.flush()
+        store.runtime.options = replace(store.runtime.options, log_entries_max=1, log_entries_slack=0)
+        store.storage.db.flush()
         store.cut_logs()
         behind.start()
         sim.loop.run_until(lambda: behind.store.snapshots.installs > 0)

@@ -8,7 +8,6 @@ import pytest
 
 import nokv
 from nokv._ext.cluster.mvcc import encode_write, split_versioned_key, versioned_key
-from nokv.control import Horizon
 from nokv.errors import Busy
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.mvcc.ranges import RangeKind, RangeRecord, encode_range
@@ -17,6 +16,7 @@ from nokv.raftstore import garbage
 from nokv.raftstore.garbage import MARK_NS, REST, REST_MAX_NS, REST_MIN_NS, WORTH, GarbageCollector
 from nokv.raftstore.meta.collected import read_collected
 from nokv.raftstore.meta.localmeta import LocalMeta
+from nokv.raftstore.replica.timestamps import PIN_NS, HeardTimestamps
 from nokv.raftstore.service.compaction import compact
 from nokv.region import Region
 from nokv.testing.clock import FakeClock
@@ -31,13 +31,14 @@ class Replica:
 
     def __init__(self, store, region):
         self.store, self.region, self.region_id, self.passed = store, region, region.region_id, 0
-        self.applied, self.requests = SimpleNamespace(max_ts=1), self
+        self.applied = SimpleNamespace(max_ts=1)
         self.applier = SimpleNamespace(
             view=RegionView(store.db, region.start_key, region.end_key), collected_ts=0, kept=()
         )
 
     def pass_time(self):
         self.passed += 1
+        self.store.flushed.append(self)
 
     def write(self, *keys, noted=True, **more):
         """Write the keys at the next timestamp, and return that."""
@@ -62,11 +63,13 @@ class Store:
 
     def __init__(self, db, files):
         self.db, self.files, self.clock, self.meta = db, files, FakeClock(), LocalMeta(db, create=True)
-        _, self.write_family, self.default_family = (db.family(name, create=True).id for name in MVCC_FAMILIES)
-        self.timestamps = SimpleNamespace(safe_point=0, horizon=Horizon())
+        for name in MVCC_FAMILIES:
+            db.family(name, create=True)
+        self.storage = self.runtime = self
+        self.now_ns = self.clock.monotonic_ns
+        self.timestamps = HeardTimestamps(self.clock)
         self.jobs, self.flushed, self.cuts = [], [], 0
-        self.flush_soon = self.flushed.append
-        self.garbage = GarbageCollector(self)
+        self.garbage = GarbageCollector(self, self.timestamps, self)
         self.left, self.right = Replica(self, Region(1, b"", b"m")), Replica(self, Region(2, b"m", b""))
 
     def hosted(self):
@@ -199,10 +202,11 @@ def test_a_deleted_range_is_swept_as_soon_as_the_safe_point_has_passed_it(store)
 
 def test_a_promise_keeps_versions_for_a_minute(store):
     store.left.applied.max_ts = 1 << 28
-    store.garbage.promise(store.left.write(b"a"))
+    store.timestamps.pin(store.left.write(b"a"))
     ts = store.left.write(b"a")
-    assert store.garbage.safe_point(0) == 1 << 28
-    assert [store.tick(garbage.PROMISE_NS - 1, safe=ts), store.tick(1)] == [0, 1]
+    store.timestamps.safe_point = ts
+    assert store.timestamps.collectable()[0] == 1 << 28
+    assert [store.tick(PIN_NS - 1, safe=ts), store.tick(1)] == [0, 1]
 
 
 def test_replicas_are_swept_once_after_a_start_and_one_at_a_time(store):

@@ -8,8 +8,9 @@ import nokv
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
 from nokv.mvcc.locks import KIND_PUT
-from nokv.raftstore.garbage import MARK_NS, PROMISE_NS
+from nokv.raftstore.garbage import MARK_NS
 from nokv.raftstore.meta.collected import read_collected
+from nokv.raftstore.replica.timestamps import PIN_NS
 from nokv.raftstore.service.compaction import compact
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
@@ -58,9 +59,9 @@ def test_the_writes_above_the_safe_point_are_counted_as_kept(store):
 
 def test_a_sweep_on_request_keeps_the_versions_that_were_promised(store):
     store.left.applied.max_ts = 1 << 28
-    store.garbage.promise(store.left.write(b"a"))
+    store.timestamps.pin(store.left.write(b"a"))
     store.timestamps.safe_point = store.left.write(b"a")
-    for after_ns, versions in ((PROMISE_NS - 1, 2), (1, 1)):
+    for after_ns, versions in ((PIN_NS - 1, 2), (1, 1)):
         store.clock.advance_ns(after_ns)
         store.garbage.sweep_now(store.left, lambda: None)
         store.work()
@@ -72,7 +73,7 @@ def test_a_promise_above_the_safe_point_does_not_let_a_sweep_pass_the_safe_point
     ts = store.left.write(b"a")
     store.tick()
     store.left.write(b"a")
-    store.garbage.promise(1 << 30)
+    store.timestamps.pin(1 << 30)
     store.timestamps.safe_point = ts
     if asked:
         store.garbage.sweep_now(store.left, lambda: None)
@@ -99,7 +100,7 @@ def test_a_crash_that_loses_a_version_also_undoes_the_sweep_of_the_one_before_it
     store.db.flush()
     ts = store.left.applied.max_ts = store.left.applied.max_ts + 1
     batch = WriteBatch()
-    batch.put(versioned_key(b"a", ts), encode_write(KIND_PUT, ts, b""), store.write_family)
+    batch.put(versioned_key(b"a", ts), encode_write(KIND_PUT, ts, b""), store.db.family("write").id)
     store.db.write(batch, log=False)
     assert store.tick(safe=ts) == 1 and store.garbage.deletes == 1
     store.db.put(b"later", b"", sync=True)

@@ -23,8 +23,8 @@ from nokv.mvcc.requests import (
     decode_answer,
 )
 from nokv.mvcc.steps import Answer, Outcome
+from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.replica.step_queue import StepQueue
-from nokv.raftstore.store import StoreOptions
 from tests.counts import sampled
 from tests.support.steps import packed_step
 from tests.unit.raftstore.sim import Sim
@@ -156,7 +156,7 @@ def run(directory: Path, seed: int, turns: int = 500) -> Bank:
         sim.empty(store_id)
         sim.expand(store_id, store_id * 100 + 1)
     for store in sim.stores.values():
-        store.store.options = store.options = StoreOptions(log_entries_max=25, log_entries_slack=5)
+        store.store.runtime.options = store.options = StoreOptions(log_entries_max=25, log_entries_slack=5)
     sim.network.loss = sim.network.duplication = 0.02
     bank = Bank(sim, rng)
     callers = [Caller(bank) for _ in range(CALLERS)]
@@ -185,7 +185,7 @@ def run(directory: Path, seed: int, turns: int = 500) -> Bank:
         sim.loop.run_for(0.05)
     sim.settle()
     assert len({store.digest() for store in sim.stores.values()}) == 1
-    assert len({frozenset(store.store.locked_keys) for store in sim.stores.values()}) == 1
+    assert len({frozenset(store.store.storage.locked_keys) for store in sim.stores.values()}) == 1
     sim.check()
     sim.close()
     return bank

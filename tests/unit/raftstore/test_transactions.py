@@ -115,10 +115,10 @@ def test_locks_are_known_after_a_restart_and_a_snapshot(sim: Sim) -> None:
     sim.remove(sim.stores[3].peer().peer_id) if not sim.stores[3].peer().is_leader else None
     sim.empty(4)
     sim.expand(4, 400)
-    assert sim.stores[4].store.locked_keys == sim.leader().store.locked_keys != set()
+    assert sim.stores[4].store.storage.locked_keys == sim.leader().store.storage.locked_keys != set()
     do(sim, StepKind.COMMIT, START, b"k", ts=START + 100)
     sim.settle()
-    assert not sim.stores[4].store.locked_keys
+    assert not sim.stores[4].store.storage.locked_keys
 
 
 def test_a_step_sees_what_is_under_way(sim: Sim) -> None:
@@ -194,7 +194,7 @@ def test_a_malformed_step_is_refused(sim: Sim) -> None:
 def test_a_damaged_lock_is_an_error_of_one_request(sim: Sim) -> None:
     at = sim.leader()
     at.db.family("lock").put(encode_key(b"k"), b"\x11" + START.to_bytes(8, "big") + b"no lock")
-    at.store.locked_keys.load(at.db)
+    at.store.storage.locked_keys.load(at.db)
     for kind in (StepKind.PREWRITE, StepKind.RESOLVE):
         with pytest.raises(Corruption, match="malformed lock"):
             do(sim, kind, START, *([b"k"] if kind is StepKind.PREWRITE else []), at=at)

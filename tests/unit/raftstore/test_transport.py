@@ -13,23 +13,23 @@ from nokv._ext.cluster import command
 from nokv._ext.cluster.protowire import RegionReply
 from nokv.pb import kv_pb2
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX
-from nokv.raftstore.replica.request_queue import KvRequest
-from nokv.raftstore.service.reply_buffer import PIECE_BYTES, UNSENT_BYTES_MAX, Outbox
+from nokv.raftstore.request import KvRequest
+from nokv.raftstore.service.reply_buffer import PIECE_BYTES, UNSENT_BYTES_MAX, ReplyBuffer
 from tests.unit.raftstore.sim import submit
 
 from .sim import Sim
 
 
-def asked(outbox: Outbox, number: int, *, pieces: bool = True) -> KvRequest:
+def asked(outbox: ReplyBuffer, number: int, *, pieces: bool = True) -> KvRequest:
     outbox.unanswered += 1
     return KvRequest(number, False, b"", outbox.reply, 0, answer_bytes_max=ANSWER_BYTES_MAX if pieces else 0)
 
 
-def answer(outbox: Outbox, number: int, results: bytes, *, pieces: bool = True) -> None:
+def answer(outbox: ReplyBuffer, number: int, results: bytes, *, pieces: bool = True) -> None:
     outbox.reply(asked(outbox, number, pieces=pieces), None, results, 0)
 
 
-async def everything(outbox: Outbox) -> tuple[dict[int, bytes], list[list[RegionReply]]]:
+async def everything(outbox: ReplyBuffer) -> tuple[dict[int, bytes], list[list[RegionReply]]]:
     outbox.finished = True
     joined: dict[int, bytes] = {}
     messages = []
@@ -41,7 +41,7 @@ async def everything(outbox: Outbox) -> tuple[dict[int, bytes], list[list[Region
 
 
 async def test_large_answers_travel_in_pieces_and_small_ones_pass() -> None:
-    outbox = Outbox()
+    outbox = ReplyBuffer()
     large = random.Random(1).randbytes(3 * PIECE_BYTES + 17)
     answer(outbox, 1, large)
     answer(outbox, 2, b"small")
@@ -56,7 +56,7 @@ async def test_large_answers_travel_in_pieces_and_small_ones_pass() -> None:
 
 
 async def test_an_older_client_gets_one_message_or_a_reason() -> None:
-    outbox = Outbox()
+    outbox = ReplyBuffer()
     answer(outbox, 1, bytes(2 * PIECE_BYTES), pieces=False)
     answer(outbox, 2, bytes(UNDIVIDED_BYTES_MAX + 1), pieces=False)
     _, ((first, second),) = await everything(outbox)
@@ -65,7 +65,7 @@ async def test_an_older_client_gets_one_message_or_a_reason() -> None:
 
 
 async def test_reads_wait_for_a_slow_reader_and_its_memory_is_bounded() -> None:
-    outbox = Outbox()
+    outbox = ReplyBuffer()
     made = 0
 
     def make(request: KvRequest) -> None:
@@ -90,7 +90,7 @@ async def test_reads_wait_for_a_slow_reader_and_its_memory_is_bounded() -> None:
 
 
 async def test_what_nobody_waits_for_is_neither_made_nor_sent() -> None:
-    outbox = Outbox()
+    outbox = ReplyBuffer()
     waiting = asked(outbox, 1)  # still waiting for Raft
     answer(outbox, 2, b"small")
     answer(outbox, 3, bytes(UNSENT_BYTES_MAX))
@@ -105,7 +105,7 @@ async def test_what_nobody_waits_for_is_neither_made_nor_sent() -> None:
 
 
 async def test_a_waiting_writer_is_woken() -> None:
-    outbox = Outbox()
+    outbox = ReplyBuffer()
     request = asked(outbox, 1)
     taking = asyncio.create_task(outbox.take())
     await asyncio.sleep(0)

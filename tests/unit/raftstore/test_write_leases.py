@@ -17,7 +17,9 @@ class Oracle:
 
     def __init__(self):
         self.clock, self.asked = FakeClock(monotonic_ns=0), []
-        self.gate = TimestampGate(self, HeardTimestamps(self.clock), self.clock.monotonic_ns, self.clock.monotonic_ns)
+        self.gate = TimestampGate(
+            self, HeardTimestamps(self.clock).heard, self.clock.monotonic_ns, self.clock.monotonic_ns
+        )
 
     async def write_timestamp(self, timeout_s):
         self.asked.append(asyncio.get_running_loop().create_future())

@@ -646,7 +646,7 @@ def store_options(
     """Parse NOKV_STORE_OPTIONS (`name=number,...`), with which tests lower the limits of the store and the engine."""
     from dataclasses import fields
 
-    from nokv.raftstore.store import StoreOptions
+    from nokv.raftstore.options import StoreOptions
 
     known = {field.name for field in fields(StoreOptions)}
     values: dict[str, int] = {}

@@ -1,0 +1,78 @@
+"""Measures the regions that a store leads, in the background and in rotation. One thread."""
+
+from __future__ import annotations
+
+from nokv.engine.db import DB
+from nokv.raftstore.data.sizes import RegionSize, region_size
+from nokv.raftstore.hosting.leaders import Leaders
+from nokv.raftstore.runtime import Background
+from nokv.region import Region
+
+__all__ = ["RegionSizes"]
+
+NOTHING = RegionSize()
+CHECK_TICKS = 50
+CHECKED_MAX = 500
+"""Maximum number of regions that one round measures. That takes a few milliseconds."""
+
+
+class RegionSizes:
+    """The last measured sizes of the regions that a store leads. Call `tick` once per Raft tick."""
+
+    def __init__(self, db: DB, leaders: Leaders, background: Background) -> None:
+        self.changes = 0
+        """A counter that increases whenever sizes may have changed."""
+        self._db = db
+        self._leaders = leaders
+        self._background = background
+        self._known: dict[int, RegionSize] = {}  # the oldest measurement comes first
+        self._seen: dict[int, tuple[int, int]] = {}  # region -> (bytes in tables, range version) when it was measured
+        self._ticks = 0
+        self._checking = False
+        self._state: tuple[int, int] | None = None  # the store's state for which all sizes are up to date
+
+    def of(self, region_id: int) -> RegionSize:
+        return self._known.get(region_id, NOTHING)
+
+    def is_measured(self, region: Region) -> bool:
+        """Return True if `of` has a size for the region's present range."""
+        seen = self._seen.get(region.region_id)
+        return seen is not None and seen[1] == region.epoch.version
+
+    def tick(self) -> None:
+        self._ticks += 1
+        if self._ticks % CHECK_TICKS == 1 and not self._checking:
+            self._check()
+
+    def _check(self) -> None:
+        """Measure new regions in the background, and some of the others in rotation if the tables have changed."""
+        state = (self._leaders.changes, self._db.table_bytes())
+        if state == self._state:
+            return
+        led = {peer.region_id: peer.region for peer in self._leaders.led()}
+        self._known = {region_id: size for region_id, size in self._known.items() if region_id in led}
+        self._seen = {region_id: seen for region_id, seen in self._seen.items() if region_id in led}
+        in_tables = state[1]
+        due = [region for region_id, region in led.items() if region_id not in self._known]
+        due += [
+            led[region_id]
+            for region_id in self._known
+            if self._seen.get(region_id) != (in_tables, led[region_id].epoch.version)
+        ]
+        del due[CHECKED_MAX:]
+        if not due:
+            self._state = state
+            return
+        self._checking = True
+
+        def done(found: list[RegionSize] | None, error: BaseException | None) -> None:
+            self._checking = False
+            self.changes += 1
+            if error is not None:
+                raise error
+            for region, size in zip(due, found or (), strict=True):
+                self._known.pop(region.region_id, None)
+                self._known[region.region_id] = size
+                self._seen[region.region_id] = (in_tables, region.epoch.version)
+
+        self._background(lambda: [region_size(self._db, region) for region in due], done)
