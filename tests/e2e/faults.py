@@ -35,7 +35,7 @@ from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 from nokv.migrate.expand import expand
-from nokv.migrate.remove_peer import remove_peer
+from nokv.migrate.peer_changes import remove_peer
 from nokv.migrate.rollout import Target
 from nokv.operator.leader import Waiter
 from nokv.testing.history import History

@@ -20,7 +20,7 @@ from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
 from nokv.migrate.checkpoint import load_checkpoint
 from nokv.migrate.expand import expand
 from nokv.migrate.failpoints import FailpointHit, parse_failpoints
-from nokv.migrate.remove_peer import remove_peer
+from nokv.migrate.peer_changes import remove_peer
 from nokv.migrate.rollout import RolloutLog, Target, format_target, parse_target
 from nokv.migrate.status import cluster_view, status, with_view
 from nokv.migrate.transfer_leader import transfer_leader

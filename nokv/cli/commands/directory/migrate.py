@@ -452,7 +452,7 @@ def remove_peer(confirm: str, **given: Any) -> None:
 
     This is refused for the leader, for the only replica, and unless a majority of the remaining replicas is up.
     """
-    from nokv.migrate.remove_peer import remove_peer as act
+    from nokv.migrate.peer_changes import remove_peer as act
 
     if wants_name(confirm) and not given["dry_run"]:
         tools = _tools(None, given["wait_s"], given["poll_s"])
