@@ -1,7 +1,7 @@
 """`nokv migrate expand` adds replicas to a region, one after the other.
 
 The leader adds each target as a learner and streams a snapshot to it. When the targets have installed their snapshots
-and caught up, they become voters by the steps of `coordinator/moves.py`, and both sides must report that. A target that
+and caught up, they become voters by the steps of `operator/move.py`, and both sides must report that. A target that
 dies before it votes does no harm, because the quorum never depended on it. A large promoted directory goes in parts
 (parts.py).
 """
@@ -13,19 +13,18 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
-from nokv.coordinator.moves import WAIT, next_step
-from nokv.errors import Busy, NotTrusted, PreconditionFailed, Unavailable, UsageError
+from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.migrate.checkpoint import Rollout
 from nokv.migrate.parts import PART_BYTES, Parts, progress, targets_in
 from nokv.migrate.reports import Member, TargetOutcome, membership
 from nokv.migrate.rollout import RolloutLog, Target, checked_status, disagree, format_target
-from nokv.operator.leader import Waiter, leader_soon, leader_status, with_leader
+from nokv.operator.leader import Waiter, leader_soon, with_leader
 from nokv.operator.meter import CopyMeter, ShowProgress
-from nokv.operator.move import check_room, take_step
+from nokv.operator.move import check_room, take_next_step
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
@@ -164,23 +163,16 @@ def _give_votes(
 ) -> None:
     """Make voters of targets that have their data. The region's other learners stay as they are."""
 
+    def not_a_member(store_id: int) -> NoReturn:
+        (target,) = (one for one in targets if one.store_id == store_id)
+        raise disagree("the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member")
+
     def advance(leader: AdminClient, status: RegionStatus) -> None:
         for _ in range(len(targets) + 1):  # Each target needs at most one step. `_agreed` checks the result.
-            region = status.region
-            assert region is not None
-            for target in targets:
-                if region.peer(target.peer_id) is None:
-                    raise disagree(
-                        "the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member"
-                    )
-            stores = region.voter_stores() | {target.store_id for target in targets}
-            region = replace(region, peers=tuple(peer for peer in region.peers if peer.store_id in stores))
-            step = next_step(region, status.leader_store_id, stores, can_swap=status.format_v4)
-            if step is None:
+            assert status.region is not None
+            stores = status.region.voter_stores() | {target.store_id for target in targets}
+            if take_next_step(leader, status, stores, waiter.left(), not_a_member, keeps_learners=True) is None:
                 return
-            if step.kind == WAIT:
-                raise Busy(step.reason)
-            take_step(leader, region, step, waiter.left())
             status = leader.region_status(region_id)
 
     before = leader_soon(address, region_id, waiter, tls).region
@@ -318,12 +310,11 @@ def _hosted(client: AdminClient, region_id: int, target: Target, applied_at_leas
 def _agreed(address: str, region_id: int, target: Target, client: AdminClient, waiter: Waiter, tls: Tls | None) -> None:
     """Wait until both the leader and the target list the peer as a voter."""
 
-    def waits_for() -> str:
-        status = leader_status(address, region_id, tls)
+    def waits_for(status: RegionStatus) -> str:
         for side, region in (("leader", status.region), ("target", client.region_status(region_id).region)):
             peer = region.peer(target.peer_id) if region is not None else None
             if peer is None or peer.role is not PeerRole.VOTER:
                 return f"the {side} does not show peer {target.peer_id} as a voter"
         return ""
 
-    waiter.until(waits_for)
+    leader_soon(address, region_id, waiter, tls, waits_for)

@@ -1,8 +1,12 @@
-"""`nokv migrate remove-peer` removes one replica from a region, and waits until neither side lists it."""
+"""`nokv migrate transfer-leader` and `remove-peer`, which each change one peer of a region.
+
+Both check the request, record it, make the leader take the step, and wait until the leader and the peer's store agree.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
@@ -11,12 +15,130 @@ from nokv.migrate.checkpoint import Rollout
 from nokv.migrate.remaining import StoreRegions
 from nokv.migrate.reports import PeerChange, membership
 from nokv.migrate.rollout import RolloutLog, checked_status, members_of, with_address
-from nokv.operator.leader import Waiter, leader_status, with_leader
-from nokv.raftstore.plans.membership import check_majority, plan_removal, successor
+from nokv.operator.leader import Waiter, leader_soon, with_leader
+from nokv.raftstore.plans.membership import MembersMissing, check_majority, plan_removal, successor
 from nokv.region import PeerRole
 from nokv.rpc.tls import Tls
 
-__all__ = ["check_removal", "remove_peer"]
+__all__ = ["PeerRequest", "remove_peer", "transfer_leader"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerRequest:
+    """The arguments of a command. `address` is any store that hosts the region, even the one that loses its replica."""
+
+    address: str
+    region_id: int
+    peer_id: int
+    command: str
+    """The command line that repeats the request."""
+    target_address: str = ""
+    """The peer's own store, if that has to confirm the result."""
+    dry_run: bool = False
+    cluster: str = "COORDINATOR"
+    """The value of --db in advice."""
+    waiter: Waiter = field(default_factory=Waiter)
+    log: RolloutLog = field(default_factory=lambda: RolloutLog(None))
+    say: Callable[[str], None] = lambda _line: None
+    tls: Tls | None = None
+
+
+def transfer_leader(request: PeerRequest) -> PeerChange:
+    """Make the peer the leader. It is safe to repeat. A dry run fills in only `effect`."""
+    region_id, peer_id = request.region_id, request.peer_id
+
+    def transfer(leader: AdminClient, status: RegionStatus) -> None:
+        if status.leader_peer_id == peer_id:
+            request.say(f"region {region_id}: peer {peer_id} leads")
+            return
+        request.say(f"region {region_id}: peer {status.leader_peer_id} hands over to peer {peer_id}")
+        leader.transfer_leader(region_id, peer_id, request.waiter.left())
+
+    def waits_for(status: RegionStatus) -> str:
+        if status.leader_peer_id != peer_id:
+            return f"the elected leader is still peer {status.leader_peer_id}"
+        if (seen := _ask_target(request)) is not None and not (seen.is_leader and seen.local_peer_id == peer_id):
+            return f"the target disagrees: at {request.target_address} peer {seen.leader_peer_id} leads"
+        return ""
+
+    before, preview = _check("transfer-leader", request, check_transfer)
+    if request.dry_run:
+        return preview
+    result: PeerChange = {"region_id": region_id, "leader_before": before.leader_peer_id}
+    if _change("transfer-leader", request, before.address, transfer, waits_for) is None:
+        return {**result, "leader": 0, "outcome": "started"}
+    peer = None if before.region is None else before.region.peer(peer_id)
+    others = StoreRegions.at(before.address, request.cluster, request.tls)
+    if peer and (remaining := others.after_transfer(peer.store_id)):
+        result["remaining"] = remaining
+    return {**result, "leader": peer_id, "outcome": "already" if before.leader_peer_id == peer_id else "transferred"}
+
+
+def remove_peer(request: PeerRequest) -> PeerChange:
+    """Remove the peer. It is safe to repeat. A dry run fills in only `effect`.
+
+    Raises PreconditionFailed, with nothing changed, for the leader, for the last voter, and if no majority of the
+    remaining voters is available.
+    """
+    region_id, peer_id = request.region_id, request.peer_id
+
+    def remove(leader: AdminClient, status: RegionStatus) -> None:
+        assert status.region is not None
+        if status.region.peer(peer_id) is not None:
+            request.say(f"region {region_id}: removing peer {peer_id}")
+            leader.remove_peer(region_id, peer_id, request.waiter.left())
+
+    def waits_for(status: RegionStatus) -> str:
+        assert status.region is not None
+        if status.region.peer(peer_id) is not None:
+            return f"the leader still shows peer {peer_id}"
+        try:
+            seen = _ask_target(request)
+        except Unavailable:  # a dead store is the usual reason to remove its peer
+            request.say(f"{request.target_address} does not answer: it will remove its replica when it is back")
+            return ""
+        if seen is not None and seen.hosted and seen.local_peer_id == peer_id:
+            return f"the target disagrees: {request.target_address} still hosts peer {peer_id}"
+        return ""
+
+    before, preview = _check("remove-peer", request, check_removal)
+    assert before.region is not None
+    result: PeerChange = {"region_id": region_id, "peer_id": peer_id, "membership_before": membership(before.region)}
+    if request.dry_run:
+        return {**result, **preview}
+    if (after := _change("remove-peer", request, before.address, remove, waits_for)) is None:
+        return {**result, "outcome": "started"}
+    peer, others = before.region.peer(peer_id), StoreRegions.at(after.address, request.cluster, request.tls)
+    if remaining := others.replicas_on(peer.store_id) if peer else others.after_removal(region_id):
+        result["remaining"] = remaining
+    return {**result, "membership_after": membership(after.region), "outcome": "removed" if peer else "already"}
+
+
+def check_transfer(status: RegionStatus, peer_id: int) -> str:
+    """Describe what a transfer to the peer would do now.
+
+    Raises PreconditionFailed if the peer is not a voter, and MembersMissing if it is silent or lags behind.
+    """
+    assert status.region is not None
+    region, members = status.region, {member.peer_id: member for member in members_of(status)}
+    peer = region.peer(peer_id)
+    if peer is None or peer.role is not PeerRole.VOTER:
+        voters = ", ".join(str(p.peer_id) for p in region.peers if p.role is PeerRole.VOTER)
+        raise PreconditionFailed(
+            f"peer {peer_id} is not a voter of region {region.region_id}", hint=f"one of: {voters}"
+        )
+    if status.leader_peer_id == peer_id:
+        return f"nothing: peer {peer_id} leads region {region.region_id}"
+    if members and not (peer_id in members and members[peer_id].ready):
+        able = ", ".join(str(m.peer_id) for m in members.values() if m.voter and m.ready)
+        raise MembersMissing(
+            f"peer {peer_id} on store {peer.store_id} does not answer or lags behind: it cannot lead region "
+            f"{region.region_id} now",
+            hint=f"start that store, or choose a peer that is up: {able}",
+        )
+    return (
+        f"peer {status.leader_peer_id} hands region {region.region_id} over to peer {peer_id} on store {peer.store_id}"
+    )
 
 
 def check_removal(status: RegionStatus, peer_id: int) -> str:
@@ -44,74 +166,50 @@ def check_removal(status: RegionStatus, peer_id: int) -> str:
     return f"remove peer {peer_id} on store {peer.store_id}; the voters {voters} go on"
 
 
-def remove_peer(
-    address: str,
-    region_id: int,
-    peer_id: int,
-    *,
-    command: str,
-    target_address: str = "",
-    waiter: Waiter | None = None,
-    log: RolloutLog | None = None,
-    say: Callable[[str], None] = lambda _line: None,
-    tls: Tls | None = None,
-    dry_run: bool = False,
-    cluster: str = "COORDINATOR",
-) -> PeerChange:
-    """Remove a peer. It is safe to repeat, and `address` may be the store that loses its replica.
-
-    With `dry_run`, only `effect` is filled in. Raises PreconditionFailed, with nothing changed, for the leader, for the
-    last voter, and if no majority of the remaining voters is available. `cluster` is the value of --db in advice.
-    """
-    waiter = waiter or Waiter()
-    log = log or RolloutLog(None)
-    with log.checking("remove-peer"):
-        before, effect = checked_status(
-            address, region_id, lambda status: check_removal(status, peer_id), waiter, say, tls, dry_run=dry_run
+def _check(
+    name: str, request: PeerRequest, check: Callable[[RegionStatus, int], str]
+) -> tuple[RegionStatus, PeerChange]:
+    """Return the leader's status and the result of a dry run. Raises what `check` raises."""
+    region_id, peer_id = request.region_id, request.peer_id
+    with request.log.checking(name):
+        status, effect = checked_status(
+            request.address,
+            region_id,
+            lambda status: check(status, peer_id),
+            request.waiter,
+            request.say,
+            request.tls,
+            dry_run=request.dry_run,
         )
-    assert before.region is not None
-    result: PeerChange = {"region_id": region_id, "peer_id": peer_id, "membership_before": membership(before.region)}
-    if dry_run:
-        return {**result, "dry_run": True, "effect": effect, "command": command}
-    peer = before.region.peer(peer_id)
-    address = before.address  # the leader stays; the store that was named may be the one that leaves
-    log.write(Rollout("remove-peer-started", region_id, with_address(command, address), current=str(peer_id)))
+    preview: PeerChange = {"region_id": region_id, "peer_id": peer_id, "dry_run": True}
+    return status, {**preview, "effect": effect, "command": request.command}
 
-    def remove(leader: AdminClient, status: RegionStatus) -> None:
-        assert status.region is not None
-        if status.region.peer(peer_id) is not None:
-            say(f"region {region_id}: removing peer {peer_id}")
-            leader.remove_peer(region_id, peer_id, waiter.left())
 
-    with_leader(address, region_id, waiter, remove, tls)
+def _change(
+    name: str,
+    request: PeerRequest,
+    address: str,
+    act: Callable[[AdminClient, RegionStatus], None],
+    waits_for: Callable[[RegionStatus], str],
+) -> RegionStatus | None:
+    """Run `act` on the leader, and wait until `waits_for` its status is "". Return that, or None if nothing waits.
+
+    `address` is the leader's, because the store that the user has named may be the one that leaves.
+    """
+    region_id, waiter, log = request.region_id, request.waiter, request.log
+    log.write(
+        Rollout(f"{name}-started", region_id, with_address(request.command, address), current=str(request.peer_id))
+    )
+    with_leader(address, region_id, waiter, act, request.tls)
     if not waiter.wait_s:
-        return {**result, "outcome": "started"}
-    after = before
-
-    def waits_for() -> str:
-        nonlocal after
-        after = leader_status(address, region_id, tls)
-        assert after.region is not None
-        if after.region.peer(peer_id) is not None:
-            return f"the leader still shows peer {peer_id}"
-        return _kept_by_target(target_address, region_id, peer_id, say, tls) if target_address else ""
-
-    waiter.until(waits_for)
-    log.advance(stage="remove-peer-finished", last_finished=f"remove-peer {peer_id}")
-    others = StoreRegions.at(after.address, cluster, tls)
-    if remaining := others.replicas_on(peer.store_id) if peer else others.after_removal(region_id):
-        result["remaining"] = remaining
-    return {**result, "membership_after": membership(after.region), "outcome": "removed" if peer else "already"}
+        return None
+    after = leader_soon(address, region_id, waiter, request.tls, waits_for)
+    log.advance(stage=f"{name}-finished", last_finished=f"{name} {request.peer_id}")
+    return after
 
 
-def _kept_by_target(address: str, region_id: int, peer_id: int, say: Callable[[str], None], tls: Tls | None) -> str:
-    """Return why the removed peer's store does not agree yet, or "" if it agrees or does not answer."""
-    try:
-        with AdminClient(address, tls=tls) as target:
-            seen = target.region_status(region_id)
-    except Unavailable:  # a dead store is the usual reason to remove its peer
-        say(f"{address} does not answer: it will remove its replica when it is back")
-        return ""
-    if seen.hosted and seen.local_peer_id == peer_id:
-        return f"the target disagrees: {address} still hosts peer {peer_id}"
-    return ""
+def _ask_target(request: PeerRequest) -> RegionStatus | None:
+    if not request.target_address:
+        return None
+    with AdminClient(request.target_address, tls=request.tls) as target:
+        return target.region_status(request.region_id)

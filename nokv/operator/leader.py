@@ -6,12 +6,22 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from nokv.admin.blocking import AdminClient
+from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
 from nokv.admin.store import RegionStatus
 from nokv.errors import Busy, DeadlineExceeded, NotLeader, NotTrusted, PreconditionFailed, Unavailable
+from nokv.region import Region
 from nokv.rpc.tls import Tls
 
-__all__ = ["NoLeader", "Waiter", "find_leader", "leader_soon", "leader_status", "with_leader"]
+__all__ = [
+    "NoLeader",
+    "Waiter",
+    "find_leader",
+    "leader_among",
+    "leader_soon",
+    "leader_status",
+    "route_of",
+    "with_leader",
+]
 
 LEADER_HOPS_MAX = 5
 
@@ -58,6 +68,16 @@ class Waiter:
     def left(self) -> float:
         """Return the timeout for a single call that itself waits for a commit."""
         return max(self.wait_s, 5.0)
+
+
+def route_of(coordinators: list[str], key: bytes, tls: Tls | None) -> tuple[Region, str]:
+    """Return the region of `key` and the address of its leader, or of another of its stores if that is unknown."""
+
+    def ask(address: str) -> tuple[Region, str]:
+        with CoordinatorAdmin(address, tls=tls) as coordinator:
+            return coordinator.route(key)
+
+    return first_answer(coordinators, ask)
 
 
 def find_leader(address: str, region_id: int, tls: Tls | None = None) -> tuple[AdminClient, RegionStatus]:
@@ -107,16 +127,30 @@ def leader_status(address: str, region_id: int, tls: Tls | None = None) -> Regio
     return status
 
 
-def leader_soon(address: str, region_id: int, waiter: Waiter, tls: Tls | None = None) -> RegionStatus:
-    """Return the status from the region's leader, waiting for an election if necessary."""
+def leader_among(addresses: list[str], region_id: int, tls: Tls | None = None) -> tuple[AdminClient, RegionStatus]:
+    """Like `find_leader`, from the first of these stores that leads to one. Raises Unavailable if none does."""
+    try:
+        return first_answer(addresses, lambda address: find_leader(address, region_id, tls))
+    except PreconditionFailed as error:  # The last store that was asked is still waiting for its replica.
+        raise Unavailable(str(error)) from error
+
+
+def leader_soon(
+    address: str,
+    region_id: int,
+    waiter: Waiter,
+    tls: Tls | None = None,
+    waits_for: Callable[[RegionStatus], str] = lambda _status: "",
+) -> RegionStatus:
+    """Return the status from the region's leader, waiting for an election and until `waits_for` that status is ""."""
     found: list[RegionStatus] = []
 
     def attempt() -> str:
-        found.append(leader_status(address, region_id, tls))
-        return ""
+        found[:] = [leader_status(address, region_id, tls)]
+        return waits_for(found[0])
 
     waiter.until(attempt)
-    return found[-1]
+    return found[0]
 
 
 def with_leader(

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
+from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import UsageError
 from nokv.operator.facts import gather
 from nokv.operator.health import region_json
-from nokv.operator.leader import Waiter, leader_status, with_leader
+from nokv.operator.leader import Waiter, leader_status, route_of, with_leader
 from nokv.operator.move import gather_led, led_region, move_region
 from nokv.operator.reports import Merge
 from nokv.raftstore.plans.merge import MergePlan
@@ -46,7 +46,7 @@ def merge_regions(
     with_leader(address, target_id, waiter, merge, tls)
 
     def waits_for() -> str:
-        known, _ = first_answer(coordinators, lambda at: _route(at, source.start_key, tls))
+        known, _ = route_of(coordinators, source.start_key, tls)
         if known.region_id == source_id:
             return f"the coordinators have not heard yet that region {source_id} is a part of region {target_id}"
         leader_status(address, target_id, tls)
@@ -65,8 +65,3 @@ def regions_at(coordinators: list[str], border: bytes, tls: Tls | None = None) -
     if left is None or right is None:
         raise UsageError("no region begins at this key", hint="nokv regions")
     return left.region_id, right.region_id
-
-
-def _route(address: str, key: bytes, tls: Tls | None) -> tuple[Region, str]:
-    with CoordinatorAdmin(address, tls=tls) as coordinator:
-        return coordinator.route(key)

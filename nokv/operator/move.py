@@ -1,4 +1,4 @@
-"""`nokv region move`, which moves the replicas of a region to the given stores.
+"""Moves the replicas of a region to the given stores, for `nokv region move`, `region merge` and `migrate expand`.
 
 Each step is chosen from the region's current state, so repeating an interrupted move continues it. With
 cluster-v4 the coordinator takes the same steps, so it finishes the move even without the command.
@@ -6,9 +6,8 @@ cluster-v4 the coordinator takes the same steps, so it finishes the move even wi
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Callable, Set
 from dataclasses import replace
-from functools import partial
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
 from nokv.admin.store import RegionStatus
@@ -19,6 +18,7 @@ from nokv.coordinator.moves import (
     REMOVE_PEER,
     SWAP_VOTERS,
     TRANSFER_LEADER,
+    WAIT,
     ReplicaStep,
     next_step,
 )
@@ -29,16 +29,15 @@ from nokv.errors import (
     NotLeader,
     PreconditionFailed,
     RegionNotFound,
-    Unavailable,
     UsageError,
 )
 from nokv.operator.facts import Facts, gather
-from nokv.operator.leader import Waiter, find_leader
+from nokv.operator.leader import Waiter, leader_among
 from nokv.operator.meter import CopyMeter, ShowProgress
 from nokv.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
-__all__ = ["ELECTION_S", "RegionMove", "check_room", "disk_of", "gather_led", "led_region", "move_region", "take_step"]
+__all__ = ["ELECTION_S", "check_room", "disk_of", "gather_led", "led_region", "move_region", "take_next_step"]
 
 ELECTION_S = 10.0
 """How long a command waits for its regions to elect leaders before it begins."""
@@ -54,83 +53,79 @@ def move_region(
 ) -> Region:
     """Move the region until it has a voter on each of `stores` and no other replica, and return it."""
     facts = gather_led(coordinators, {region_id}, waiter, tls)
-    _check_stores(facts, led_region(facts, region_id), stores, tls)
-    move = RegionMove(coordinators, facts, region_id, stores, tls)
-    targets = [facts.stores[number].address for number in stores - move.region.voter_stores()]
-    meter = CopyMeter(targets, len(targets) * facts.leaders[region_id].used_bytes, show, tls)
-    replace(waiter, progress=meter.arrived).until(lambda: move.advance(waiter.left()))
-    return move.region
+    region, address = led_region(facts, region_id), facts.leaders[region_id].address
+    _check_stores(facts, region, stores, tls)
+    addresses = {number: store.address for number, store in facts.stores.items()}
 
+    def new_id(coordinator: str) -> int:
+        with CoordinatorAdmin(coordinator, tls=tls) as client:
+            return client.alloc_id()
 
-class RegionMove:
-    """The move of one region to `stores`. `region` is the descriptor that its leader has reported last."""
+    def new_peer(store_id: int) -> tuple[int, str]:
+        return first_answer(coordinators, new_id), addresses[store_id]
 
-    def __init__(
-        self, coordinators: list[str], facts: Facts, region_id: int, stores: Set[int], tls: Tls | None = None
-    ) -> None:
-        self.region = led_region(facts, region_id)
-        self._coordinators = coordinators
-        self._stores = stores
-        self._tls = tls
-        self._addresses = {number: store.address for number, store in facts.stores.items()}
-        self._leader_address = facts.leaders[region_id].address
-
-    def advance(self, timeout_s: float) -> str:
-        """Take the next step if that is possible now. Return what the move waits for, or "" if it has finished."""
+    def waits_for() -> str:
+        nonlocal region, address
+        members = [addresses[one] for one in sorted(region.stores() | stores) if one in addresses]
         try:
-            leader, status = self._leader()
+            leader, status = leader_among([address, *members], region_id, tls)
+            assert status.region is not None
+            region, address = status.region, status.address
             with leader:
-                return self._advance(leader, status, timeout_s)
-        except (NotLeader, Busy, EpochNotMatch, RegionNotFound, Unavailable) as error:
+                step = take_next_step(leader, status, stores, waiter.left(), new_peer)
+        except (NotLeader, Busy, EpochNotMatch, RegionNotFound) as error:
             return str(error)
+        return "" if step is None else step.reason
 
-    def _advance(self, leader: AdminClient, status: RegionStatus, timeout_s: float) -> str:
-        assert status.region is not None
-        self._leader_address = status.address
-        self.region = status.region
-        inactive = {one.peer_id for one in status.progress if not one.active}
-        silent = {peer.store_id for peer in self.region.peers if peer.peer_id in inactive}
-        step = next_step(self.region, status.leader_store_id, self._stores, can_swap=status.format_v4, silent=silent)
-        if step is None:
-            return ""
+    targets = [addresses[number] for number in stores - region.voter_stores()]
+    meter = CopyMeter(targets, len(targets) * facts.leaders[region_id].used_bytes, show, tls)
+    replace(waiter, progress=meter.arrived).until(waits_for)
+    return region
+
+
+def take_next_step(
+    leader: AdminClient,
+    status: RegionStatus,
+    stores: Set[int],
+    timeout_s: float,
+    new_peer: Callable[[int], tuple[int, str]],
+    *,
+    keeps_learners: bool = False,
+) -> ReplicaStep | None:
+    """Make the leader take the next step towards a voter on each of `stores`, and return it. None means finished.
+
+    `new_peer` returns the peer id and the address for a store that has no replica yet. With `keeps_learners`, those on
+    other stores stay. Raises Busy if the step has to wait, or if the members have changed since `status`.
+    """
+    region = status.region
+    assert region is not None
+    region_id, inactive = region.region_id, {one.peer_id for one in status.progress if not one.active}
+    if keeps_learners:
+        considered = stores | region.voter_stores()
+        region = replace(region, peers=tuple(peer for peer in region.peers if peer.store_id in considered))
+    silent = {peer.store_id for peer in region.peers if peer.peer_id in inactive}
+    step = next_step(region, status.leader_store_id, stores, can_swap=status.format_v4, silent=silent)
+    if step is None:
+        return None
+    if step.kind == WAIT:
+        raise Busy(step.reason)
+    try:
         if step.kind == ADD_LEARNER:
-            step = replace(step, peer_id=first_answer(self._coordinators, self._new_id))
-        try:
-            take_step(leader, self.region, step, timeout_s, self._addresses.get(step.store_id, ""))
-        except PreconditionFailed as error:
-            if leader.region_status(self.region.region_id).region == self.region:
-                raise
-            return str(error)  # A coordinator has changed the members since the step was chosen.
-        return step.reason
-
-    def _leader(self) -> tuple[AdminClient, RegionStatus]:
-        members = [
-            self._addresses[one] for one in sorted(self.region.stores() | self._stores) if one in self._addresses
-        ]
-        ask = partial(find_leader, region_id=self.region.region_id, tls=self._tls)
-        try:
-            return first_answer([self._leader_address, *members], ask)
-        except PreconditionFailed as error:  # The last store that was asked is still waiting for its replica.
-            raise Unavailable(str(error)) from error
-
-    def _new_id(self, address: str) -> int:
-        with CoordinatorAdmin(address, tls=self._tls) as coordinator:
-            return coordinator.alloc_id()
-
-
-def take_step(leader: AdminClient, region: Region, step: ReplicaStep, timeout_s: float, address: str = "") -> None:
-    """Make the region's leader take a step. A new peer must have its id already, and `address` is that of its store."""
-    region_id = region.region_id
-    if step.kind == ADD_LEARNER:
-        leader.add_learner(region_id, step.peer_id, step.store_id, address, timeout_s, destination=step.destination)
-    elif step.kind == SWAP_VOTERS:
-        leader.swap_voters(region, step.destination, timeout_s)
-    elif step.kind == PROMOTE:
-        leader.promote(region_id, step.peer_id, timeout_s)
-    elif step.kind == REMOVE_PEER:
-        leader.remove_peer(region_id, step.peer_id, timeout_s)
-    elif step.kind == TRANSFER_LEADER:
-        leader.transfer_leader(region_id, step.peer_id, timeout_s, reason="an operator moves the region")
+            peer_id, address = new_peer(step.store_id)
+            leader.add_learner(region_id, peer_id, step.store_id, address, timeout_s, destination=step.destination)
+        elif step.kind == SWAP_VOTERS:
+            leader.swap_voters(region, step.destination, timeout_s)
+        elif step.kind == PROMOTE:
+            leader.promote(region_id, step.peer_id, timeout_s)
+        elif step.kind == REMOVE_PEER:
+            leader.remove_peer(region_id, step.peer_id, timeout_s)
+        elif step.kind == TRANSFER_LEADER:
+            leader.transfer_leader(region_id, step.peer_id, timeout_s, reason="an operator moves the region")
+    except PreconditionFailed as error:
+        if leader.region_status(region_id).region == status.region:
+            raise
+        raise Busy(str(error)) from error  # A coordinator has changed the members since the step was chosen.
+    return step
 
 
 def disk_of(store: AdminClient) -> Disk:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
+from nokv.admin.blocking import AdminClient
 from nokv.admin.store import RegionStatus
 from nokv.errors import Busy, NotFound, PreconditionFailed
 from nokv.operator.health import region_json
-from nokv.operator.leader import Waiter, leader_status, with_leader
+from nokv.operator.leader import Waiter, leader_status, route_of, with_leader
 from nokv.operator.move import gather_led
 from nokv.operator.reports import Split
 from nokv.region import Region
@@ -22,7 +22,7 @@ def split_region(coordinators: list[str], key: bytes, region_id: int, waiter: Wa
     new region has a leader on return and the coordinators route to it.
     """
     if key:
-        region, address = first_answer(coordinators, lambda at: _route(at, key, tls))
+        region, address = route_of(coordinators, key, tls)
         if region_id not in (0, region.region_id):
             raise PreconditionFailed(f"the key belongs to region {region.region_id}, not to region {region_id}")
     else:
@@ -44,7 +44,7 @@ def split_region(coordinators: list[str], key: bytes, region_id: int, waiter: Wa
     parent, child = made[-1]
 
     def waits_for() -> str:
-        known, _ = first_answer(coordinators, lambda at: _route(at, child.start_key, tls))
+        known, _ = route_of(coordinators, child.start_key, tls)
         if known.region_id != child.region_id and known.epoch.version < child.epoch.version:
             return f"the coordinators have not heard of region {child.region_id} yet"
         leader_status(address, child.region_id, tls)
@@ -60,11 +60,6 @@ def _hosted_at(store: AdminClient, start_key: bytes) -> Region:
         if region.start_key == start_key:
             return region
     raise Busy(f"the region was split, but the store at {store.address} does not host the new one")
-
-
-def _route(address: str, key: bytes, tls: Tls | None) -> tuple[Region, str]:
-    with CoordinatorAdmin(address, tls=tls) as coordinator:
-        return coordinator.route(key)
 
 
 def _chosen(coordinators: list[str], region_id: int, waiter: Waiter, tls: Tls | None) -> tuple[Region, str]:

@@ -6,14 +6,13 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, TypeVar
 
-from nokv.admin.blocking import CoordinatorAdmin, first_answer, run_blocking
+from nokv.admin.blocking import CoordinatorAdmin, run_blocking
 from nokv.admin.coordinator import CoordinatorCalls
 from nokv.admin.store import RegionStatus
-from nokv.errors import NoKVError, PreconditionFailed, Unavailable
-from nokv.operator.leader import leader_status
+from nokv.errors import NoKVError
+from nokv.operator.leader import leader_among
 from nokv.operator.witness import ClusterState, Witness, with_witness
 from nokv.region import Region
 from nokv.rpc.tls import Tls
@@ -47,10 +46,8 @@ class ControlPlane:
     def leader(self, state: ClusterState, region: Region) -> tuple[RegionStatus, Region]:
         """Return the status of the region's leader, and its descriptor, which may be newer than the rooted log's."""
         addresses = [state.store(peer.store_id).store.address for peer in region.peers]
-        try:
-            status = first_answer(addresses, partial(leader_status, region_id=region.region_id, tls=self.tls))
-        except PreconditionFailed as error:  # The last store that was asked does not have its replica yet.
-            raise Unavailable(str(error)) from error
+        client, status = leader_among(addresses, region.region_id, self.tls)
+        client.close()
         assert status.region is not None
         return status, status.region
 

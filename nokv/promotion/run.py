@@ -39,12 +39,12 @@ from nokv.migrate.failpoints import NO_FAILPOINTS
 from nokv.migrate.init import init
 from nokv.migrate.original import has_original, keep_original, open_original, remove_original
 from nokv.migrate.parts import PART_BYTES, targets_in
+from nokv.migrate.peer_changes import PeerRequest, transfer_leader
 from nokv.migrate.plan import Plan, plan
 from nokv.migrate.reports import membership
 from nokv.migrate.rollback import rollback_command
 from nokv.migrate.rollout import RolloutLog, Target
 from nokv.migrate.status import status
-from nokv.migrate.transfer_leader import transfer_leader
 from nokv.operator.facts import coverage_problems
 from nokv.operator.leader import Waiter
 from nokv.operator.repair import Goal, Repair
@@ -475,10 +475,10 @@ class MigrationRun:
         def transfer(details: dict[str, object]) -> None:
             leader, region = self._first_region()
             if (peer := region.peer_on(store_id)) is not None:
-                result = transfer_leader(
-                    leader.address,
-                    region.region_id,
-                    peer.peer_id,
+                request = PeerRequest(
+                    address=leader.address,
+                    region_id=region.region_id,
+                    peer_id=peer.peer_id,
                     command=self.command,
                     target_address=record.address,
                     waiter=self.waiter,
@@ -486,6 +486,7 @@ class MigrationRun:
                     say=self.summary.detail,
                     tls=self.control.tls,
                 )
+                result = transfer_leader(request)
                 details.update(leader_before=result["leader_before"], leader=result["leader"])
 
         with self._stage("transfer-leader", f"to {record.name}") as details:

@@ -35,7 +35,7 @@ from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 from nokv.migrate.expand import expand
-from nokv.migrate.peer_changes import remove_peer
+from nokv.migrate.peer_changes import PeerRequest, remove_peer
 from nokv.migrate.rollout import Target
 from nokv.operator.leader import Waiter
 from nokv.testing.history import History
@@ -300,11 +300,16 @@ class Adversary:
         self.say(f"  store {victim.store_id}: peer {victim.peer_id} leaves, {self._peer_id} comes, killed {delay_s}")
         command = "(by the adversary)"
         waiter = Waiter(30.0, 0.05, monotonic=self.machine.now)
+        request = PeerRequest(
+            address=record.address,
+            region_id=REGION,
+            peer_id=victim.peer_id,
+            command=command,
+            target_address=target.address,
+            waiter=waiter,
+        )
         try:
-            self._finish(partial(
-                remove_peer,
-                record.address, REGION, victim.peer_id, command=command, target_address=target.address, waiter=waiter,
-            ))  # fmt: skip
+            self._finish(partial(remove_peer, request))
         except PreconditionFailed as error:  # The victim may have been elected leader meanwhile.
             _, status = self.leader()
             if status.local_peer_id != victim.peer_id:

@@ -20,10 +20,9 @@ from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
 from nokv.migrate.checkpoint import load_checkpoint
 from nokv.migrate.expand import expand
 from nokv.migrate.failpoints import FailpointHit, parse_failpoints
-from nokv.migrate.peer_changes import remove_peer
+from nokv.migrate.peer_changes import PeerRequest, remove_peer, transfer_leader
 from nokv.migrate.rollout import RolloutLog, Target, format_target, parse_target
 from nokv.migrate.status import cluster_view, status, with_view
-from nokv.migrate.transfer_leader import transfer_leader
 from nokv.operator.leader import NoLeader, Waiter
 from nokv.region import Peer, PeerRole, Region
 
@@ -232,16 +231,14 @@ def three(picture: Any) -> None:
     picture.calls.clear()
 
 
-def transfer(picture: Any, **options: object) -> dict[str, object]:
-    return transfer_leader(
-        picture.stores[1].address,
-        1,
-        201,
-        command="again",
-        target_address=picture.stores[2].address,
-        waiter=waiter(),
-        **options,
+def request(address: str, peer_id: int, **options: Any) -> PeerRequest:
+    return PeerRequest(
+        address=address, region_id=1, peer_id=peer_id, **{"command": "again", "waiter": waiter()} | options
     )
+
+
+def transfer(picture: Any, **options: object) -> dict[str, object]:
+    return transfer_leader(request(picture.stores[1].address, 201, target_address=picture.stores[2].address, **options))
 
 
 def test_transfer(picture: Any, workdir: str) -> None:
@@ -295,15 +292,8 @@ def test_started_is_written_before_the_call(picture: Any, workdir: str, verb: st
 
 
 def remove(picture: Any, peer_id: int, **options: object) -> dict[str, object]:
-    return remove_peer(
-        picture.stores[1].address,
-        1,
-        peer_id,
-        command="again",
-        target_address=picture.stores[peer_id // 100].address,
-        waiter=waiter(),
-        **options,
-    )
+    target = picture.stores[peer_id // 100].address
+    return remove_peer(request(picture.stores[1].address, peer_id, target_address=target, **options))
 
 
 def test_remove(picture: Any, workdir: str) -> None:
@@ -355,7 +345,7 @@ def test_a_removal_that_takes_the_majority_is_refused(picture: Any, workdir: str
     with pytest.raises(PreconditionFailed, match="no majority without peer 201: peer 301 on store 3"):
         remove(picture, 201, dry_run=dry_run, log=RolloutLog(workdir))
     with pytest.raises(PreconditionFailed, match="301 on store 3 does not answer"):
-        transfer_leader(picture.stores[1].address, 1, 301, command="again", waiter=waiter(), dry_run=dry_run)
+        transfer_leader(request(picture.stores[1].address, 301, dry_run=dry_run))
     assert picture.calls == [] and load_checkpoint(workdir, OsFiles()) is None
     assert "voters 101, 201" in remove(picture, 301, dry_run=True)["effect"]
     assert picture.calls == []
@@ -381,7 +371,7 @@ def test_a_leader_and_the_members_that_it_has_not_heard_yet_are_waited_for(
             picture.silent.clear()
 
     patience = Waiter(30.0, 1.0, sleep, clock.monotonic)
-    found = verb(picture.stores[1].address, 1, 201, command="again", waiter=patience, say=said.append)
+    found = verb(request(picture.stores[1].address, 201, waiter=patience, say=said.append))
     assert found["outcome"] in ("transferred", "removed") and len(picture.calls) == 1
     assert ["waiting for up to 30 s" in line for line in said] == [True, False]
 
@@ -393,14 +383,15 @@ def test_a_peer_leaves_through_its_own_store(picture: Any, workdir: str) -> None
     log = RolloutLog(workdir, failpoints=parse_failpoints("before-remove-peer-finished:error"))
     options = {"target_address": picture.stores[1].address, "waiter": waiter()}
     with pytest.raises(FailpointHit):
-        remove_peer(picture.stores[1].address, 1, 101, command=command, log=log, **options)
+        remove_peer(request(picture.stores[1].address, 101, command=command, log=log, **options))
     assert picture.stores[1].hosted is None and len(picture.region.peers) == 2
     checkpoint = load_checkpoint(workdir, OsFiles())
     assert checkpoint is not None and checkpoint.rollout is not None and checkpoint.rollout.pending
     words = shlex.split(checkpoint.rollout.command)  # the command that `status` suggests names a remaining store
     address = words[words.index("--addr") + 1]
     assert address == picture.stores[2].address
-    assert remove_peer(address, 1, 101, command=command, log=RolloutLog(workdir), **options)["outcome"] == "already"
+    again = request(address, 101, command=command, log=RolloutLog(workdir), **options)
+    assert remove_peer(again)["outcome"] == "already"
     assert not status(workdir).rollout["pending"]
 
 

@@ -52,7 +52,7 @@ class ElectingCluster:
         stores = {number: StoreFacts(number, str(number)) for number in (1, 2, 3, 4)}
         return Facts(0, stores=stores, regions=self.regions, leaders=leaders)
 
-    def route(self, _coordinator: str, key: bytes, _tls: None) -> tuple[Region, str]:
+    def route(self, _coordinators: list[str], key: bytes, _tls: None) -> tuple[Region, str]:
         return next(region for region in self.regions if region.contains(key)), "2"
 
 
@@ -103,7 +103,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> ElectingCluster:
     for module in (leader, move):
         monkeypatch.setattr(module, "AdminClient", lambda address, tls: FakeStoreAdmin(made, address))
     for module in (split, merge):
-        monkeypatch.setattr(module, "_route", made.route)
+        monkeypatch.setattr(module, "route_of", made.route)
     monkeypatch.setattr(move, "gather", made.gather)
     return made
 

@@ -7,6 +7,7 @@ import os
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
@@ -29,6 +30,7 @@ from nokv.errors import NoKVError, NotFound, Unavailable, UsageError
 if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
     from nokv.migrate.failpoints import Failpoints
+    from nokv.migrate.peer_changes import PeerRequest
     from nokv.migrate.plan import Plan
     from nokv.migrate.reports import Member, PeerChange
 
@@ -409,10 +411,8 @@ def peer_options(which: str) -> Callable[[_F], _F]:
     return decorate
 
 
-def _change_peer(
+def _peer_request(
     subcommand: str,
-    act: Callable[..., PeerChange],
-    shown: tuple[str, ...],
     *,
     addr: str,
     region_id: int,
@@ -420,43 +420,61 @@ def _change_peer(
     wait_s: float,
     poll_s: float,
     dry_run: bool,
-    output: str,
     peer_id: int,
     target_addr: str,
     coordinators: list[str],
-) -> None:
+) -> PeerRequest:
+    from nokv.migrate.peer_changes import PeerRequest
+
     extra = [*(("--workdir", workdir) if workdir else ()), *(("--target-addr", target_addr) if target_addr else ())]
-    command = _rerun(subcommand, "--addr", addr, "--region", str(region_id), "--peer", str(peer_id), *extra)
-    tools = _tools(workdir, wait_s, poll_s) | {"cluster": ",".join(coordinators) or recorded_coordinators(workdir)}
-    with _resumable(command):
-        payload = act(addr, region_id, peer_id, command=command, target_address=target_addr, dry_run=dry_run, **tools)
-    emit(f"migrate-{subcommand}", payload, output, _dry if dry_run else lambda p: lines(p, *shown, "remaining"))
+    return PeerRequest(
+        address=addr,
+        region_id=region_id,
+        peer_id=peer_id,
+        command=_rerun(subcommand, "--addr", addr, "--region", str(region_id), "--peer", str(peer_id), *extra),
+        target_address=target_addr,
+        dry_run=dry_run,
+        cluster=",".join(coordinators) or recorded_coordinators(workdir),
+        **_tools(workdir, wait_s, poll_s),
+    )
+
+
+def _emit_change(subcommand: str, payload: PeerChange, output: str, *shown: str) -> None:
+    emit(
+        f"migrate-{subcommand}",
+        payload,
+        output,
+        _dry if "effect" in payload else lambda p: lines(p, *shown, "remaining"),
+    )
 
 
 @click.command("transfer-leader")
 @rollout_options
 @peer_options("Peer id of the new leader; see `nokv region show`.")
-def transfer_leader(**given: Any) -> None:
+def transfer_leader(output: str, **given: Any) -> None:
     """Move a region's leadership to --peer."""
-    from nokv.migrate.transfer_leader import transfer_leader as act
+    from nokv.migrate.peer_changes import transfer_leader as act
 
-    _change_peer("transfer-leader", act, ("outcome", "region_id", "leader_before", "leader"), **given)
+    request = _peer_request("transfer-leader", **given)
+    with _resumable(request.command):
+        _emit_change("transfer-leader", act(request), output, "outcome", "region_id", "leader_before", "leader")
 
 
 @click.command("remove-peer")
 @rollout_options
 @peer_options("Peer id of the replica to remove; see `nokv region show`.")
 @confirm_option
-def remove_peer(confirm: str, **given: Any) -> None:
+def remove_peer(confirm: str, output: str, **given: Any) -> None:
     """Remove the replica --peer from a region.
 
     This is refused for the leader, for the only replica, and unless a majority of the remaining replicas is up.
     """
     from nokv.migrate.peer_changes import remove_peer as act
 
-    if wants_name(confirm) and not given["dry_run"]:
-        tools = _tools(None, given["wait_s"], given["poll_s"])
-        effect = act(given["addr"], given["region_id"], given["peer_id"], command="", dry_run=True, **tools)["effect"]
+    request = _peer_request("remove-peer", **given)
+    if wants_name(confirm) and not request.dry_run:
+        effect = act(replace(request, dry_run=True))["effect"]
         if not effect.startswith("nothing"):
-            ask_name(f"peer-{given['peer_id']}", confirm, f"{effect}. That store deletes its copy of the region.")
-    _change_peer("remove-peer", act, ("outcome", "region_id", "peer_id"), **given)
+            ask_name(f"peer-{request.peer_id}", confirm, f"{effect}. That store deletes its copy of the region.")
+    with _resumable(request.command):
+        _emit_change("remove-peer", act(request), output, "outcome", "region_id", "peer_id")
