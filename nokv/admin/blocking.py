@@ -148,6 +148,7 @@ class CoordinatorAdmin(_BlockingClient[CoordinatorCalls]):
 
     status = _blocking(CoordinatorCalls.status_message)
     routes = _blocking(CoordinatorCalls.routes_message)
+    all_routes = _blocking(CoordinatorCalls.all_routes)
     stores = _blocking(CoordinatorCalls.stores_message)
     publish = _blocking(CoordinatorCalls.publish)
     alloc_id = _blocking(CoordinatorCalls.alloc_id)

@@ -44,6 +44,7 @@ _FRESHNESS = {
 _FRESHNESS_FROM_PB = {value: key for key, value in _FRESHNESS.items()}
 
 
+ROUTES_PER_PAGE = 500
 REGIONS_PER_SCAN = 5_000
 
 
@@ -344,6 +345,18 @@ class CoordinatorCalls:
     async def routes_message(self, start_key: bytes = b"", limit: int = 0) -> pb.ScanRegionsResponse:
         """Like `scan_regions` with best-effort freshness, but return the undecoded response."""
         return await self._scan(pb.ScanRegionsRequest(start_key=start_key, limit=limit))
+
+    async def all_routes(self) -> list[pb.Route]:
+        """Return the undecoded routes of all regions in key order, with best-effort freshness."""
+        routes: list[pb.Route] = []
+        while True:
+            start = routes[-1].region.end_key if routes else b""
+            page = (await self.routes_message(start, ROUTES_PER_PAGE)).routes
+            while page and routes and routes[-1].region.start_key >= page[0].region.start_key:
+                routes.pop()  # It has been merged with the first region of this page meanwhile.
+            routes += page
+            if not page or page[-1].region.end_key <= start:
+                return routes
 
     async def _scan(self, request: pb.ScanRegionsRequest) -> pb.ScanRegionsResponse:
         response: pb.ScanRegionsResponse = await self._coordinators.call(unary("ScanRegions", request))

@@ -93,15 +93,8 @@ class ClusterReader:
         """Learn where the regions begin. That only divides the work, so it may be stale or unknown."""
 
         def ask(address: str) -> set[bytes]:
-            starts: set[bytes] = set()
             with CoordinatorAdmin(address, tls=self._tls) as coordinator:
-                start = b""
-                while routes := coordinator.routes(start).routes:
-                    starts.update(route.region.start_key for route in routes)
-                    if routes[-1].region.end_key <= start:
-                        break
-                    start = routes[-1].region.end_key
-            return starts
+                return {route.region.start_key for route in coordinator.all_routes()}
 
         with contextlib.suppress(NoKVError):
             self._starts = sorted(first_answer(list(self._store.client.coordinators), ask))

@@ -1,7 +1,8 @@
 """Polls every process of a cluster for its status, four times a second, and stores the responses in `Responses`.
 
 Each process has its own task, connection and thread, so one that hangs does not delay the others. The meta-roots and
-stores are discovered through the coordinators. All calls are read-only, and only the event loop touches `Responses`.
+stores are discovered through the coordinators. The requests are those of `nokv.operator.facts`, which makes them once.
+All are read-only, and only the event loop touches `Responses`.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from contextlib import closing
 from functools import partial
 from typing import Any, TypeVar
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin, run_blocking
 from nokv.client.aio import AsyncClusterClient
 from nokv.dashboard.responses import Process, Responses, Route
-from nokv.errors import DeadlineExceeded, NoKVError, Unavailable
+from nokv.errors import DeadlineExceeded, NoKVError
 from nokv.keyspace import PREFIX_BYTES, in_area
 from nokv.keytext import format_raw_key
 from nokv.operator.connections import TIMEOUT_S, connected
-from nokv.operator.facts import coverage_problems, lease_witness
+from nokv.operator.facts import coverage_problems, lease_witness, root_status, store_status
 from nokv.operator.messages import message_values
 from nokv.operator.probes import LedRegion, Probes, run_probes
 from nokv.pb import coordinator_pb2, meta_pb2
@@ -35,7 +36,7 @@ SILENT_S = 1.0
 """A process that takes longer to answer is shown as silent."""
 PROBE_S = 2.0
 """The pause between two attempts to take a timestamp and to read, while they succeed."""
-PAGE = 500
+EVENTS_PER_READ = 500
 PAUSE_FACTOR = 10
 """After reading many regions, pause this many times as long as the read took, to bound the coordinator's load."""
 PAUSE_S_MAX = 15.0
@@ -90,9 +91,9 @@ class Watcher:
                 await asyncio.sleep(POLL_S)
 
     async def _ask_root(self, process: Process, connection: _Connection) -> Any:
-        answer = await connection.call(RootAdmin, process.address, RootAdmin.status)
-        if answer.node_id != process.id:
-            raise Unavailable(f"meta-root {answer.node_id} answers there")
+        answer = await connection.call(
+            RootAdmin, process.address, lambda root: run_blocking(root_status(root.calls, process.id))
+        )
         for root in answer.roots:
             if not root.address:
                 self._responses.processes.pop(("meta-root", root.node_id), None)
@@ -113,9 +114,9 @@ class Watcher:
         return answer
 
     async def _ask_store(self, process: Process, connection: _Connection) -> Any:
-        answer = await connection.call(AdminClient, process.address, lambda store: store.execution_status(brief=True))
-        if answer.store_id != process.id:
-            raise Unavailable(f"store {answer.store_id} answers there")
+        answer = await connection.call(
+            AdminClient, process.address, lambda store: run_blocking(store_status(store.calls, process.id, brief=True))
+        )
         process.leads = frozenset(answer.leader_region_ids)
         return answer
 
@@ -167,22 +168,14 @@ class Watcher:
                 responses.processes.pop(("store", number), None)
             else:
                 self.expect("store", number, view.store.address)
-        routes: dict[int, Route] = {}  # a region that changes between two pages may come twice
-        ranges: dict[bytes, Region] = {}  # by start key
-        start = b""
-        while True:
-            read_page = partial(CoordinatorAdmin.routes, start_key=start, limit=PAGE)
-            page = (await connection.call(CoordinatorAdmin, source.address, read_page)).routes
-            routes.update((route.region.region_id, _route(route, self._family_names)) for route in page)
-            for region in (route.region for route in page):
-                ranges[region.start_key] = Region(region.region_id, region.start_key, region.end_key)
-            self._family_prefixes.update(filter(in_area, (route.region.start_key[:PREFIX_BYTES] for route in page)))
-            if not page or page[-1].region.end_key <= start:
-                break
-            start = page[-1].region.end_key
-        if (found := list(routes.values())) != responses.routes:
+        routes = await connection.call(CoordinatorAdmin, source.address, CoordinatorAdmin.all_routes)
+        regions = [route.region for route in routes]
+        self._family_prefixes.update(filter(in_area, (region.start_key[:PREFIX_BYTES] for region in regions)))
+        # A region that changes between two pages may come twice.
+        by_id = {route.region.region_id: _route(route, self._family_names) for route in routes}
+        if (found := list(by_id.values())) != responses.routes:
             responses.routes = found
-            responses.coverage = coverage_problems(ranges.values())
+            responses.coverage = coverage_problems(Region(one.region_id, one.start_key, one.end_key) for one in regions)
         responses.routes_ms = self._now_ms()
 
     async def _read_family_names(self) -> None:
@@ -204,8 +197,8 @@ class Watcher:
         leader = self._responses.root_leader()
         if leader is None or leader.answer.last.revision <= self._revision:
             return
-        first = max(self._revision + 1, leader.answer.last.revision - PAGE + 1, leader.answer.first_revision)
-        answer = await connection.call(RootAdmin, leader.address, lambda root: root.read(first, PAGE))
+        first = max(self._revision + 1, leader.answer.last.revision - EVENTS_PER_READ + 1, leader.answer.first_revision)
+        answer = await connection.call(RootAdmin, leader.address, lambda root: root.read(first, EVENTS_PER_READ))
         for event in answer.events:
             self._responses.root_events.append(message_values(event))
             self._revision = event.token.revision

@@ -120,9 +120,10 @@ def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
     """Return the facts that `nokv cluster status` would collect, except for those about single regions."""
     facts, leader = Facts(now_ms, probes=responses.probes, coverage=responses.coverage), responses.root_leader()
     for one in responses.of("meta-root"):
-        root = RootFacts(one.id, one.address, one.error, one is leader)
+        root = RootFacts(one.id, one.address, one.error)
         if one.state == "up":
-            root.standing, root.reason = one.answer.standing, one.answer.reason
+            root.update(one.answer)
+        root.leads = one is leader  # The responses have different ages, so two may claim to lead.
         facts.meta_roots.append(root)
     facts.coordinators = responses.coordinator_facts()
     if roots_out_of_reach(facts) and not any(one.answer for one in responses.of("meta-root")):
@@ -133,7 +134,7 @@ def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
         store.error, store.replica_count = one.error, regions.replicas[one.id]
         store.still_beats, store.timed_out = responses.still_beats(one), one.timed_out
         if one.state == "up":
-            store.overloaded = one.answer.overloaded
-            store.problems, figures = tuple(one.answer.problems), one.answer.figures
+            store.update(one.answer)
+            figures = one.answer.figures
             store.disk = Disk(figures.disk_free_bytes, figures.disk_size_bytes, store.used_bytes)
     return facts

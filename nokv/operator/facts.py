@@ -9,16 +9,18 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from nokv.admin.coordinator import CoordinatorCalls
-from nokv.admin.store import RegionStatus
+from nokv.admin.store import RegionStatus, StoreCalls
 from nokv.control import Reach
 from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import Candidate, host_of
 from nokv.coordinator.wire import reach_from_pb
 from nokv.errors import DeadlineExceeded, NoKVError, Unavailable
+from nokv.metaroot.client import RootCalls
 from nokv.operator.connections import TIMEOUT_S, Connections, connected
 from nokv.operator.probes import LedRegion, Probes, run_probes
-from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, StoreView
+from nokv.pb.admin_pb2 import ExecutionStatusResponse
+from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, Route, StoreView
+from nokv.pb.root_pb2 import RootStatusResponse
 from nokv.region import PeerRole, Region
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
@@ -36,11 +38,12 @@ __all__ = [
     "coverage_problems",
     "gather",
     "lease_witness",
+    "root_status",
     "roots_out_of_reach",
     "store_facts",
+    "store_status",
 ]
 
-PAGE = 500
 SLOW_COORDINATOR_S = 5.0
 """The timeout of a second attempt, which is made if no coordinator has answered and no other process is known."""
 HEARTBEAT_DUE_MS = 2_500
@@ -87,6 +90,10 @@ class RootFacts:
     standing: str = ""  # "voter", "learner", or the state that keeps it from taking part
     reason: str = ""  # the explanation of `standing`
 
+    def update(self, answer: RootStatusResponse) -> None:
+        self.leads = answer.leader_id == answer.node_id
+        self.standing, self.reason = answer.standing, answer.reason
+
 
 @dataclass(slots=True)
 class StoreFacts:
@@ -108,6 +115,12 @@ class StoreFacts:
     still_beats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
     timed_out: bool = False  # True if `error` is only a timeout, which a slow store causes too
     overloaded: bool = False
+
+    def update(self, answer: ExecutionStatusResponse) -> None:
+        """Add what the store says about itself to what a coordinator has said."""
+        self.regions = {region.region_id: region for region in map(region_from_pb, answer.regions)}
+        self.leads = tuple(answer.leader_region_ids)
+        self.problems, self.overloaded = tuple(answer.problems), answer.overloaded
 
     def candidate(self, *, live: bool) -> Candidate:
         """Return the store as the planner sees it, without its load."""
@@ -144,9 +157,7 @@ class _View:
 
     meta_roots: list[RootFacts]
     stores: list[StoreFacts]
-    regions: list[Region]
-    sizes: dict[int, tuple[int, int]]
-    loads: dict[int, tuple[int, int]]
+    routes: list[Route]
 
 
 def gather(
@@ -295,9 +306,10 @@ def any_store_runs(stores: Mapping[int, str], tls: Tls | None) -> bool:
     async def runs(connections: Connections, store_id: int) -> bool:
         try:
             with connections.store(stores[store_id]) as client:
-                return (await client.execution_status(brief=True)).store_id == store_id
+                await store_status(client, store_id, brief=True)
         except NoKVError:
             return False
+        return True
 
     return any(
         connected(lambda connections: connections.each(runs(connections, one) for one in stores), tls, TIMEOUT_S)
@@ -388,7 +400,9 @@ async def _ask_coordinators(connections: Connections, addresses: list[str], fact
     for _, view in sorted(answers, key=lambda answer: not answer[0].holds):
         if view is not None and (view.stores or view.meta_roots):
             facts.stores.update({store.store_id: store for store in view.stores})
-            facts.regions, facts.sizes, facts.loads = view.regions, view.sizes, view.loads
+            facts.regions = [region_from_pb(route.region) for route in view.routes]
+            facts.sizes = {route.region.region_id: (route.used_bytes, route.keys) for route in view.routes}
+            facts.loads = {route.region.region_id: (route.reads_per_s, route.writes_per_s) for route in view.routes}
             break
     named = (view.meta_roots for _, view in answers if view is not None and view.meta_roots)
     facts.meta_roots = next(named, facts.meta_roots)  # A coordinator of release 0.1.0 names none.
@@ -401,12 +415,12 @@ async def _ask_coordinator(
         with connections.coordinator(address, timeout_s) as coordinator:
             status = await coordinator.status_message()
             stores = [store_facts(view) for view in (await coordinator.stores_message()).stores]
-            routes = await _routes(coordinator)
+            routes = await coordinator.all_routes()
     except NoKVError as error:
         return CoordinatorFacts(address, str(error)), None
     meta_roots = [RootFacts(root.node_id, root.address) for root in status.meta_roots]
     meta_roots.sort(key=lambda root: root.node_id)
-    return coordinator_facts(address, status), _View(meta_roots, stores, *routes)
+    return coordinator_facts(address, status), _View(meta_roots, stores, routes)
 
 
 def _operation(found: OperationUnderWay) -> OperationFacts:
@@ -414,53 +428,36 @@ def _operation(found: OperationUnderWay) -> OperationFacts:
     return OperationFacts(one.operation_id, one.kind, one.region_id, one.target_store_id, one.reason, found.since_ms)
 
 
-async def _routes(
-    coordinator: CoordinatorCalls,
-) -> tuple[list[Region], dict[int, tuple[int, int]], dict[int, tuple[int, int]]]:
-    """Return all regions, their sizes and their loads."""
-    regions: list[Region] = []
-    sizes: dict[int, tuple[int, int]] = {}
-    loads: dict[int, tuple[int, int]] = {}
-    while True:
-        start = regions[-1].end_key if regions else b""
-        routes = (await coordinator.routes_message(start, PAGE)).routes
-        page = [region_from_pb(route.region) for route in routes]
-        while page and regions and regions[-1].start_key >= page[0].start_key:
-            regions.pop()  # It has been merged with the first region of this page meanwhile.
-        regions += page
-        sizes.update({route.region.region_id: (route.used_bytes, route.keys) for route in routes})
-        loads.update({route.region.region_id: (route.reads_per_s, route.writes_per_s) for route in routes})
-        if not page or not page[-1].end_key or page[-1].end_key <= start:
-            return regions, sizes, loads
+async def root_status(client: RootCalls, node_id: int) -> RootStatusResponse:
+    """Return the status of the meta-root `node_id`. Raises Unavailable if another one answers in its place."""
+    answer = await client.status()
+    if answer.node_id != node_id:
+        raise Unavailable(f"meta-root {answer.node_id} answers there")
+    return answer
+
+
+async def store_status(client: StoreCalls, store_id: int, *, brief: bool = False) -> ExecutionStatusResponse:
+    """Return the status of the store `store_id`. Raises Unavailable if another one answers in its place."""
+    answer = await client.execution_status(brief=brief)
+    if answer.store_id != store_id:
+        raise Unavailable(f"store {answer.store_id} answers there")
+    return answer
 
 
 async def _ask_root(connections: Connections, root: RootFacts) -> None:
     try:
         with connections.root(root.address) as client:
-            answer = await client.status()
+            root.update(await root_status(client, root.node_id))
     except NoKVError as error:
         root.error = str(error)
-        return
-    if answer.node_id != root.node_id:
-        root.error = f"meta-root {answer.node_id} answers there"
-        return
-    root.leads = answer.leader_id == answer.node_id
-    root.standing, root.reason = answer.standing, answer.reason
 
 
 async def _ask_store(connections: Connections, store: StoreFacts) -> None:
     try:
         with connections.store(store.address) as client:
-            answer = await client.execution_status()
+            store.update(await store_status(client, store.store_id))
     except NoKVError as error:
         store.error, store.timed_out = str(error), isinstance(error, DeadlineExceeded)
-        return
-    if answer.store_id != store.store_id:
-        store.error = f"store {answer.store_id} answers there"
-        return
-    store.regions = {region.region_id: region for region in map(region_from_pb, answer.regions)}
-    store.leads = tuple(answer.leader_region_ids)
-    store.problems, store.overloaded = tuple(answer.problems), answer.overloaded
 
 
 async def _ask_leader(connections: Connections, store: StoreFacts, region_id: int) -> RegionStatus | None:

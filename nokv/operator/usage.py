@@ -16,7 +16,6 @@ from nokv.rpc.tls import Tls
 __all__ = ["cluster_usage"]
 
 ATTEMPTS_MAX = 4
-PAGE = 1000
 
 
 def cluster_usage(
@@ -51,15 +50,8 @@ def cluster_usage(
 
 
 def _routes(address: str, tls: Tls | None) -> list[Route]:
-    routes: list[Route] = []
-    start = b""
     with CoordinatorAdmin(address, tls=tls) as coordinator:
-        while page := coordinator.routes(start, PAGE).routes:
-            routes += page
-            if page[-1].region.end_key <= start:
-                break
-            start = page[-1].region.end_key
-    return routes
+        return coordinator.all_routes()
 
 
 def _replica(route: Route, avoided: set[str]) -> str:

@@ -16,6 +16,7 @@ from nokv.coordinator.node import Freshness
 from nokv.coordinator.view import Route
 from nokv.errors import NotFound, NotTrusted, Unavailable
 from nokv.operator.connections import Connections, connected
+from nokv.operator.facts import store_status
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.rpc.tls import Tls
@@ -108,12 +109,11 @@ class Witness:
         """Return the store's own status, or None if it does not answer. A refused certificate is raised."""
         try:
             with self.connections.store(view.store.address) as store:
-                answer = await store.execution_status()
+                return await store_status(store, view.store.store_id)
         except NotTrusted:
             raise
         except Unavailable:
             return None
-        return answer if answer.store_id == view.store.store_id else None
 
     async def runs(self, state: ClusterState, store_id: int) -> bool:
         """Return True if the store is a member of the cluster, and answers or sends heartbeats."""
