@@ -13,7 +13,7 @@ SIZE = 64 << 10
 FIT = backlog.ROOM_BYTES_FIRST // SIZE
 
 
-class Store:
+class BackloggedStore:
     def __init__(self):
         self.now_ns, self.busy_share = 1000 * TICK_NS, 1
         self.backlog = backlog.WriteBacklog(
@@ -47,7 +47,7 @@ class Store:
 
 @pytest.fixture
 def store():
-    return Store()
+    return BackloggedStore()
 
 
 @pytest.mark.parametrize(("busy_share", "under_way"), [(1, 8), (0, 80)])

@@ -11,7 +11,7 @@ import pytest
 from nokv.control import OperationOutcome, StoreOperation, StoreReport
 from nokv.pb import admin_pb2
 from nokv.region import PeerRole
-from tests.unit.raftstore.test_node import PLAIN, Cluster, MemoryControl, seed
+from tests.unit.raftstore.test_node import PLAIN, MemoryControl, NodeCluster, seed
 
 
 class Coordinator(MemoryControl):
@@ -44,8 +44,8 @@ class Coordinator(MemoryControl):
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    cluster = Cluster(tmp_path)
+async def cluster(tmp_path: Path) -> AsyncIterator[NodeCluster]:
+    cluster = NodeCluster(tmp_path)
     cluster.control = Coordinator()
     seed(cluster.directory / "store-1", PLAIN)
     await cluster.start(1)
@@ -54,13 +54,13 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     await cluster.close()
 
 
-async def start(cluster: Cluster, store_id: int, address: str = "127.0.0.1:0") -> None:
+async def start(cluster: NodeCluster, store_id: int, address: str = "127.0.0.1:0") -> None:
     """Start a store and give its address to the first store, as a real coordinator's heartbeats would."""
     started = await cluster.start(store_id, address)
     cluster.nodes[1].store.storage.other_stores.learn_address(store_id, started.address)
 
 
-async def done(cluster: Cluster, kind: str, store_id: int, peer_id: int = 0) -> str:
+async def done(cluster: NodeCluster, kind: str, store_id: int, peer_id: int = 0) -> str:
     control = cluster.control
     assert isinstance(control, Coordinator)
     before = len(control.ended)
@@ -70,7 +70,7 @@ async def done(cluster: Cluster, kind: str, store_id: int, peer_id: int = 0) -> 
 
 
 @pytest.mark.long(ci=True)
-async def test_a_replica_comes_and_goes(cluster: Cluster) -> None:
+async def test_a_replica_comes_and_goes(cluster: NodeCluster) -> None:
     first = cluster.nodes[1]
     for store_id in (2, 3):
         await start(cluster, store_id)
@@ -96,7 +96,7 @@ async def test_a_replica_comes_and_goes(cluster: Cluster) -> None:
     assert [peer.store_id for peer in cluster.control.state.regions[1].peers] == [1, 2]
 
 
-async def test_a_step_waits_for_a_store_that_is_away(cluster: Cluster) -> None:
+async def test_a_step_waits_for_a_store_that_is_away(cluster: NodeCluster) -> None:
     """A refusal would end the operation. If the store stays offline, the coordinator's deadline ends it instead."""
     control = cluster.control
     assert isinstance(control, Coordinator)
@@ -111,7 +111,7 @@ async def test_a_step_waits_for_a_store_that_is_away(cluster: Cluster) -> None:
     assert control.ended[0].outcome == "applied"
 
 
-async def test_a_store_remembers_that_it_drains(cluster: Cluster) -> None:
+async def test_a_store_remembers_that_it_drains(cluster: NodeCluster) -> None:
     control = cluster.control
     assert isinstance(control, Coordinator)
 

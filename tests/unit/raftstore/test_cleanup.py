@@ -29,7 +29,7 @@ from tests.unit.mvcc.test_mvcc import DictView
 COMMIT_TS = 50
 
 
-class Store:
+class CleaningStore:
     def __init__(self):
         self.sent, self.scheduled, self.forwarded, self.leads = [], [], [], True
         self.cleanup = CommitCleanup(self.submit, self.scheduled.append)
@@ -59,7 +59,7 @@ class Store:
 
 
 def test_keys_are_committed_with_outcomes_that_go_when_all_are_committed():
-    store = Store()
+    store = CleaningStore()
     assert store.cleanup.flush()
     store.locked()
     assert store.sent == [] and not store.cleanup.flush()
@@ -75,7 +75,7 @@ def test_keys_are_committed_with_outcomes_that_go_when_all_are_committed():
 
 
 def test_riders_wait_a_few_ticks_from_the_oldest_one_of_their_region():
-    store = Store()
+    store = CleaningStore()
     store.locked()
     for _ in range(RIDE_TICKS - 1):
         store.cleanup.tick()
@@ -90,7 +90,7 @@ def test_riders_wait_a_few_ticks_from_the_oldest_one_of_their_region():
 
 
 def test_a_request_waits_for_every_commit_that_holds_one_of_its_keys():
-    store, resumed = Store(), []
+    store, resumed = CleaningStore(), []
     store.locked()
     store.locked(11, (b"b", b"y"))
     assert not store.cleanup.defer([b"c"], pytest.fail) and store.sent == []
@@ -108,7 +108,7 @@ def test_a_request_waits_for_every_commit_that_holds_one_of_its_keys():
 
 @pytest.mark.parametrize("met_by", ["a request", "another commit"])
 def test_a_commit_that_was_met_while_it_took_its_locks_is_cleaned_up_at_once(met_by):
-    store, commit = Store(), LocalCommit(10, {b"a": 1, b"z": 2})
+    store, commit = CleaningStore(), LocalCommit(10, {b"a": 1, b"z": 2})
     if met_by == "another commit":
         store.cleanup.begin(LocalCommit(9, {b"a": 1}))
     store.cleanup.begin(commit)
@@ -120,7 +120,7 @@ def test_a_commit_that_was_met_while_it_took_its_locks_is_cleaned_up_at_once(met
 
 
 def test_a_commit_that_failed_releases_only_its_own_keys():
-    store, failed = Store(), LocalCommit(11, {b"a": 1, b"y": 2})
+    store, failed = CleaningStore(), LocalCommit(11, {b"a": 1, b"y": 2})
     first = store.locked()
     store.cleanup.begin(failed)
     store.cleanup.end(failed, 0)
@@ -133,7 +133,7 @@ def test_a_refused_commit_is_logged_and_keeps_its_outcomes(answer, elsewhere, ca
     async def send(step):
         return answer
 
-    store = Store()
+    store = CleaningStore()
     store.locked()
     with caplog.at_level(logging.ERROR):
         if elsewhere:
@@ -148,7 +148,7 @@ def test_a_refused_commit_is_logged_and_keeps_its_outcomes(answer, elsewhere, ca
 
 @pytest.mark.parametrize("failure", ["at once", "in the answer"])
 def test_steps_for_a_region_that_has_moved_are_sent_as_a_client_would(failure):
-    store = Store()
+    store = CleaningStore()
     store.locked()
     store.leads = failure != "at once"
     store.cleanup.flush()
@@ -175,7 +175,7 @@ def test_the_keys_for_which_a_request_waits():
     def keys(write=False, **fields):
         return sorted(store.cleanup.keys_of(KvRequest(1, write, b"", None, 0, **fields)))
 
-    store = Store()
+    store = CleaningStore()
     store.locked(keys=(b"a", b"c", b"z"))
     assert keys(reads=[b"q", (b"a", b"c", 0, 0)]) == [b"a", b"q"]
     assert keys(reads=[(b"b", b"", 0, 0)]) == [b"c", b"z"]

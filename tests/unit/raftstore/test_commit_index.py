@@ -22,6 +22,7 @@ from nokv.raftstore.watch import indexes
 from nokv.raftstore.watch.indexes import FORGET_NS, MARK_NS, CommitIndexes
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
+from tests.unit.raftstore.stepped_runtime import SteppedRuntime
 
 
 class Replica:
@@ -56,9 +57,10 @@ class Replica:
         return list(self.index.rows(self.store.db, after_ts, first_key))
 
 
-class Store:
+class IndexingStore(SteppedRuntime):
     def __init__(self, db):
-        self.db, self.now, self.jobs, self.filled = db, 0, [], []
+        super().__init__()
+        self.db, self.now, self.filled = db, 0, []
         self.timestamps = SimpleNamespace(safe_point=0)
         self.start()
 
@@ -75,18 +77,6 @@ class Store:
     def now_ns(self):
         return self.now
 
-    def background(self, work, done, lane):
-        self.jobs.append((work, done))
-
-    def work(self):
-        """Run the background jobs, including those that they start. Return their number."""
-        count = 0
-        while self.jobs:
-            work, done = self.jobs.pop(0)
-            done(work(), None)
-            count += 1
-        return count
-
     def tick(self, after_ns=0):
         self.now += after_ns
         self.indexes.tick()
@@ -97,7 +87,7 @@ def store():
     with nokv.open("db", files=CrashFiles(), executor=StepExecutor(inline=True)) as db:
         for name in (*MVCC_FAMILIES, FAMILY_LOCAL):
             db.family(name, create=True)
-        yield Store(db)
+        yield IndexingStore(db)
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ def test_what_is_told_of_a_rate(told: int, rate: float, expected: int) -> None:
     assert told_rate(told, rate) == expected
 
 
-class Store:
+class LoadedStore:
     """A fake store with a clock and one region that it leads."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Store:
 
 
 def test_a_steady_load_is_told_and_then_no_news() -> None:
-    store = Store()
+    store = LoadedStore()
     assert store.second() == IDLE and store.loads.changes == 0
     for _ in range(10):
         found = store.second(reads=1_000, writes=200)
@@ -71,7 +71,7 @@ def test_a_steady_load_is_told_and_then_no_news() -> None:
 
 
 def test_a_region_that_is_led_elsewhere_has_no_load_here() -> None:
-    store = Store()
+    store = LoadedStore()
     for _ in range(5):
         store.second(writes=500)
     store.peers = []

@@ -19,16 +19,16 @@ from nokv.metaroot.events import (
 )
 from nokv.pb import admin_pb2
 from nokv.region import RegionState
-from tests.unit.raftstore.test_node import PLAIN, Client, Cluster, seed
+from tests.unit.raftstore.test_node import PLAIN, Client, NodeCluster, seed
 from tests.unit.raftstore.test_splitter import MIDDLE, Control, split
 
 CHILD = 1000
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[NodeCluster]:
     """Two adjacent regions, 1 and 1000, with two replicas each. Their leaders are on different stores."""
-    cluster = Cluster(tmp_path)
+    cluster = NodeCluster(tmp_path)
     cluster.control = Control()
     seed(tmp_path / "store-1", PLAIN)
     await cluster.start(1)
@@ -52,11 +52,11 @@ async def merge(client: Client, target: int = 1, source: int = CHILD) -> Any:
     )
 
 
-def kinds(cluster: Cluster) -> list[type[Any]]:
+def kinds(cluster: NodeCluster) -> list[type[Any]]:
     return [type(event) for event in cluster.control.events if "Merge" in type(event).__name__]
 
 
-async def test_the_truth_hears_the_plan_and_the_end(cluster: Cluster) -> None:
+async def test_the_truth_hears_the_plan_and_the_end(cluster: NodeCluster) -> None:
     answer = await merge(cluster.clients[1])
     assert (answer.region.region_id, answer.region.start_key, answer.region.end_key) == (1, b"", b"")
     first = cluster.nodes[1]
@@ -72,7 +72,7 @@ async def test_the_truth_hears_the_plan_and_the_end(cluster: Cluster) -> None:
 
 
 @pytest.mark.long(ci=True)
-async def test_it_can_be_split_again(cluster: Cluster) -> None:
+async def test_it_can_be_split_again(cluster: NodeCluster) -> None:
     await merge(cluster.clients[1], 1, CHILD)
     again = await split(cluster.clients[1])
     assert again.child.region_id > CHILD
@@ -81,7 +81,7 @@ async def test_it_can_be_split_again(cluster: Cluster) -> None:
 
 
 @pytest.mark.long(ci=True)
-async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: Cluster) -> None:
+async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: NodeCluster) -> None:
     cluster.control.refuses = RegionMergeCommitted  # type: ignore[attr-defined]
     await merge(cluster.clients[1])
     first = cluster.nodes[1]
@@ -93,7 +93,7 @@ async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: C
     await cluster.nodes[1].wait_until(lambda: RegionMergeCommitted in kinds(cluster), 10, "nobody tells the truth")
 
 
-async def test_without_a_coordinator_nothing_happens(cluster: Cluster) -> None:
+async def test_without_a_coordinator_nothing_happens(cluster: NodeCluster) -> None:
     cluster.control.down = True
     with pytest.raises(grpc.aio.AioRpcError, match="coordinator is down"):
         await merge(cluster.clients[1])
@@ -101,7 +101,9 @@ async def test_without_a_coordinator_nothing_happens(cluster: Cluster) -> None:
 
 
 @pytest.mark.long(ci=True)
-async def test_a_merge_that_comes_to_nothing_is_taken_back(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_merge_that_comes_to_nothing_is_taken_back(
+    cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The source is already frozen. It must serve again, and the root state must drop the plan."""
     first = cluster.nodes[1]
     target = first.store.router.hosted(1)
@@ -126,7 +128,7 @@ async def test_a_merge_that_comes_to_nothing_is_taken_back(cluster: Cluster, mon
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("side", [1, CHILD])
-async def test_a_plan_whose_maker_has_died_is_taken_back(cluster: Cluster, side: int) -> None:
+async def test_a_plan_whose_maker_has_died_is_taken_back(cluster: NodeCluster, side: int) -> None:
     """The plan names two regions, and the next change of either one cancels it."""
     first = cluster.nodes[1]
     await first.operations.merger._lead(CHILD)

@@ -207,7 +207,7 @@ class Client:
         return await self.admin.RegionDigest(request)
 
 
-class Cluster:
+class NodeCluster:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.control = MemoryControl()
@@ -253,13 +253,13 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    cluster = Cluster(tmp_path)
+async def cluster(tmp_path: Path) -> AsyncIterator[NodeCluster]:
+    cluster = NodeCluster(tmp_path)
     yield cluster
     await cluster.close()
 
 
-async def test_the_whole_life_of_a_region(cluster: Cluster) -> None:
+async def test_the_whole_life_of_a_region(cluster: NodeCluster) -> None:
     seed(cluster.directory / "store-1", PLAIN)
     first = await cluster.start(1)
     await cluster.leads(1)
@@ -356,7 +356,7 @@ async def test_the_whole_life_of_a_region(cluster: Cluster) -> None:
 
 @pytest.mark.long(ci=True)
 async def test_two_operators_at_once_and_a_plan_that_nobody_carried_out(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture
+    cluster: NodeCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "nokv")
     seed(cluster.directory / "store-1", {b"k": b"v"})
@@ -376,7 +376,7 @@ async def test_two_operators_at_once_and_a_plan_that_nobody_carried_out(
         assert f"Admin/AddPeer(region_id=1, peer=(peer_id={peer_id}, " in caplog.text
 
 
-async def test_a_store_tells_when_promoted_values_expire(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_store_tells_when_promoted_values_expire(cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     workdir, late = cluster.directory / "store-1", 1 << 45
     with nokv.open(workdir) as db, db.write_batch() as batch:
         for number in range(5):
@@ -400,7 +400,7 @@ async def test_a_store_tells_when_promoted_values_expire(cluster: Cluster, monke
 
 
 @pytest.mark.long(ci=True)
-async def test_a_peer_removed_while_it_was_away_finds_out(cluster: Cluster) -> None:
+async def test_a_peer_removed_while_it_was_away_finds_out(cluster: NodeCluster) -> None:
     seed(cluster.directory / "store-1", {b"k": b"v"})
     await cluster.start(1)
     await cluster.leads(1)
@@ -413,7 +413,7 @@ async def test_a_peer_removed_while_it_was_away_finds_out(cluster: Cluster) -> N
     await third.wait_until(lambda: not third.regions(), 15, "the removed peer still believes in itself")
 
 
-async def test_targets_that_cannot_take_the_peer(cluster: Cluster) -> None:
+async def test_targets_that_cannot_take_the_peer(cluster: NodeCluster) -> None:
     cluster.control.hidden = True  # otherwise the second promoted directory would not even start
     seed(cluster.directory / "store-1", {b"k": b"v"})
     seed(cluster.directory / "store-2", {b"other": b"data"}, store_id=2, peer_id=201)
@@ -482,7 +482,7 @@ async def test_stop_leaves_nothing_behind(tmp_path: Path) -> None:
 
 
 async def test_a_leader_without_a_successor_finishes_its_writes_before_it_stops(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nokv.raftstore.node.FINISH_WRITES_S", 60.0)
     monkeypatch.setattr("nokv.raftstore.replica.leadership.successor", lambda *_: 0)
@@ -507,7 +507,7 @@ async def test_a_leader_without_a_successor_finishes_its_writes_before_it_stops(
     assert errors == [None]
 
 
-async def test_a_snapshot_stream_that_lies_is_refused(cluster: Cluster) -> None:
+async def test_a_snapshot_stream_that_lies_is_refused(cluster: NodeCluster) -> None:
     await cluster.start(2)
     stub = raft_pb2_grpc.RaftTransportStub(cluster.clients[2].channel)
     header = raft_pb2.SnapshotHeader(group_id=1, message=b"junk", manifest=b"{}")
@@ -526,7 +526,7 @@ async def test_a_snapshot_stream_that_lies_is_refused(cluster: Cluster) -> None:
 
 
 async def test_a_snapshot_is_sent_again_after_too_many_were_waiting(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin, refusals = RegionSnapshots.begin, []
 
@@ -549,7 +549,7 @@ async def test_a_snapshot_is_sent_again_after_too_many_were_waiting(
 
 @pytest.mark.long(ci=True)
 async def test_a_peer_that_never_answers_does_not_stop_the_ticks(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seed(cluster.directory / "store-1", {b"k": b"v"})
     first = await cluster.start(1)
@@ -585,7 +585,7 @@ async def test_a_peer_that_never_answers_does_not_stop_the_ticks(
     assert cancelled.is_set()
 
 
-async def test_a_tick_loop_that_fails_stops_the_process(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_tick_loop_that_fails_stops_the_process(cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     seed(cluster.directory / "store-1", {b"k": b"v"})
     first = await cluster.start(1)
     fatal: list[BaseException] = []
@@ -601,7 +601,7 @@ async def test_a_tick_loop_that_fails_stops_the_process(cluster: Cluster, monkey
 
 
 async def test_no_answer_of_the_control_plane_costs_the_data_path(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "nokv.raftstore")
     seed(cluster.directory / "store-1", {b"k": b"v"})
@@ -628,7 +628,9 @@ async def test_no_answer_of_the_control_plane_costs_the_data_path(
     assert await problems() == [] and "takes the heartbeats of this store again" in caplog.text
 
 
-async def test_the_event_loop_removes_no_segment_of_the_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_event_loop_removes_no_segment_of_the_log(
+    cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     seed(cluster.directory / "store-1", {})
     first = await cluster.start(1)
     await cluster.leads(1)

@@ -11,7 +11,7 @@ from nokv.raftstore.plans.membership import MembersMissing
 from nokv.testing.clock import FakeClock
 
 
-class Store:
+class OperatedStore:
     def __init__(self) -> None:
         self.clock = FakeClock()
         self.moved: list[tuple[int, int]] = []
@@ -35,11 +35,11 @@ class Store:
 
 
 @pytest.fixture
-def store() -> Store:
-    return Store()
+def store() -> OperatedStore:
+    return OperatedStore()
 
 
-def test_an_operation_is_applied_once(store: Store) -> None:
+def test_an_operation_is_applied_once(store: OperatedStore) -> None:
     operation = store.operation(1)
     assert store.run(operation) == ["applied"]
     assert store.run(operation) == []
@@ -47,7 +47,7 @@ def test_an_operation_is_applied_once(store: Store) -> None:
     assert store.runner.counts["duplicate"] == 1
 
 
-def test_a_target_that_lags_for_a_moment_is_asked_again(store: Store) -> None:
+def test_a_target_that_lags_for_a_moment_is_asked_again(store: OperatedStore) -> None:
     """A refusal would leave the region where it is for half a minute."""
     operation = store.operation(1)
     store.lags = True
@@ -56,7 +56,7 @@ def test_a_target_that_lags_for_a_moment_is_asked_again(store: Store) -> None:
     assert store.run(operation) == ["applied"]
 
 
-def test_every_drop_has_its_name(store: Store) -> None:
+def test_every_drop_has_its_name(store: OperatedStore) -> None:
     late = store.operation(1)
     store.clock.advance_ms(1_000)
     assert store.run(late) == ["expired"]
@@ -77,7 +77,7 @@ def test_every_drop_has_its_name(store: Store) -> None:
     assert sum(counts.values()) == 10  # every operation is counted
 
 
-def test_outcomes_wait_for_a_heartbeat_that_got_through(store: Store) -> None:
+def test_outcomes_wait_for_a_heartbeat_that_got_through(store: OperatedStore) -> None:
     store.run(store.operation(1), store.operation(2))
     assert len(store.runner.outcomes()) == 2
     reported = store.runner.outcomes()
@@ -86,14 +86,14 @@ def test_outcomes_wait_for_a_heartbeat_that_got_through(store: Store) -> None:
     assert [o.operation_id for o in store.runner.outcomes()] == [3]
 
 
-def test_uncollected_outcomes_are_bounded(store: Store) -> None:
+def test_uncollected_outcomes_are_bounded(store: OperatedStore) -> None:
     for number in range(1, OUTCOMES_MAX + 11):
         store.run(store.operation(number, kind="?"))
     assert len(store.runner.outcomes()) == OUTCOMES_MAX
     assert store.runner.counts["unreported"] == 10
 
 
-def test_a_change_is_repeated_after_an_unknown_outcome(store: Store) -> None:
+def test_a_change_is_repeated_after_an_unknown_outcome(store: OperatedStore) -> None:
     begun = []
 
     def change(operation, done):

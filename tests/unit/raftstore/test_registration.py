@@ -17,12 +17,12 @@ from nokv.errors import MemberRefused
 from nokv.pb import admin_pb2
 from nokv.raftstore.control import registrar
 from nokv.raftstore.meta.localmeta import LocalMeta
-from tests.unit.raftstore.test_node import Cluster, MemoryControl, node, seed
+from tests.unit.raftstore.test_node import MemoryControl, NodeCluster, node, seed
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    cluster = Cluster(tmp_path)
+async def cluster(tmp_path: Path) -> AsyncIterator[NodeCluster]:
+    cluster = NodeCluster(tmp_path)
     cluster.control = MemoryControl()
     seed(tmp_path / "store-1", {b"k": b"from 1"})
     await cluster.start(1)
@@ -34,7 +34,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("grown", [False, True])
-async def test_a_second_directory_that_was_promoted_is_refused_as_it_is(cluster: Cluster, grown: bool) -> None:
+async def test_a_second_directory_that_was_promoted_is_refused_as_it_is(cluster: NodeCluster, grown: bool) -> None:
     """Both directories have a region 1, so clients would read sometimes from one and sometimes from the other."""
     if grown:
         await cluster.start(3)
@@ -51,7 +51,7 @@ async def test_a_second_directory_that_was_promoted_is_refused_as_it_is(cluster:
     assert await cluster.clients[1].get(1, [b"k"]) == [b"from 1"]
 
 
-async def test_of_two_that_were_promoted_and_start_together_one_ends(cluster: Cluster) -> None:
+async def test_of_two_that_were_promoted_and_start_together_one_ends(cluster: NodeCluster) -> None:
     workdir = cluster.directory / "store-2"
     seed(workdir, {b"k": b"from 2"}, store_id=2, peer_id=201)
     cluster.control.hidden = True
@@ -65,7 +65,7 @@ async def test_of_two_that_were_promoted_and_start_together_one_ends(cluster: Cl
     await second.stop()
 
 
-async def test_a_copy_from_before_the_cluster_grew_does_not_serve(cluster: Cluster) -> None:
+async def test_a_copy_from_before_the_cluster_grew_does_not_serve(cluster: NodeCluster) -> None:
     """The copy is the only member of its region 1, so it could lead without any other vote."""
     address = await cluster.stop(1)
     shutil.copytree(cluster.directory / "store-1", cluster.directory / "copy")
@@ -112,7 +112,7 @@ async def test_a_store_refuses_a_replica_until_it_has_room(cluster, monkeypatch)
     assert len(second.regions()) == 1
 
 
-async def test_without_any_coordinator_a_store_tells_what_its_directory_holds(cluster: Cluster) -> None:
+async def test_without_any_coordinator_a_store_tells_what_its_directory_holds(cluster: NodeCluster) -> None:
     """The root state is rebuilt from this report when every meta-root is lost, even if another store is gone too."""
     await cluster.start(2)
     await cluster.expand(2, 201)
@@ -127,7 +127,7 @@ async def test_without_any_coordinator_a_store_tells_what_its_directory_holds(cl
 
 
 async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_path: Path, monkeypatch) -> None:
-    cluster, workdir = Cluster(tmp_path), tmp_path / "store-1"
+    cluster, workdir = NodeCluster(tmp_path), tmp_path / "store-1"
     cluster.control = truth = MemoryControl()
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)
@@ -152,7 +152,7 @@ async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_
 
 @pytest.mark.parametrize("is_refused", [True, False])
 async def test_the_earlier_release_can_read_the_tables_until_the_format_is_on(tmp_path, monkeypatch, is_refused):
-    cluster, workdir = Cluster(tmp_path), tmp_path / "store-1"
+    cluster, workdir = NodeCluster(tmp_path), tmp_path / "store-1"
     cluster.control = truth = MemoryControl()
     with monkeypatch.context() as earlier_release:  # Its promotion did not record the format.
         earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)

@@ -18,7 +18,7 @@ from nokv.pb import admin_pb2
 from nokv.raftstore.data.sizes import region_size
 from nokv.raftstore.operations import splitter
 from nokv.raftstore.operations.splitter import Splitter
-from tests.unit.raftstore.test_node import PLAIN, Client, Cluster, MemoryControl, seed
+from tests.unit.raftstore.test_node import PLAIN, Client, MemoryControl, NodeCluster, seed
 
 MIDDLE = b"key-01000"
 
@@ -43,9 +43,9 @@ class Control(MemoryControl):
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[NodeCluster]:
     """A promoted region with two replicas."""
-    cluster = Cluster(tmp_path)
+    cluster = NodeCluster(tmp_path)
     cluster.control = Control()
     seed(tmp_path / "store-1", PLAIN)
     await cluster.start(1)
@@ -60,11 +60,11 @@ async def split(client: Client, key: bytes = MIDDLE) -> Any:
     return await client.admin.SplitRegion(admin_pb2.SplitRegionRequest(region_id=1, key=key), timeout=10)
 
 
-def kinds(cluster: Cluster) -> list[type[Any]]:
+def kinds(cluster: NodeCluster) -> list[type[Any]]:
     return [type(event) for event in cluster.control.events if "Split" in type(event).__name__]
 
 
-async def test_the_truth_hears_the_plan_and_the_end(cluster: Cluster) -> None:
+async def test_the_truth_hears_the_plan_and_the_end(cluster: NodeCluster) -> None:
     answer = await split(cluster.clients[1])
     assert (answer.region.end_key, answer.child.start_key, answer.child.region_id) == (MIDDLE, MIDDLE, 1000)
     first = cluster.nodes[1]
@@ -77,7 +77,7 @@ async def test_the_truth_hears_the_plan_and_the_end(cluster: Cluster) -> None:
         await split(cluster.clients[1])
 
 
-async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: Cluster) -> None:
+async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: NodeCluster) -> None:
     cluster.control.refuses = RegionSplitCommitted  # type: ignore[attr-defined]
     await split(cluster.clients[1])
     first = cluster.nodes[1]
@@ -89,14 +89,16 @@ async def test_a_publication_that_fails_stays_visible_and_is_repeated(cluster: C
     await cluster.nodes[1].wait_until(lambda: RegionSplitCommitted in kinds(cluster), 10, "nobody tells the truth")
 
 
-async def test_without_a_coordinator_nothing_happens(cluster: Cluster) -> None:
+async def test_without_a_coordinator_nothing_happens(cluster: NodeCluster) -> None:
     cluster.control.down = True
     with pytest.raises(grpc.aio.AioRpcError, match="coordinator is down"):
         await split(cluster.clients[1])
     assert cluster.nodes[1].regions()[0].end_key == b""
 
 
-async def test_a_plan_that_comes_to_nothing_is_taken_back(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_plan_that_comes_to_nothing_is_taken_back(
+    cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(*_: Any) -> None:
         raise Unavailable("the leadership moves")
 
@@ -109,7 +111,7 @@ async def test_a_plan_that_comes_to_nothing_is_taken_back(cluster: Cluster, monk
     assert not cluster.control.state.pending_ranges
 
 
-async def test_large_regions_are_halved_by_themselves(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_regions_are_halved_by_themselves(cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(splitter, "CHECK_S", 0.01)
     first = cluster.nodes[1]
     whole = first.store.sizes
@@ -129,7 +131,7 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(splitter, "NOTED_MIN", 1)
 
 
-async def ask(cluster: Cluster, keys: Callable[[], list[bytes]], until: Callable[[], bool]) -> None:
+async def ask(cluster: NodeCluster, keys: Callable[[], list[bytes]], until: Callable[[], bool]) -> None:
     """Write the batches that `keys` returns, one after another, until `until` returns true."""
     client = cluster.clients[1]
     async with asyncio.timeout(30):
@@ -140,7 +142,7 @@ async def ask(cluster: Cluster, keys: Callable[[], list[bytes]], until: Callable
 
 @pytest.mark.long(ci=True)
 async def test_a_busy_region_is_split_in_the_middle_of_its_load(
-    cluster: Cluster, hurried: None, monkeypatch: pytest.MonkeyPatch
+    cluster: NodeCluster, hurried: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every request has the same keys, so a sample of any two or more requests has the same middle."""
     first, upper = cluster.nodes[1], [b"key-%05d" % number for number in range(1_500, 2_000, 25)]
@@ -153,7 +155,7 @@ async def test_a_busy_region_is_split_in_the_middle_of_its_load(
 
 
 async def test_a_region_with_one_hot_key_rests(
-    cluster: Cluster, hurried: None, caplog: pytest.LogCaptureFixture
+    cluster: NodeCluster, hurried: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = cluster.nodes[1]
     first._tasks.loop(first.operations.splitter.split_busy(1))
@@ -164,7 +166,7 @@ async def test_a_region_with_one_hot_key_rests(
 
 
 async def test_a_promoted_region_is_left_alone_until_it_has_its_replicas(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
+    cluster = NodeCluster(tmp_path)
     cluster.control = Control()
     seed(tmp_path / "store-1", PLAIN)
     await cluster.start(1)
@@ -178,7 +180,7 @@ async def test_a_promoted_region_is_left_alone_until_it_has_its_replicas(tmp_pat
     await cluster.close()
 
 
-async def test_a_large_region_is_split_before_a_coordinator_adds_a_replica(cluster: Cluster) -> None:
+async def test_a_large_region_is_split_before_a_coordinator_adds_a_replica(cluster: NodeCluster) -> None:
     node, ended = cluster.nodes[1], asyncio.get_running_loop().create_future()
     await cluster.start(3)
     node.store.storage.other_stores.learn_address(3, cluster.nodes[3].address)

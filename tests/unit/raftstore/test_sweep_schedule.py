@@ -24,6 +24,7 @@ from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.sim.control.host import VirtualLoop
 from tests.unit.engine.test_cold_reads import bytes_read_by, evict, linux
+from tests.unit.raftstore.stepped_runtime import SteppedRuntime
 
 
 class Replica:
@@ -58,17 +59,18 @@ class Replica:
         return ts
 
 
-class Store:
+class SweepingStore(SteppedRuntime):
     locked_keys = ()
 
     def __init__(self, db, files):
+        super().__init__()
         self.db, self.files, self.clock, self.meta = db, files, FakeClock(), LocalMeta(db, create=True)
         for name in MVCC_FAMILIES:
             db.family(name, create=True)
         self.storage = self.runtime = self
         self.now_ns = self.clock.monotonic_ns
         self.timestamps = HeardTimestamps(self.clock)
-        self.jobs, self.flushed, self.cuts = [], [], 0
+        self.flushed, self.cuts = [], 0
         self.garbage = GarbageCollector(self, self.timestamps, self)
         self.left, self.right = Replica(self, Region(1, b"", b"m")), Replica(self, Region(2, b"m", b""))
 
@@ -77,14 +79,6 @@ class Store:
 
     def cut_logs(self):
         self.cuts += 1
-
-    def background(self, work, done, lane=None):
-        self.jobs.append((work, done))
-
-    def work(self):
-        while self.jobs:
-            work, done = self.jobs.pop(0)
-            done(work(), None)
 
     def tick(self, after_ns=0, safe=None):
         """Pass time, and run a tick with its background work. Return the number of sweeps that have ended."""
@@ -103,7 +97,7 @@ class Store:
 @pytest.fixture
 def store():
     with nokv.open("db", files=(files := CrashFiles()), executor=StepExecutor(inline=True)) as db:
-        yield Store(db, files)
+        yield SweepingStore(db, files)
 
 
 def test_a_region_is_swept_when_its_writes_are_below_the_safe_point(store):
@@ -120,7 +114,7 @@ def test_a_region_is_swept_when_its_writes_are_below_the_safe_point(store):
 @linux
 def test_the_background_thread_reads_from_the_disk_what_the_store_then_deletes(tmp_path):
     with nokv.open(tmp_path, compression="none", executor=StepExecutor(inline=True)) as db:
-        store, keys = Store(db, None), [b"a" + Random(number).randbytes(400) for number in range(6000)]
+        store, keys = SweepingStore(db, None), [b"a" + Random(number).randbytes(400) for number in range(6000)]
         store.left.write(*keys)
         store.timestamps.safe_point = store.left.write(*keys)
         db.compact()

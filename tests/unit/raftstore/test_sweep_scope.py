@@ -15,13 +15,13 @@ from nokv.raftstore.service.compaction import compact
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.sim.control.host import VirtualLoop
-from tests.unit.raftstore.test_sweep_schedule import Store
+from tests.unit.raftstore.test_sweep_schedule import SweepingStore
 
 
 @pytest.fixture
 def store():
     with nokv.open("db", files=(files := CrashFiles()), executor=StepExecutor(inline=True)) as db:
-        yield Store(db, files)
+        yield SweepingStore(db, files)
 
 
 def tables(store):
