@@ -23,7 +23,15 @@ from nokv.migrate.status import Status, status
 from nokv.promotion.destination import Destination
 from nokv.transfer.directory import open_directory
 
-__all__ = ["MigrationGoal", "begun_cluster", "other_cluster", "replicas_of", "stop_command", "way_back"]
+__all__ = [
+    "MigrationGoal",
+    "begun_cluster",
+    "other_cluster",
+    "placed_replicas",
+    "replicas_of",
+    "stop_command",
+    "way_back",
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,8 +181,12 @@ def replicas_of(cluster: LocalCluster) -> int:
     """Return the number of replicas with which the cluster's promotion has begun."""
     if cluster.promotion is not None:
         return cluster.promotion.replicas
-    asked = dict(pairwise(cluster.options.get("coordinator", []))).get("--replicas")
-    return USUAL_REPLICAS if asked is None else min(int(asked), len(cluster.role("store")))
+    return min(placed_replicas(cluster), len(cluster.role("store"))) or USUAL_REPLICAS
+
+
+def placed_replicas(cluster: LocalCluster) -> int:
+    """Return the number of replicas that the described coordinators keep by themselves, or 0 if they move none."""
+    return int(dict(pairwise(cluster.options.get("coordinator", []))).get("--replicas", 0))
 
 
 def _is_same(one: str, other: str) -> bool:

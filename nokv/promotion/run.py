@@ -29,6 +29,7 @@ from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
 from nokv.local.cluster import LocalCluster, ProcessRecord, Promotion
+from nokv.local.plan import replan_cluster
 from nokv.local.processes import uninterrupted
 from nokv.local.readiness import awaited_format
 from nokv.local.supervisor import Supervisor
@@ -51,7 +52,15 @@ from nokv.operator.repair import Goal, Repair
 from nokv.operator.witness import ClusterState, with_witness
 from nokv.promotion.control_plane import ControlPlane
 from nokv.promotion.destination import choose_stores
-from nokv.promotion.goal import MigrationGoal, begun_cluster, other_cluster, replicas_of, stop_command, way_back
+from nokv.promotion.goal import (
+    MigrationGoal,
+    begun_cluster,
+    other_cluster,
+    placed_replicas,
+    replicas_of,
+    stop_command,
+    way_back,
+)
 from nokv.promotion.source import Source, check_destination, joined_cluster_id
 from nokv.promotion.summary import Summary
 from nokv.promotion.verify import Verification
@@ -346,6 +355,10 @@ class MigrationRun:
             replicas = self.goal.replicas or promotion.replicas
             cluster.promotion = replace(promotion, replicas=replicas, finished=False)
             cluster.save()
+            if (
+                0 < placed_replicas(cluster) < self.goal.replicas
+            ):  # Its coordinator would remove the new replicas again.
+                replan_cluster(cluster, {"replicas": replicas})
             while cluster.outside is None and len(cluster.role("store")) < replicas:
                 cluster.add_store()
         if promotion.report is not None and "digest_before" in promotion.report:
@@ -422,6 +435,8 @@ class MigrationRun:
                 pass
             self.summary.facts["membership_after"] = membership(self.retrying(self._first_region)[1])
             details["replicas"] = replicas
+            if 0 < (placed := self.retrying(self.control.state).status.replicas) < replicas:
+                self.summary.announce(f"warning: the coordinators run with --replicas {placed}, and remove the others")
 
     def _expand_next(self, details: dict[str, object]) -> bool:
         """Expand the first region that lacks replicas, with all its parts. Return False if there is none."""

@@ -20,6 +20,7 @@ import pytest
 
 import nokv
 from nokv.local.cluster import LocalCluster, free_ports
+from nokv.operator.facts import gather
 from tests.e2e.commands import call, ok
 from tests.support.waiting import until
 
@@ -250,3 +251,11 @@ def test_a_local_promotion_can_be_rolled_back_and_made_again(site: Site) -> None
     follow(*move, "--replicas", "1", ends_with="migrate run")
     with nokv.connect("./data.cluster-2", timeout_s=60) as db:
         assert dict(db.scan()) == {b"other": b"1"}
+
+
+@pytest.mark.long(ci=False)
+def test_more_replicas_reach_the_coordinator_too(site: Site) -> None:
+    for replicas in (1, 2):
+        ok("migrate", "guide", "--db", "data", "--confirm", "data", "--meta-roots", 1, "--replicas", replicas)
+        (coordinator,) = gather(LocalCluster.load("data.cluster").coordinator_addresses).coordinators
+        assert coordinator.replicas == replicas
