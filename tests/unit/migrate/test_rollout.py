@@ -20,9 +20,10 @@ from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
 from nokv.migrate.checkpoint import load_checkpoint
 from nokv.migrate.expand import expand
 from nokv.migrate.failpoints import FailpointHit, parse_failpoints
+from nokv.migrate.live_view import cluster_view
 from nokv.migrate.peer_changes import PeerRequest, remove_peer, transfer_leader
 from nokv.migrate.rollout import RolloutLog, Target, format_target, parse_target
-from nokv.migrate.status import cluster_view, status, with_view
+from nokv.migrate.status import status, with_view
 from nokv.operator.leader import NoLeader, Waiter
 from nokv.region import Peer, PeerRole, Region
 

@@ -14,7 +14,8 @@ from nokv.cli.target import POSITIVE, coordinators_of, current_tls, db_option, l
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
-    from nokv.migrate.status import ClusterView, Status
+    from nokv.migrate.live_view import ClusterView
+    from nokv.migrate.status import Status
 
 __all__ = ["report", "status"]
 
@@ -72,8 +73,9 @@ def _find_status(
     workdir: str | None, directory: str | None, coordinator: tuple[str, ...], addr: str | None, region_id: int | None
 ) -> Status:
     """Return the status of the target's directory if it has one, with the view of a running store if there is one."""
+    from nokv.migrate.live_view import view_at, view_through
     from nokv.migrate.status import status as directory_status
-    from nokv.migrate.status import status_of_cluster, view_at, view_through, with_view
+    from nokv.migrate.status import status_of_cluster, with_view
 
     beside = None if workdir is None else described_cluster(workdir)
     folder = directory if beside is None else str(beside.directory)
