@@ -16,7 +16,7 @@ from nokv.cli.confirm import ask_name, name_of
 from nokv.cli.output import emit, note, output_option, quoted
 from nokv.cli.progress import ProgressLine
 from nokv.cli.target import at_option, coordinators_of, current_tls_dir, db_option, tls_option, workdir_option
-from nokv.engine.directory.mode import CLUSTER, PREPARING, STANDALONE, collapse_command, read_mode
+from nokv.engine.directory.mode import PREPARING, STANDALONE, collapse_command, read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, PreconditionFailed, Unavailable, UsageError
 
@@ -151,8 +151,7 @@ def _stopped(directory: str, command: str) -> Iterator[None]:
     try:
         yield
     except Locked as error:
+        hint = f"stop the process that has it open, and then run: {command}"
         if (cluster := described_cluster(directory)) is not None:
-            error.hint = f"stop its store: nokv cluster down --db {quoted(cluster.directory)} && {command}"
-        elif read_mode(directory, OsFiles()).mode == CLUSTER:
-            error.hint = f"stop its store, and then run: {command}"
-        raise
+            hint = f"stop its store: nokv cluster down --db {quoted(cluster.directory)} && {command}"
+        raise Locked(str(error), hint=hint) from None
