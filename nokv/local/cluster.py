@@ -54,6 +54,8 @@ __all__ = [
     "last_error",
 ]
 
+SITE_FILE = "site.json"
+"""Marks the folder that `nokv cluster init` has filled."""
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]
 """Maps a role to further options for `nokv meta-root`, `nokv coordinator` or `nokv serve`."""
@@ -309,6 +311,9 @@ class LocalCluster:
             raise PreconditionFailed(
                 f"{path} already holds a cluster", hint=f"nokv cluster status --db {shlex.quote(str(path))}"
             )
+        if (path / SITE_FILE).exists() and (path / "ca.crt").exists():
+            hint = f"name one of them: nokv cluster up --db {shlex.quote(str(path / 'node-1'))}"
+            raise PreconditionFailed(f"{path} holds the folders of several machines", hint=hint)
         if _is_database(path):
             beside = shlex.quote(f"{path}.cluster")
             raise PreconditionFailed(
@@ -494,6 +499,13 @@ class LocalCluster:
             endpoints = ",".join(record.address for record in self.role("etcd"))
             hint = f"their data is at etcd://{endpoints}; a NoKV cluster or a dashboard needs another directory"
             raise UsageError(f"{self.directory} has only etcd members", hint=hint)
+
+    def check_has_processes(self) -> None:
+        """Raise UsageError for a folder that only names a cluster, because starting or stopping it does nothing."""
+        is_machine = self.machine is not None and bool(self.machine.topology)
+        if self.outside is not None and not (self.records or self.promotion or is_machine):
+            hint = "run this on a machine of the cluster, with its folder: --db node-1"
+            raise UsageError(f"{self.directory} is no machine's folder", hint=hint)
 
     def get(self, name: str) -> ProcessRecord:
         for record in self.records:

@@ -21,6 +21,7 @@ ORDER = ("coordinator", "meta-root", "store")
 
 def rolling_restart(cluster: LocalCluster, waiter: Waiter, say: Callable[[str], None]) -> UpgradeStatus:
     """Restart the processes one at a time, and return `Upgrade.status()`. An interrupt leaves them all running."""
+    cluster.check_has_processes()
     roots = {record.id: record.address for record in cluster.role("meta-root")}
     upgrade = Upgrade(cluster.coordinator_addresses, load_tls(cluster.client_tls_dir), roots)
     upgrade.status()  # fail at once if the cluster is down

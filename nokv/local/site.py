@@ -24,7 +24,7 @@ import msgspec
 from nokv.env.files import OsFiles
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.local.cluster import LocalCluster, Machine, Outside
+from nokv.local.cluster import SITE_FILE, LocalCluster, Machine, Outside
 from nokv.local.machine import join_address
 from nokv.local.topology import CoordinatorSection, MetaRootSection, RootPeer, StoreSection, Topology
 from nokv.local.units import refresh_unit
@@ -34,7 +34,7 @@ from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE
 
 __all__ = ["Node", "Site", "init_site", "parse_machine"]
 
-SITE_FILE, TOPOLOGY_FILE = "site.json", "topology.json"
+TOPOLOGY_FILE = "topology.json"
 FORMAT = 1
 ROOT_PORT, COORDINATOR_PORT, STORE_PORT = 2380, 2379, 20160
 META_ROOTS = 3

@@ -57,7 +57,9 @@ def test_each_folder_has_its_own_key_and_works_in_another_place() -> None:
     paths = [Path(store[flag]) for flag in ("--tls-dir", "--workdir", "--config")]
     assert paths == [folder, folder / "store-2", folder / "topology.json"]
     assert store["--metrics-addr"] == "127.0.0.1:9160"
-    assert "no machine's folder" in call("cluster", "up", "--db", "moved/source").stderr
+    for command in ("cluster up --db moved/source", "cluster down --db moved/app", "upgrade restart --db moved/admin"):
+        assert "no machine's folder" in call(*command.split()).stderr
+    assert "several machines" in call("cluster", "up", "--db", "moved", "--detach").stderr
 
 
 @pytest.mark.parametrize("writes", [0, 1, 2, 3, 4, 19])

@@ -207,8 +207,7 @@ def _machine(directory: str, given: dict[str, Any], *, dashboard: bool) -> Local
 
     if found is None or machine_of(found) is not None:
         return plan_machine(directory, given, note)
-    if found.promotion is None and not found.records:
-        raise UsageError(f"{directory} is no machine's folder", hint="name one of the folders node-1, node-2 and so on")
+    found.check_has_processes()
     if wrong := sorted(given.keys() & {"host", "topology", "insecure_listen", "replicas"}):
         raise UsageError(f"{directory} only has the store of a moved directory", hint=f"leave out {_flag(wrong[0])}")
     _replan(found, given)
@@ -437,6 +436,7 @@ def start(name: str, directory: str, no_wait: bool) -> None:
 def down(directory: str) -> None:
     """Stop the stores, then the coordinators, then the meta-roots. The data stays, and `up` restarts the cluster."""
     found = LocalCluster.load(directory)
+    found.check_has_processes()
     with found.locked():
         _say_killed(found.stop_all())
     click.echo(f"stopped the cluster in {found.directory}")
