@@ -40,8 +40,9 @@ def stage(pages: Path) -> None:
 
 def _write_listing(folder: Path) -> None:
     """Give a folder of examples a page that shows its files, because a static site cannot list a directory."""
-    parts = [f"# {folder.name.capitalize()}"]
-    for path in sorted(folder.iterdir()):
+    page = folder / "README.md"
+    parts = [page.read_text("utf-8") if page.exists() else f"# {folder.name.capitalize()}"]
+    for path in sorted(set(folder.iterdir()) - {page}):
         if path.is_dir():
             parts.append(f"## {path.name}/\n\nSee [{path.name}]({path.name}/README.md).")
         elif path.suffix == ".json":
@@ -49,7 +50,7 @@ def _write_listing(folder: Path) -> None:
         else:
             language = {".py": "python", ".yml": "yaml", ".yaml": "yaml"}.get(path.suffix, "ini")
             parts.append(f"## {path.name}\n\n````{language}\n{path.read_text('utf-8')}````")
-    (folder / "README.md").write_text("\n\n".join(parts) + "\n", "utf-8")
+    page.write_text("\n\n".join(parts) + "\n", "utf-8")
 
 
 def _adapt(page: Path) -> None:
