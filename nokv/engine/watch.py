@@ -61,6 +61,7 @@ class LogCursor:
         self, files: Files, log: str, prefix: bytes, check_family: Callable[[], object], segment: int, sequence: int
     ) -> None:
         self.prefix = prefix
+        self.wanted = [prefix]  # the sorted prefixes whose records `read` keeps
         self.segment = segment
         self.sequence = sequence
         self.pending: deque[LogRecord] = deque()
@@ -95,7 +96,7 @@ class LogCursor:
 
     def _advance(self, segment: LiveSegmentReader, end: int, target: int) -> bool:
         before = self.sequence
-        self.sequence = read_changes(segment, end, before, target, self.prefix, self.pending)
+        self.sequence = read_changes(segment, end, before, target, self.wanted, self.pending)
         return self.sequence > before
 
     def feed(self, records: list[LogRecord]) -> None:

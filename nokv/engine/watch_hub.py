@@ -12,8 +12,8 @@ may close a subscription at any time.
 
 from __future__ import annotations
 
-import os.path
 import threading
+from bisect import bisect_left, insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 
@@ -134,6 +134,7 @@ class _Reader:
         self._segment = cursor.segment  # The record after `delivered` is in this segment or a later one.
         self._cursor = cursor
         self._attached = _PrefixIndex()
+        cursor.wanted = self._attached.prefixes
         self._asking: deque[Subscription] = deque()
         self._behind: dict[Subscription, None] = {}  # the detached ones whose owners wait, in the order of their turns
         self._emptied: dict[int, dict[Subscription, None]] = {}  # by family: the attached ones that may see its drop
@@ -188,7 +189,6 @@ class _Reader:
     def _follow(self, segment: int, target: int) -> None:
         """Read the next piece of the log for the attached subscriptions."""
         cursor = self._cursor
-        cursor.prefix = self._attached.common_prefix()
         try:
             cursor.read(target)
         except FellBehind:  # Each subscription finds out by itself whether it has missed anything.
@@ -252,30 +252,26 @@ class _PrefixIndex:
     def __init__(self) -> None:
         self._by_prefix: dict[bytes, set[Subscription]] = {}
         self._lengths: Counter[int] = Counter()
-        self._common: bytes | None = None
+        self.prefixes: list[bytes] = []
+        """The distinct prefixes in order, with which compiled code skips all other keys."""
 
     def __iter__(self) -> Iterator[Subscription]:
         return (subscription for same in self._by_prefix.values() for subscription in same)
 
     def add(self, subscription: Subscription) -> None:
         prefix = subscription.cursor.prefix
+        if prefix not in self._by_prefix:
+            insort(self.prefixes, prefix)
         self._by_prefix.setdefault(prefix, set()).add(subscription)
         self._lengths[len(prefix)] += 1
-        self._common = None
 
     def remove(self, subscription: Subscription) -> None:
         prefix = subscription.cursor.prefix
         self._by_prefix[prefix].remove(subscription)
         if not self._by_prefix[prefix]:
             del self._by_prefix[prefix]
+            del self.prefixes[bisect_left(self.prefixes, prefix)]
         self._lengths -= Counter([len(prefix)])
-        self._common = None
-
-    def common_prefix(self) -> bytes:
-        """Return a prefix of all watched keys, with which compiled code can skip the others."""
-        if self._common is None:
-            self._common = os.path.commonprefix(list(self._by_prefix) or [b"\xff"]) or b""  # noqa: RUF071
-        return self._common
 
     def divide(self, records: Iterable[LogRecord]) -> dict[Subscription, list[LogRecord]]:
         """Return the records that concern each subscription."""

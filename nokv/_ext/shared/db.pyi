@@ -10,7 +10,9 @@ from nokv.env.ports import Buffer
 
 _T = TypeVar("_T")
 
-def read_changes(segment: LiveSegmentReader, end: int, after: int, target: int, prefix: bytes, out: Any) -> int: ...
+def read_changes(
+    segment: LiveSegmentReader, end: int, after: int, target: int, prefixes: list[bytes], out: Any
+) -> int: ...
 
 class TailCore(Core):
     flushed: int

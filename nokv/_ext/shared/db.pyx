@@ -13,7 +13,7 @@ Any thread may call the methods. An append keeps the GIL while it has the lock, 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memcpy
 
 from nokv._ext.base.batch cimport (
     BATCH_HEADER_SIZE,
@@ -29,7 +29,7 @@ from nokv._ext.base.batch cimport (
 )
 from nokv._ext.shared.controlpage cimport ControlPage, Words, load, store
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, put_fixed32, put_fixed64, read_byte, read_bytes, reader
-from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_PUT, KIND_RANGE_DELETE, kind_expires
+from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
 from nokv._ext.db.db cimport Core
 from nokv._ext.base.filter cimport filter_hash
 from nokv._ext.memtable.hashindex cimport find_node
@@ -62,17 +62,42 @@ cdef struct Gathered:       # the operations of consecutive records, as one batc
     uint8_t[GATHERED_BYTES] data
 
 
-def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t after, uint64_t target, bytes prefix not None, out):
+cdef int has_prefix(const uint8_t* key, size_t size, list prefixes) except -1:
+    """Return True if the key begins with one of these sorted prefixes."""
+    cdef Py_ssize_t low, middle, high = len(prefixes)
+    cdef size_t common
+    cdef bytes prefix
+    while True:
+        low = 0
+        while low < high:
+            middle = (low + high) // 2
+            prefix = prefixes[middle]
+            if compare_bytes(<const uint8_t*>PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix), key, size) <= 0:
+                low = middle + 1
+            else:
+                high = middle
+        if high == 0:
+            return False
+        high -= 1
+        prefix, common = prefixes[high], 0      # the last one that is not above the key
+        while common < min(size, <size_t>PyBytes_GET_SIZE(prefix)) and key[common] == <uint8_t>PyBytes_AS_STRING(prefix)[common]:
+            common += 1
+        if common == <size_t>PyBytes_GET_SIZE(prefix):
+            return True
+        size = common                           # An earlier prefix of the key is also a prefix of this one.
+
+
+def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t after, uint64_t target, list prefixes not None, out):
     """Append changes from the log to `out`, and return the sequence that was reached.
 
     Each change is (sequence, key, value, range end). They are the operations after the sequence `after`, up to
-    `target`, whose key (family || user key) has this prefix, and all range deletes. The function stops when it has read
-    about a megabyte.
+    `target`, whose key (family || user key) has one of the sorted `prefixes`, and all range deletes. The function stops
+    when it has read about a megabyte.
     """
     cdef const uint8_t* data = NULL
     cdef const uint8_t* key = NULL
     cdef const uint8_t* value = NULL
-    cdef size_t key_size = 0, value_size = 0, wanted = len(prefix), skip
+    cdef size_t key_size = 0, value_size = 0, skip
     cdef uint64_t first, total = 0
     cdef uint32_t size = 0, count, i
     cdef uint8_t kind = 0
@@ -102,7 +127,7 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
                 continue
             if kind == KIND_RANGE_DELETE:
                 out.append((first + i, key[:key_size], None, value[:value_size]))
-            elif key_size >= wanted and memcmp(key, PyBytes_AS_STRING(prefix), wanted) == 0:
+            elif has_prefix(key, key_size, prefixes):
                 skip = EXPIRY_SIZE if kind_expires(kind) else 0
                 out.append((first + i, key[:key_size], None if kind == KIND_DELETE else value[skip:value_size], None))
         after = first + count - 1

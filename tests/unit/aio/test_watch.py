@@ -89,3 +89,17 @@ async def test_a_gap_in_the_log_ends_only_the_earlier_watchers(tmp_path):
             await anext(earlier)
     with pytest.raises(nokv.Closed):
         await anext(later)
+
+
+async def test_no_write_of_another_key_reaches_python(db, monkeypatch):
+    other, divided, divide = await db.family("other", create=True), [], watch_hub._PrefixIndex.divide
+    monkeypatch.setattr(
+        watch_hub._PrefixIndex, "divide", lambda index, records: divided.extend(records) or divide(index, records)
+    )
+    prefixes = [b"config:", b"job:", b"job:a:", b"job:b:"]
+    watchers = [*(db.watch(prefix=prefix) for prefix in prefixes), other.watch(prefix=b"row:")]
+    await db.put_many(dict.fromkeys([b"", b"config", b"j", b"job", b"job;", b"row:1", b"job:c"], b""))
+    assert (await anext(watchers[1])).key == b"job:c"
+    await db.put_many(dict.fromkeys([b"", b"config", b"j", b"job", b"job;", b"row:1", b"job:d"], b""))
+    assert (await anext(watchers[1])).key == b"job:d"
+    assert {record[1] for record in divided} - {b"\0job:c"} == {b"\0job:d"}
