@@ -1,7 +1,7 @@
 """Scans and iterators of a directory for asyncio.
 
 A thread fetches one chunk of items at a time. A cancelled scan keeps the chunk that was being fetched, so continuing it
-misses nothing."""
+misses nothing. A cancelled move leaves an iterator where it was."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class AsyncScan(Generic[T]):
             self._pending = None
             self._failed = f"{type(error).__name__}: {error}"
             raise
-        if self._pending is pending:
+        if self._pending is pending and not self._ended:
             self._pending = None
             self._ended = ended
             self._size = min(size * 4, CHUNK_MAX)
@@ -80,21 +80,17 @@ class AsyncScan(Generic[T]):
 
     async def fetch(self, count: int) -> list[T]:
         """Return the next `count` items, or fewer at the end of the scan."""
-        found: list[T] = []
-        while len(found) < count and not (self._ended and not self._chunk):
-            if not self._chunk:
-                await self._more()
-            while self._chunk and len(found) < count:
-                found.append(self._chunk.popleft())
-        return found
+        while len(self._chunk) < count and not self._ended:
+            await self._more()
+        return [self._chunk.popleft() for _ in range(min(count, len(self._chunk)))]
 
     async def close(self) -> None:
         """Release the scan. This also happens at its end and when it is garbage collected."""
         self._chunk.clear()
         self._ended = True
         if self._pending is not None:
-            pending, self._pending = self._pending, None
-            await asyncio.wait([asyncio.wrap_future(pending)])
+            await asyncio.wait([asyncio.wrap_future(self._pending)])
+            self._pending = None
         if self._close is not None:
             await self._host.call(self._close)
 
@@ -129,95 +125,97 @@ class AsyncIterator:
     def __init__(self, host: Host, inner: Iterator) -> None:
         self._host = host
         self._inner = inner
-        self._mutex = threading.Lock()
-        self._item: tuple[bytes, bytes] | None = None
-        self._expires_at_ms: int | None = None
-        # The mutex guards `inner` and the following, because a cancelled move may still be running.
+        self._mutex = threading.Lock()  # guards `inner`, because a cancelled move may still be running
+        # Only the event loop changes the following. So the position of `inner` says nothing about the iterator's.
+        self._entry: _Entry | None = None
         self._ahead: deque[_Entry] = deque()
         self._ahead_max = 0  # grows while the steps keep their direction
         self._reverse = False
-        self._position: bytes | None = None  # the current key, if `inner` has read beyond it
 
-    def _seek(self, seek: Callable[[], bool]) -> _Entry | None:
-        with self._mutex:
-            self._ahead.clear()
-            found = seek()
-            self._ahead_max, self._position = 0, None
-            return (self._inner.item, self._inner.expires_at_ms) if found else None
-
-    def _step(self, reverse: bool) -> _Entry | None:
+    def _read(self, move: Callable[[], bool], step: Callable[[], bool], ahead_max: int) -> deque[_Entry]:
+        """Return the entry that `move` finds, and up to `ahead_max` more that `step` finds from there."""
         inner = self._inner
-        step = inner.prev if reverse else inner.next
         with self._mutex:
-            self._ahead.clear()
-            if self._position is not None:
-                inner.seek(self._position)
-                self._position = None
-            count = self._ahead_max if reverse == self._reverse else 0
-            self._ahead_max, self._reverse = min(2 * count + 1, CHUNK_MAX), reverse
-            if not step():
-                return None
-            item, expires_at_ms = inner.item, inner.expires_at_ms
-            size = len(item[1])
+            if not move():
+                return deque()
+            entries = deque([(inner.item, inner.expires_at_ms)])
+            size = len(entries[0][0][1])
             with suppress(NoKVError, OSError):  # `inner` raises it again, after the readable entries are taken.
-                while len(self._ahead) < count and size < AHEAD_BYTES:
-                    self._position = item[0]
-                    if not step():
-                        break
+                while len(entries) <= ahead_max and size < AHEAD_BYTES and step():
                     key, value = inner.item
-                    self._ahead.append(((key, value), inner.expires_at_ms))
+                    entries.append(((key, value), inner.expires_at_ms))
                     size += len(key) + len(value)
-            return item, expires_at_ms
+            return entries
 
-    def _step_ahead(self, reverse: bool) -> bool:
+    async def _move(self, move: Callable[[], bool], step: Callable[[], bool] = bool, ahead_max: int = 0) -> bool:
+        try:
+            self._ahead = await self._host.call(self._read, move, step, ahead_max)
+        except Exception:
+            self._entry, self._ahead = None, deque()
+            raise
+        self._entry = self._ahead.popleft() if self._ahead else None
+        self._ahead_max = 0
+        return self._entry is not None
+
+    def _step_ahead(self, *, reverse: bool) -> bool:
         """Move to the adjacent entry and return True, if that has been read already. This needs no thread."""
-        if self._item is None or self._host.closing is not None or not self._mutex.acquire(blocking=False):
+        if not self._ahead or reverse != self._reverse:
+            return False
+        if self._host.closing is not None or not self._mutex.acquire(blocking=False):
             return False
         try:
-            if not self._ahead or reverse != self._reverse:
-                return False
             _ = self._inner.valid  # raises if the iterator or its snapshot is closed
-            self._item, self._expires_at_ms = self._ahead.popleft()
-            self._position = self._item[0]
-            return True
         finally:
             self._mutex.release()
+        self._entry = self._ahead.popleft()
+        return True
 
-    async def _moved(self, move: Callable[[T], _Entry | None], argument: T) -> bool:
-        self._item = self._expires_at_ms = None
-        self._item, self._expires_at_ms = await self._host.call(move, argument) or (None, None)
-        return self._item is not None
+    async def _step(self, *, reverse: bool) -> bool:
+        inner, key = self._inner, self.key if self.valid else None
+        step, count = inner.prev if reverse else inner.next, self._ahead_max if reverse == self._reverse else 0
+
+        def move() -> bool:
+            if key is not None and not (inner.valid and inner.key == key):
+                inner.seek(key)
+            return step()
+
+        found = await self._move(move, step, count)
+        self._ahead_max, self._reverse = min(2 * count + 1, CHUNK_MAX), reverse
+        return found
 
     async def seek_first(self) -> bool:
-        return await self._moved(self._seek, self._inner.seek_first)
+        return await self._move(self._inner.seek_first)
 
     async def seek_last(self) -> bool:
-        return await self._moved(self._seek, self._inner.seek_last)
+        return await self._move(self._inner.seek_last)
 
     async def seek(self, key: Buffer) -> bool:
         """Move to the first entry whose key is >= `key`."""
-        return await self._moved(self._seek, functools.partial(self._inner.seek, key))
+        return await self._move(functools.partial(self._inner.seek, key))
 
     async def seek_for_prev(self, key: Buffer) -> bool:
         """Move to the last entry whose key is <= `key`."""
-        return await self._moved(self._seek, functools.partial(self._inner.seek_for_prev, key))
+        return await self._move(functools.partial(self._inner.seek_for_prev, key))
 
     async def next(self) -> bool:
-        return self._step_ahead(reverse=False) or await self._moved(self._step, False)
+        return self._step_ahead(reverse=False) or await self._step(reverse=False)
 
     async def prev(self) -> bool:
-        return self._step_ahead(reverse=True) or await self._moved(self._step, True)
+        return self._step_ahead(reverse=True) or await self._step(reverse=True)
+
+    def _current(self) -> _Entry:
+        if self._entry is None:
+            raise UsageError("the iterator stands on no entry")
+        return self._entry
 
     @property
     def valid(self) -> bool:
         """True if the iterator is positioned on an entry."""
-        return self._item is not None
+        return self._entry is not None
 
     @property
     def item(self) -> tuple[bytes, bytes]:
-        if self._item is None:
-            raise UsageError("the iterator stands on no entry")
-        return self._item
+        return self._current()[0]
 
     @property
     def key(self) -> bytes:
@@ -230,9 +228,7 @@ class AsyncIterator:
     @property
     def expires_at_ms(self) -> int | None:
         """The Unix time in milliseconds at which this entry expires, or None."""
-        if self._item is None:
-            raise UsageError("the iterator stands on no entry")
-        return self._expires_at_ms
+        return self._current()[1]
 
     @property
     def closed(self) -> bool:
@@ -240,11 +236,10 @@ class AsyncIterator:
 
     def _end(self) -> None:
         with self._mutex:
-            self._ahead.clear()
             self._inner.close()
 
     async def close(self) -> None:
-        self._item = None
+        self._entry, self._ahead = None, deque()
         await self._host.call(self._end)
 
     async def __aenter__(self) -> AsyncIterator:

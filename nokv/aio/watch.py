@@ -25,6 +25,9 @@ class AsyncWatcher:
     def __init__(self, inner: Watcher, hub: WatchHub | None = None) -> None:
         self._subscription = (hub or WatchHub()).subscribe(inner)
         self._taken = 0
+        # A cancelled wait ends only when its task runs again, and the next wait may have begun by then.
+        self._waits: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
+        self._subscription.notify = partial(_wake, self._waits)
         weakref.finalize(self, self._subscription.close).atexit = False
 
     @property
@@ -42,13 +45,13 @@ class AsyncWatcher:
             await asyncio.sleep(0)
         while not self._is_ready():
             woken = asyncio.Event()
-            subscription.notify = partial(_wake, asyncio.get_running_loop(), woken)
+            self._waits[woken] = asyncio.get_running_loop()
             try:
                 if not self._is_ready():  # A notification may have come too early.
                     subscription.ask()
                     await woken.wait()
             finally:
-                subscription.notify = bool
+                del self._waits[woken]
         if subscription.closed:
             raise StopAsyncIteration
         if subscription.error is not None and not subscription.changes:
@@ -74,6 +77,7 @@ class AsyncWatcher:
         self.close()
 
 
-def _wake(loop: asyncio.AbstractEventLoop, event: asyncio.Event) -> None:
-    with contextlib.suppress(RuntimeError):  # The loop was closed while the task waited.
-        loop.call_soon_threadsafe(event.set)
+def _wake(waits: dict[asyncio.Event, asyncio.AbstractEventLoop]) -> None:
+    for event, loop in waits.copy().items():
+        with contextlib.suppress(RuntimeError):  # The loop was closed while the task waited.
+            loop.call_soon_threadsafe(event.set)

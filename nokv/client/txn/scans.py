@@ -214,7 +214,7 @@ class AsyncClusterScan:
     async def __anext__(self) -> Any:
         if self.pages.deadlines.forked:
             self.pages.deadlines.check_process()
-        for item in self.items:
+        while (item := next(self.items, None)) is not None:  # A cancelled `fetch` may replace `items` meanwhile.
             if item is not PAUSE:
                 return item
             await self.pages.load()
