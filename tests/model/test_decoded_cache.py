@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import struct
+import subprocess
 import sys
 import threading
 import warnings
@@ -16,9 +17,11 @@ import nokv
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
+from nokv._platform import LINUX
 from tests.counts import count
 from tests.fuzz.references import Pieces
 from tests.support.knobs import knobs
+from tests.support.sanitizer import own_allocator
 from tests.support.waiting import until
 from tests.unit.engine.test_table import MAX, build, order
 
@@ -235,3 +238,35 @@ def test_a_malformed_group_with_a_right_checksum_is_read_within_its_bounds():
             with contextlib.suppress(nokv.Corruption):
                 table.get(key)
     assert cache.stats()["hits"] == 5 * rounds
+
+
+THREADS_IN_TURN = """
+import random, re, sys, nokv
+from concurrent.futures import ThreadPoolExecutor
+random.seed(0)
+def own_bytes():
+    return int(re.search(r"RssAnon:\\s*(\\d+)", open("/proc/self/status").read())[1]) << 10
+def read(keys):
+    for key in random.choices(keys, k=2 * len(keys)):
+        db.get(key)
+with nokv.open(sys.argv[1], read_only=True, block_cache_bytes=int(sys.argv[2])) as db:
+    keys, threads = list(db), [ThreadPoolExecutor(1) for _ in range(4)]
+    before = own_bytes()
+    for thread in threads:
+        thread.submit(read, keys).result()
+    print(own_bytes() - before)
+"""
+
+
+@own_allocator
+@pytest.mark.long(ci=True)
+@pytest.mark.skipif(not LINUX, reason="this reads /proc")
+@pytest.mark.parametrize(("keys", "words"), [(200, (9000, 25_000)), (2000, (1000, 2000))], ids=["large", "small"])
+def test_threads_that_evict_each_others_frames_stay_within_the_capacity(tmp_path, keys, words):
+    capacity, rng = 8 << 20, random.Random(0)
+    with nokv.open(tmp_path, **ZSTD) as db:
+        db.put_many({b"%d" % n: b"%7d " % n * rng.randint(*words) for n in range(keys)})
+        db.flush()
+    with knobs({ADMIT_EVERY: 1}):
+        grown = int(subprocess.check_output([sys.executable, "-c", THREADS_IN_TURN, tmp_path, str(capacity)]))
+    assert capacity / 2 < grown < 1.6 * capacity

@@ -12,10 +12,15 @@ A popular one soon gets in, while gets that are spread over far more data seldom
 
 A point read borrows a block and copies the value before it releases the GIL, so it needs no reference count. An evicted block
 is therefore freed only when the next block is added, or by the last cursor that holds it.
+
+glibc gives each thread a heap of its own, and keeps freed memory in the heap that it came from. If threads simply freed each
+other's frames and allocated new ones, each heap would grow to the whole capacity. So a small frame that is evicted becomes a
+spare for the next one of its size class, and the pages of a frame that is freed are given back to the system.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
+from posix.unistd cimport _SC_PAGESIZE, sysconf
 
 from nokv._ext.runtime.lock cimport is_reading
 
@@ -37,13 +42,20 @@ cdef extern from *:
     void nokv_increment(uint64_t* number) noexcept nogil
     void nokv_keep_freed_memory() noexcept nogil
 
+cdef extern from "pages.h":
+    void nokv_unmap_pages(void* start, size_t size) noexcept nogil
+
 cdef enum:
     FIRST_HITS = 8                      # a directory counts as warm if this many first reads find their pages in memory
     SECOND_CHANCES_MAX = 1024           # for one addition, which would otherwise walk the whole list if all blocks are in use
     FRAME_BYTES_MAX = 4 << 20           # a frame is copied with the GIL, which takes about a millisecond for this size
     FRAME_DIVISOR = 8                   # a frame takes at most one in this many bytes of the capacity
     BUCKETS_PER_FRAME_MAX = 4
+    SMALL_FRAME_BYTES = 64 << 10
+    SIZE_CLASSES = 80                   # more than `size_class` needs for small frames
+    SPARES_DIVISOR = 8                  # spares take at most one in this many bytes of the capacity, in addition to it
 
+cdef size_t PAGE_BYTES = sysconf(_SC_PAGESIZE)
 cdef uint64_t ADMIT_EVERY = 16          # a full cache admits one in this many frames, on average
 _KNOBS = {"ADMIT_EVERY": <size_t>&ADMIT_EVERY}
 
@@ -51,9 +63,15 @@ cdef struct Frame:                      # its contents follow it
     CachedBlock block
     DecodedFrames* owner
     Home home
-    Frame* next                         # in its bucket
+    Frame* next                         # in its bucket, or among the spares
     uint64_t offset                     # in the file
     size_t size                         # of the contents
+
+cdef struct Cache:
+    CacheData data
+    size_t spare_bytes
+    int trimmed_class                   # the class that has lost a spare last
+    Frame* spares[SIZE_CLASSES]
 
 # Until a process has freed a large allocation, glibc returns all freed memory to the system at once, and each page
 # costs a fault when the next blocks need it. Afterwards glibc keeps up to twice that size.
@@ -89,7 +107,10 @@ cdef void empty_limbo(CacheData* cache) noexcept nogil:
     while block != NULL:
         following = block.older
         block.older = NULL
-        release_block(block)
+        if block.count == 0:
+            release_frame(<Cache*>cache, <Frame*>block)
+        else:
+            release_block(block)
         block = following
 
 
@@ -189,7 +210,7 @@ cdef uint8_t* add_decoded(CacheData* cache, DecodedFrames* frames, uint64_t offs
     if find_frame(frames, offset) != NULL:
         return NULL
     cache_reserve(cache, charge_for(size))
-    cdef Frame* frame = <Frame*>malloc(sizeof(Frame) + size)
+    cdef Frame* frame = new_frame(<Cache*>cache, size)
     if frame == NULL or (frames.count == frames.bucket_count and not rehash(frames, 2 * frames.count + 1)):
         free(frame)
         cache.used -= charge_for(size)
@@ -213,8 +234,65 @@ cdef void forget_decoded(CacheData* cache, DecodedFrames* frames) noexcept nogil
             frame = buckets[i]
             buckets[i] = frame.next
             leave(cache, &frame.block)
-            release_block(&frame.block)
+            release_frame(<Cache*>cache, frame)
     free(buckets)
+
+
+cdef inline int size_class(size_t* size) noexcept nogil:
+    """Round the size of a small frame's contents up by at most an eighth, and return its class. Return -1 for a large one."""
+    cdef int doublings = 0
+    cdef size_t step = 32
+    if size[0] > SMALL_FRAME_BYTES:
+        return -1
+    while size[0] > 16 * step:
+        doublings, step = doublings + 1, 2 * step
+    size[0] = (size[0] + step - 1) & ~(step - 1)
+    return 8 * doublings + <int>(size[0] >> (5 + doublings))
+
+
+cdef Frame* new_frame(Cache* cache, size_t size) noexcept nogil:
+    """Return memory for a frame with contents of this size, or NULL."""
+    cdef int number = size_class(&size)
+    if number < 0 or cache.spares[number] == NULL:
+        return <Frame*>malloc(sizeof(Frame) + size)
+    return take_spare(cache, number)
+
+
+cdef void release_frame(Cache* cache, Frame* frame) noexcept nogil:
+    """Drop the cache's reference to a frame that has left it."""
+    cdef size_t size = frame.size
+    cdef int number = size_class(&size)
+    if frame.block.references > 1:
+        release_block(&frame.block)
+    elif number < 0:
+        free_frame(frame)
+    else:
+        frame.next, cache.spares[number] = cache.spares[number], frame
+        cache.spare_bytes += frame.block.size
+        trim_spares(cache, cache.data.capacity // SPARES_DIVISOR)
+
+
+cdef Frame* take_spare(Cache* cache, int number) noexcept nogil:
+    cdef Frame* frame = cache.spares[number]
+    cache.spares[number] = frame.next
+    cache.spare_bytes -= frame.block.size
+    return frame
+
+
+cdef void trim_spares(Cache* cache, size_t bytes_max) noexcept nogil:
+    """Free spares of each class in turn, so that those of a size that is no longer needed go too."""
+    while cache.spare_bytes > bytes_max:
+        cache.trimmed_class = (cache.trimmed_class + 1) % <int>SIZE_CLASSES
+        if cache.spares[cache.trimmed_class] != NULL:
+            free_frame(take_spare(cache, cache.trimmed_class))
+
+
+cdef void free_frame(Frame* frame) noexcept nogil:
+    cdef size_t start = (<size_t>(frame + 1) + PAGE_BYTES - 1) & ~(PAGE_BYTES - 1)
+    cdef size_t end = (<size_t>(frame + 1) + frame.size) & ~(PAGE_BYTES - 1)
+    if start < end:
+        nokv_unmap_pages(<void*>start, end - start)
+    free(frame)
 
 
 cdef inline void count_lookup(uint64_t* counter) noexcept nogil:
@@ -226,6 +304,7 @@ cdef inline void count_lookup(uint64_t* counter) noexcept nogil:
 
 cdef inline size_t charge_for(size_t size) noexcept nogil:
     """Return the memory that a frame with contents of this size takes, including its share of the hash table."""
+    size_class(&size)
     return sizeof(Frame) + size + BUCKETS_PER_FRAME_MAX * sizeof(void*)
 
 
@@ -288,7 +367,7 @@ cdef class BlockCache:
 
     def __cinit__(self, size_t capacity_bytes=32 << 20):
         self.dictionaries = {}
-        self.data = <CacheData*>calloc(1, sizeof(CacheData))
+        self.data = <CacheData*>calloc(1, sizeof(Cache))
         if self.data == NULL:
             raise MemoryError
         self.data.residency.hits_needed = FIRST_HITS
@@ -299,6 +378,7 @@ cdef class BlockCache:
             return
         # the files are closed, and with them every block but those in limbo
         empty_limbo(self.data)
+        trim_spares(<Cache*>self.data, 0)
         release_block(self.data.scratch)
         free(self.data)
 
