@@ -6,8 +6,8 @@ alive, and which keys that belongs to. If it is too much, keys are evicted (`evi
 counting at once, even if a snapshot keeps it on the disk. The engine's own compactions give the space back.
 
 Writers go on meanwhile. Above the limit they get a rate that falls as the excess grows. If no key can be evicted,
-an excess would stay, and a client would have to delete all of it to end the refusals. So the rate then falls just below
-the limit, and at the limit writers wait for the measurement.
+an excess would stay, and a client would have to delete all of it to end the refusals. So writers then wait at the
+limit for the measurement. They are not slowed before, because their writes may only replace other data.
 
 Writers are also held back while the engine is about to stall, because a stalled write would stop the event loop.
 """
@@ -56,8 +56,8 @@ EVICT_FROM = 0.90  # This much live data starts the eviction,
 EVICT_UNTIL = 0.80  # which then keeps it at EVICT_TO, until it falls below this by itself.
 FULL_FROM = 0.995  # Writes are refused if this much cannot be evicted.
 CLEAN_UP_FROM = 1.5  # With tables of this size, the engine is asked not to put off its clean-up.
-PACED, PACED_WHILE_EVICTING = (0.97, 1.0), (1.0, 1.2)  # Between these sizes, the rate of writers falls to its lowest.
-PACED_PER_S = 0.4  # This is their rate at first.
+EXCESS_MAX = 0.2  # At this excess, writers have their lowest rate.
+PACED_PER_S = 0.4  # This is their rate just above the limit.
 
 PACED_BYTES_PER_S_MAX = 32 << 20
 PACED_FACTOR_MIN = 0.05
@@ -69,12 +69,9 @@ RESERVE_BYTES_MAX = 160 << 20
 RESERVE_BELOW_FREE_BYTES = 8 << 30
 
 
-def paced_bytes_per_s(used_bytes: int, bytes_max: int, *, can_evict: bool) -> float | None:
-    """Return the rate that writers get, or None if it has no limit."""
-    first, last = PACED_WHILE_EVICTING if can_evict else PACED
-    if used_bytes <= bytes_max * first:
-        return None
-    factor = max((last - used_bytes / bytes_max) / (last - first), PACED_FACTOR_MIN)
+def paced_bytes_per_s(used_bytes: int, bytes_max: int) -> float:
+    """Return the rate that writers get above the limit."""
+    factor = max(1 - (used_bytes / bytes_max - 1) / EXCESS_MAX, PACED_FACTOR_MIN)
     return factor * min(bytes_max * PACED_PER_S, PACED_BYTES_PER_S_MAX)
 
 
@@ -181,11 +178,11 @@ class DiskSpace:
 
     def _pause_s(self, used_bytes: int, written_bytes: int) -> float:
         """Charge the writers for these bytes, and return how long they must wait."""
-        rate = paced_bytes_per_s(used_bytes, self._limit, can_evict=self._can_evict)
-        if rate is None or self._state.refusal:
+        if used_bytes <= self._limit or not self._can_evict or self._state.refusal:
             self._paused_until_s = 0.0
             return 0.0
         now_s = asyncio.get_running_loop().time()
+        rate = paced_bytes_per_s(used_bytes, self._limit)
         pause_s = min(max(self._paused_until_s - now_s, 0) + written_bytes / rate, PAUSE_S_MAX)
         self._paused_until_s = now_s + pause_s
         return pause_s if pause_s >= PAUSE_S_MIN else 0.0

@@ -237,6 +237,18 @@ async def test_writers_are_refused_when_too_little_of_their_data_can_be_evicted(
     assert directory.state.refusal is None
 
 
+async def test_writers_that_only_overwrite_are_not_slowed_below_the_limit(db):
+    directory = Directory(db, "noeviction")
+    await directory.set_all(b"key", random_values(925))
+    paused = False
+    for number, value in enumerate(random_values(200, seed=1)):
+        await run_all(directory.database, [[b"SET", b"key%d" % number, value]])
+        paused |= directory.state.throttled and directory.space.used_bytes() <= LIMIT
+        await directory.write()
+    assert not paused
+    assert directory.state.refusal is None
+
+
 # -- a cluster --------------------------------------------------------------------------------------------------------
 class ClusterQuota:
     def __init__(self, db):
