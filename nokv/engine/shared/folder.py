@@ -4,6 +4,10 @@ Every member has a shared lock on the directory and on LOCK. That keeps out an o
 there is no holder. Members join and leave one at a time, under a lock on the folder. The first member creates a new
 control page, so files that a crash or a copy left in the folder are never trusted. A user's own folder of this name is
 used as it is: its files and its permissions stay.
+
+A network file system forwards the lock of a file to its server, but not that of a directory. So a member that is the
+first by the directory's lock must also be the first by that of LOCK. Otherwise another machine has the directory, and
+the two would not see each other's mapped pages.
 """
 
 from __future__ import annotations
@@ -152,6 +156,7 @@ class Folder:
         self.is_copy = False  # the handle was unpickled from another process; see workers.py
         self._sent: Descriptor | None = None  # has the lock on SENT_BYTE
         self._locks: list[Descriptor] = []  # on the directory, and on LOCK
+        self._is_shared_elsewhere = False
         for _ in range(int(DYING_S / PAUSE_S)):
             with self._gate(TIMEOUT_S), contextlib.ExitStack() as undo:
                 undo.callback(self._remove_if_empty)
@@ -162,6 +167,11 @@ class Folder:
                     undo.pop_all()
                     return
             time.sleep(PAUSE_S)
+        if self._is_shared_elsewhere:
+            raise Locked(
+                f"{path} is open with shared=True on another machine, or through another mount",
+                hint="only the processes of one machine can share a directory; for several, serve it with nokv grpc",
+            )
         raise refusal(path, shared=True)
 
     def _join(self) -> ControlPage | None:
@@ -183,7 +193,10 @@ class Folder:
                 inherit(self._locks[1].fileno(), self.directory, LOCK_FILE)
             except FileExistsError:
                 self._locks.append(Descriptor(at, LOCK_FILE, os.O_RDWR))
-            if not try_lock(self._locks[1], fcntl.LOCK_SH):
+            has_others = first and not try_lock(self._locks[1], fcntl.LOCK_EX)
+            may_share = try_lock(self._locks[1], fcntl.LOCK_SH)
+            self._is_shared_elsewhere = has_others and may_share
+            if has_others or not may_share:
                 return None
             self._files.watch_lock(LOCK_FILE, self._locks[1].fileno())
         if page is not None:
@@ -374,13 +387,21 @@ class Folder:
         that waits for the slot finds all the rest done."""
         with self.exclusively() as alone:
             self._unlock()
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError), contextlib.ExitStack() as locks:
                 if alone:
-                    with contextlib.closing(Descriptor(self.directory.fd, ".", FOLDER)) as directory:
-                        if try_lock(directory, fcntl.LOCK_EX):
-                            self._empty()
+                    if self._lock_alone(".", FOLDER, locks) and self._lock_alone(LOCK_FILE, os.O_RDWR, locks):
+                        self._empty()
                     self._remove_if_empty()
             self.page.descriptor.close()
+
+    def _lock_alone(self, name: str, flags: int, locks: contextlib.ExitStack) -> bool:
+        """Lock a file until `locks` is closed. Return False if another process has locked it."""
+        try:
+            descriptor = Descriptor(self.directory.fd, name, flags)
+        except FileNotFoundError:
+            return True
+        locks.callback(descriptor.close)
+        return try_lock(descriptor, fcntl.LOCK_EX)
 
     @contextlib.contextmanager
     def exclusively(self) -> Iterator[bool]:
