@@ -221,6 +221,8 @@ class Background:
             self.wal.record_end()
 
     def _finish(self, store: WritableStore) -> None:
+        if self._cleans_at_close:
+            self.cleaner.prepare_close(store, flushes=not self.writer.keeps_log(store))
         self.writer.finish(store)
         if self._cleans_at_close:
             self.compactor.clean_for_close(store, partial(self.writer.finish, store, even_if_small=True))

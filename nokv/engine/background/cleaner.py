@@ -19,14 +19,7 @@ from nokv._ext.read.version import Version
 from nokv.engine.compaction import cleanup
 from nokv.engine.compaction.cleanup import FLUSH, MEMTABLES, Flush, Waste, is_due, read_weight, tolerated
 from nokv.engine.compaction.picker import Compaction
-from nokv.engine.compaction.survey import (
-    DELETED_SHARE_MIN,
-    Garbage,
-    Survey,
-    dead_entries,
-    deleted_ranges,
-    deletes_hide_little,
-)
+from nokv.engine.compaction.survey import Garbage, Survey, dead_entries, hides_more
 from nokv.engine.tree.versions import VersionSet
 
 __all__ = ["Cleaner", "unflushed"]
@@ -99,7 +92,8 @@ class Cleaner:
         self.hurried = False  # all waste counts as old, until none is due
         self._opened_bytes = versions.current.stored_bytes()
         self._opened_sequence = store.sequence
-        self.always_measures_at_close = False
+        self._opened_flushed = versions.last_sequence
+        self.measures_at_close = False
 
     def advance(self, store: WritableStore, seconds: float) -> bool:
         """Let this much time pass. Return True if `pick` should be called."""
@@ -134,39 +128,30 @@ class Cleaner:
         self.hurried = self.hurried and step is not None
         return step
 
+    def prepare_close(self, store: WritableStore, *, flushes: bool) -> None:
+        """Decide whether the close is worth a survey, which costs more than a few small writes. Call this before the
+        close `flushes` the memtable."""
+        versions, mem = self._versions, store._view.mem
+        if self.measures_at_close or (store.sequence == self._opened_sequence and not flushes):
+            return
+        if versions.last_sequence != self._opened_flushed or mem.used_bytes >= cleanup.WASTE_BYTES_MIN:
+            self.measures_at_close = True
+        elif self.may_have_waste():
+            self.measures_at_close = hides_more(versions.current, mem, self._opened_sequence, is_flushed=flushes)
+
     def begin_last_round(self, store: WritableStore) -> bool:
         """Begin a round for a close, and return True, if the garbage is too much to leave to a later program."""
-        if not self.may_have_waste() or not (self.always_measures_at_close or self._has_changed_much(store)):
-            return False
         versions = self._versions
         stored = versions.current.stored_bytes()
+        # Growth may bring values that expire. Of many programs that each add a little, one crosses a whole unit.
+        has_grown = stored // cleanup.WASTE_BYTES_MIN != self._opened_bytes // cleanup.WASTE_BYTES_MIN
+        if not self.may_have_waste() or not (self.measures_at_close or has_grown):
+            return False
         size = self._find(store, versions.current).homes.total() + sum(versions.values.dead_bytes().values())
         if not cleanup.is_due_at_close(size, stored, versions.options.table_garbage_percent):
             return False
         self._round = _Round(store.sequence, store._expired_ms(), versions.next_file_number, Waste(size), stored)
         return True
-
-    def _has_changed_much(self, store: WritableStore) -> bool:
-        """Return True if the writes since the open are worth a survey, which costs more than a few small writes.
-
-        Sizes are compared in whole units, so that one of many programs that each add a little does the survey."""
-        version, unit = self._versions.current, cleanup.WASTE_BYTES_MIN
-        stored = version.stored_bytes()
-        if stored // unit != self._opened_bytes // unit:
-            return True
-        has_flushed = self._versions.last_sequence > self._opened_sequence  # The memtable may then lack some deletes.
-        deleted = 0.0  # an upper bound that reads no table
-        if store._range_deletes:
-            if has_flushed:
-                return True
-            deleted += _bytes_in_deleted_ranges(version, store._view.mem, self._opened_sequence)
-        if store._deletes:
-            entry_bytes = [meta.size / max(meta.entries, 1) for level in version.files() for meta in level]
-            entry_bytes += [meta.size / max(meta.records, 1) for meta in self._versions.values.metas.values()]
-            deleted += store._deletes * max(entry_bytes)
-        if deleted < DELETED_SHARE_MIN * stored:
-            return False
-        return has_flushed or not deletes_hide_little(version, store._view.mem, self._opened_sequence)
 
     def failed(self) -> None:
         """Note that a compaction has failed, so that it is not tried again every second."""
@@ -302,20 +287,6 @@ class Cleaner:
     def _state(self, store: WritableStore) -> object:
         versions = self._versions
         return store.sequence, versions.compactions, versions.last_sequence, sorted(store._snapshot_sequences())
-
-
-def _bytes_in_deleted_ranges(version: Version, mem: MemTable, sequence: int) -> float:
-    """Estimate from the tables' indexes how much the range deletes after `sequence` hide, with the large values."""
-    ranges = deleted_ranges(mem, sequence)
-    total = 0.0
-    for table in (table for level in version.levels for table in level):
-        meta = table.meta
-        for start, end in ranges:
-            if start <= meta.largest and meta.smallest < end:
-                size = sum(size for _, size in table.outline(start, end, 1))
-                # One block can refer to any part of the table's large values.
-                total += size + sum(table.properties["value_files"].values())
-    return total
 
 
 def unflushed(store: WritableStore, versions: VersionSet) -> list[MemTable]:

@@ -12,7 +12,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import NamedTuple
 
 from nokv._ext.memtable.memtable import MemTable
@@ -23,23 +23,17 @@ from nokv._ext.sst.table import Table
 from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
 from nokv.errors import Corruption
 
-__all__ = [
-    "DELETED_SHARE_MIN",
-    "Garbage",
-    "Survey",
-    "dead_entries",
-    "deleted_in",
-    "deleted_ranges",
-    "deletes_hide_little",
-    "hidden_by",
-]
+__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by", "hides_more"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
 READ_TIMES_MAX = 8  # a table is searched for references only if it is at most this many times as large as their values
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2  # the fractions of its multiples are spread evenly
-DELETED_SHARE_MIN = 1 / 8  # a close surveys only if deletes may have hidden this share of the stored bytes
+HIDDEN_STEP = 1 / 16  # a close surveys each time that the log hides another such share of the stored bytes
+HIDDEN_FLUSHED_MIN = 1 / 512  # or if it flushes a log that hides this much; level 0 is merged after 32 such flushes
 FEW_ENTRIES_MAX = 1024  # reading more entries than this one by one costs as much as a survey
+FEW_KEYS_MAX = 8192  # and so does looking for more keys than this
+INLINE_BYTES = 64 << 10  # by default, no larger value is stored in a table
 KIND_DELETE = 0
 KINDS_OF_REFERENCES = (4, 5)
 FIRST_TRAILER = bytes(8)
@@ -174,30 +168,56 @@ def dead_entries(version: Version, mems: Iterable[MemTable], oldest: int | None,
     return Counter({number: count * ENTRY_BYTES for number, count in dead.items() if count})
 
 
-def deletes_hide_little(version: Version, mem: MemTable, after: int = 0) -> bool:
-    """Return True if the memtable's deletes after this sequence hide few entries, and less than DELETED_SHARE_MIN.
+def hides_more(version: Version, mem: MemTable, after: int, *, is_flushed: bool = False) -> bool:
+    """Return True if the memtable's writes after this sequence have made enough garbage to be worth a survey.
 
-    This reads those entries, but no value file."""
-    if len(mem) > FEW_ENTRIES_MAX:
+    A close leaves a small memtable in the log, so `mem` also has the writes of earlier programs. The total of what they
+    hide is thus carried from run to run, and one of many programs that each add a little does the survey. If the
+    memtable `is_flushed` now, that total is about to be lost, and far less counts. This reads no large value."""
+    if len(mem) > FEW_KEYS_MAX:
+        return True
+    step = max(version.stored_bytes(), 1) * (HIDDEN_FLUSHED_MIN if is_flushed else HIDDEN_STEP)
+    if not mem.ranges() and len(mem) * _largest_entry_bytes(version) < step:
         return False
-    ranges = deleted_ranges(mem, after)
-    ranges += [(key, key + b"\0") for key, sequence, kind, _ in mem.walk() if kind == KIND_DELETE and sequence > after]
-    size = 0
-    for count, (key, kind, value) in enumerate(_entries_in(version, ranges)):
-        size += len(key) + (referenced_size(version.values, kind, value) if kind in KINDS_OF_REFERENCES else len(value))
-        if count >= FEW_ENTRIES_MAX or size >= DELETED_SHARE_MIN * version.stored_bytes():
+    keys = {key: sequence for key, sequence, _, _ in mem.walk()}  # The oldest version comes last.
+    ranges = {(start, end): hiding[0] for part in mem.ranges() for start, end, hiding in part.fragments()}
+
+    def hidden_bytes(first: int, last: int, enough: float) -> float:
+        """Return how much the writes with first < sequence <= last hide, or infinity if that is `enough` or more."""
+        found = ((key, version.lookup(key)) for key, sequence in keys.items() if first < sequence <= last)
+        deleted = [bounds for bounds, sequence in ranges.items() if first < sequence <= last]
+        entries = chain(((key, *entry) for key, entry in found if entry), _entries_in(version, deleted))
+        size = 0
+        for count, (key, kind, value) in enumerate(entries):
+            is_reference = kind in KINDS_OF_REFERENCES
+            size += len(key) + (referenced_size(version.values, kind, value) if is_reference else len(value))
+            if size >= enough or count >= FEW_ENTRIES_MAX:
+                return math.inf
+        return size
+
+    with contextlib.suppress(Corruption):  # A survey passes over the damage.
+        newer = hidden_bytes(0 if is_flushed else after, SEQUENCE_MAX, step)
+        if is_flushed or newer >= step:
+            return newer >= step
+        if newer * FEW_ENTRIES_MAX < step:  # The memtable is flushed before such runs add up to a step.
             return False
+        older = hidden_bytes(0, after, math.inf)
+        return older == math.inf or older % step + newer >= step
     return True
 
 
-def deleted_ranges(mem: MemTable, after: int) -> list[tuple[bytes, bytes]]:
-    """Return the start and the end of each range that the memtable has deleted after this sequence."""
-    fragments = (fragment for part in mem.ranges() for fragment in part.fragments())
-    return [(start, end) for start, end, sequences in fragments if sequences[0] > after]
+def _largest_entry_bytes(version: Version) -> float:
+    """Estimate an upper bound of the size of an entry, without reading a file."""
+    sizes: list[float] = [INLINE_BYTES]
+    for table in (table for level in version.levels for table in level):
+        sizes += [table.meta.size / max(table.meta.entries, 1), *table.properties["value_files"].values()]
+    return max(sizes)
 
 
 def _entries_in(version: Version, ranges: list[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int, bytes]]:
     """Yield the key, the kind and the stored value of the tables' entries in these ranges."""
+    if not ranges:
+        return
     cursor = version.cursor()
     for start, end in ranges:
         cursor.seek(start + FIRST_TRAILER)

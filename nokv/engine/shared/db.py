@@ -69,7 +69,7 @@ CHECK_NS = 50_000_000  # a process that writes checks this often that a holder e
 # run. Beyond that, starting a helper is cheaper. A sync counts as at least SYNC_S_MIN.
 OWN_SYNCS_S, OWN_SYNCS_SHARE, SYNC_S_MIN = 0.05, 0.01, 0.001
 START_RETRY_S = 3.0
-CLEANED_BYTES_MIN = 8 << 20  # in a smaller directory, deletes start no helper
+CLEANED_BYTES_MIN = 8 << 20  # in a smaller directory, garbage starts no helper
 RESERVED_PAUSE_S = 0.001
 
 _shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
@@ -104,6 +104,7 @@ class SharedDB(SharedCore, DB):
         self._reads = {"gets": 0, "scans": 0}  # counted by earlier tails
         self._caught_up = 0.0
         self._member: Member | None = None
+        self._joined_sequence = 0
         self._closed_synced = False
         self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
         self._start_at = 0.0  # no helper is started for syncs before this time
@@ -129,6 +130,7 @@ class SharedDB(SharedCore, DB):
                     self._member.leave()
                 self._member = Member(self._setup, partial(_unmap_removed, weakref.ref(self)))
                 self._page = self._member.join()
+                self._joined_sequence = self._page[Word.SEQUENCE]
             return self._member, self._page
 
     def _forget_directory(self) -> None:
@@ -627,19 +629,21 @@ class SharedDB(SharedCore, DB):
             raise ReadOnly(f"{self.path}: the last writes may not be on the disk: {cause}", cause=cause, hint=hint)
 
     def _await_cleaning_helper(self) -> None:
-        """Wait for the helper that this member has started, if its close would clean up. A helper that arrives after
-        the last member has left does nothing."""
+        """If this is the last member, and a holder's close would clean up, see to it that there is a holder. A helper
+        that arrives after the last member has left does nothing."""
         member, page = self._member, self._page
-        if member is None or page is None or not member.expects_helper:
+        if member is None or page is None or page[Word.SEQUENCE] == self._joined_sequence:
             return
         with contextlib.suppress(NoKVError, OSError, ImportError):  # the garbage then stays for a later program
-            if page.descriptor.sees_members() or not (self._deletes or self._range_deletes):
+            if page.descriptor.sees_members() or page.has_holder():
                 return
-            from nokv.engine.compaction.survey import Survey, deletes_hide_little
+            if self._tails.manifest.read().current.stored_bytes() < CLEANED_BYTES_MIN:
+                return
+            from nokv.engine.compaction.survey import Survey, hides_more
 
             tail = self._fresh()
             view = tail._view
-            if deletes_hide_little(view.version, view.mem):
+            if not hides_more(view.version, view.mem, self._joined_sequence):
                 return
             garbage = Survey().measure(view.version, [view.mem], (), self._now_ms()).homes.total()
             garbage += sum(tail.versions.values.dead_bytes().values())

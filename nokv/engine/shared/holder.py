@@ -109,7 +109,7 @@ class Holder:
         self._opened.set()
         background = self._engine._background
         if background is not None:
-            background.cleaner.always_measures_at_close = True  # the engine does not count the members' deletes
+            background.cleaner.measures_at_close = True  # The members' writes may be older than this holder.
             if background.cleaner.may_have_waste():  # the unread log may hold deletes
                 background.reclaimer.start()
         if self._finds_work:  # most opens need no more threads

@@ -294,11 +294,6 @@ class Member:
                 page[Word.STARTING] = 0
                 self.provide_holder()
 
-    @property
-    def expects_helper(self) -> bool:
-        """Whether `provide_holder_soon` has started a helper that is not the holder yet."""
-        return self._spawned_in >= 0 and self._spawned_in == self.folder.page[Word.TERM]
-
     def _is_starting(self) -> bool:
         since = self.folder.page[Word.STARTING]
         return bool(since) and abs(time.monotonic_ns() // 1_000_000 - since) < START_MS

@@ -294,6 +294,11 @@ class Writer(WritePort):
         finally:
             self._access.write.release()
 
+    def keeps_log(self, store: WritableStore) -> bool:
+        """Return True if a close would leave the memtable in the log, because it is small."""
+        view = store._view
+        return view.mem.used_bytes < CLOSE_FLUSH_BYTES and not view.immutables and not self._wal.grown
+
     def finish(self, store: WritableStore, *, even_if_small: bool = False) -> None:
         """Flush for a close. A small memtable stays in the log, and so does everything if the flush fails.
 
@@ -303,7 +308,7 @@ class Writer(WritePort):
             return
         try:
             self._wal.trim()
-            keeps_log = view.mem.used_bytes < CLOSE_FLUSH_BYTES and not view.immutables and not self._wal.grown
+            keeps_log = self.keeps_log(store)
             if keeps_log and not (even_if_small and len(view.mem)):
                 return
             if keeps_log:

@@ -84,6 +84,45 @@ def test_a_watcher_resumes_after_a_close_that_has_cleaned_up(memory_path, shared
         assert list(db) == [newest, b"order"]
 
 
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize("way", ["delete", "overwrite", "range"])
+def test_many_jobs_that_each_remove_little_free_the_space(memory_path, way, flushes):
+    with nokv.open(memory_path) as db:
+        db.put_many(documents(0, 200, 20_000) | documents(1, 2000, 10))
+    for job in range(20):
+        keys = [b"00:%04d" % number for number in range(10 * job, 10 * job + 10)]
+        with nokv.open(memory_path, durability="process") as db:
+            if way == "range":
+                db.delete_range(keys[0], keys[-1] + b"\0")
+            for key in keys if way != "range" else ():
+                db.delete(key) if way == "delete" else db.put(key, b"done")
+            if flushes:
+                db.put(b"state", bytes(70_000))
+    assert stored_bytes(memory_path) < 1.3 * MB  # Less than 1 MiB of garbage stays.
+
+
+@LONG
+@pytest.mark.parametrize("jobs", [1, 10])
+def test_shared_jobs_that_only_overwrite_free_the_space(memory_path, jobs):
+    keys = fill(memory_path, 200)
+    for job in range(jobs):
+        with nokv.open(memory_path, shared=True) as db:
+            db.put_many(dict.fromkeys(keys[job::jobs], b"done"))
+    assert stored_bytes(memory_path) < 8.4 * MB  # A smaller directory starts no helper.
+
+
+def test_jobs_do_not_measure_the_garbage_of_an_earlier_one_again(memory_path, monkeypatch):
+    keys, surveys = fill(memory_path, 40), []
+    with nokv.open(memory_path) as db:
+        db.delete_range(None, keys[10])
+    monkeypatch.setattr(Survey, "measure", lambda *arguments: surveys.append(arguments))
+    for rows in (documents(1, 1, 10), documents(1, 1, 20), {}):
+        with nokv.open(memory_path) as db:
+            db.put_many(rows)
+    assert not surveys
+
+
 def test_a_close_after_small_changes_does_not_measure(memory_path, monkeypatch):
     keys, surveys = fill(memory_path), []
     with nokv.open(memory_path) as db:
