@@ -131,7 +131,12 @@ def _repr(value: Any, serializer: Serializer | None, use: Use) -> str:
             f"a {kind.__name__} cannot be part of a cache key",
             hint="use the standard types, open the cache with a serializer, or leave it out of memoize's key",
         )
-    data = serializer.dumps(value)
+    if use is Use.ARGUMENT and serializer.kind == PICKLE:
+        from nokv.cache.stable_pickle import stable_pickle
+
+        data = stable_pickle(value, 5)
+    else:
+        data = serializer.dumps(value)
     if distrusted and not _is_preserved(value, serializer.loads(data)):
         raise UsageError(
             f"the serializer does not preserve this {kind.__name__}, so it cannot tell it from other arguments",

@@ -28,6 +28,7 @@ __all__ = ["argument_parts", "supplement", "with_supplement"]
 
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
+_SETS = (set, frozenset)
 _UNSET = "-"  # No field has this name.
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _fields_set = attrgetter("__pydantic_fields_set__")
@@ -93,6 +94,9 @@ def argument_parts(value: Any, json: bytes) -> list[Any]:
 
     outline = _Outline()
     outline.add([value], _Known.IN_JSON)
+    if outline.has_sets:  # The JSON has a set's items in an order that differs between processes.
+        json, outline = b"", _Outline()
+        outline.add([value], _Known.DERIVED)
     # Later versions of this format depend on which objects are shared or interned.
     return [hashlib.sha256(marshal.dumps([json, outline.plain], 2)).hexdigest(), *outline.others]
 
@@ -102,7 +106,7 @@ class _Known(enum.Enum):
 
     IN_JSON = enum.auto()
     DERIVED = enum.auto()
-    """The part is private, and equal to the one that its model derives from the JSON."""
+    """The part is equal to the one that is decoded from the JSON. But it is private, or the JSON is not used."""
     NOTHING = enum.auto()
     """An enclosing model has its own `==`, so an excluded field or a private attribute may have any value."""
 
@@ -113,6 +117,7 @@ class _Outline:
     def __init__(self) -> None:
         self.plain: list[Any] = []
         self.others: list[Any] = []  # the objects that neither the JSON nor `==` covers
+        self.has_sets = False
 
     def add(self, values: list[Any], known: _Known) -> None:
         groups = _by_class(values)
@@ -133,6 +138,7 @@ class _Outline:
                 self.plain.append([each.isoformat() for each in group])
         elif issubclass(kind, _CONTAINERS):
             self.plain.append(list(map(len, group)))
+            self.has_sets |= issubclass(kind, _SETS) and max(map(len, group)) > 1
             if issubclass(kind, dict):
                 self.add(list(chain.from_iterable(group)), known)
         elif is_record(group[0]):
@@ -151,6 +157,8 @@ class _Outline:
         A repr may omit state, and so may the attributes of a compiled class. A pickle has it, and is never loaded."""
         import pickle
 
+        from nokv.cache.stable_pickle import stable_pickle
+
         if kind is object:  # Sentinels differ only in their identity, so the argument gets no key.
             self._add_others(group)
             return
@@ -161,7 +169,7 @@ class _Outline:
             self._add_others(map(attributes, group))
             return
         try:
-            self.plain.append([pickle.dumps(each, protocol=4) for each in group])
+            self.plain.append([stable_pickle(each, 4) for each in group])
         except (pickle.PicklingError, AttributeError, TypeError, RuntimeError, ValueError):
             self._add_others(group if is_compiled else map(attributes, group))
 
@@ -188,6 +196,8 @@ class _Outline:
             self._add_others(private)
         else:
             self.add(private, _Known.DERIVED)
+        if known is not _Known.IN_JSON and any(extra := [model.model_extra for model in models]):
+            self.add(extra, known)
 
     def _add_others(self, objects: Iterable[Any]) -> None:
         self.plain.append(len(self.others))
@@ -212,6 +222,8 @@ def _columns(kind: Any, group: list[Any]) -> list[list[Any]]:
     """Return the parts of objects of one class. Several records have a list for each field."""
     if issubclass(kind, (list, tuple)):
         return [list(chain.from_iterable(group))]
+    if issubclass(kind, _SETS):
+        return [list(chain.from_iterable(map(_in_stable_order, group)))]
     if issubclass(kind, _CONTAINERS):
         return [list(chain.from_iterable(map(_items, group)))]
     names = _field_names(kind)
@@ -223,10 +235,20 @@ def _columns(kind: Any, group: list[Any]) -> list[list[Any]]:
     return [list(chain.from_iterable(columns))] if names and len(group) == 1 else columns
 
 
+def _in_stable_order(items: Any) -> list[Any]:
+    """Return the items of a set in an order that every process agrees on, even if they contain sets themselves."""
+    return sorted(items, key=repr if _PLAIN.issuperset(map(type, items)) else _sort_key)
+
+
+def _sort_key(value: Any) -> str:
+    columns = _columns(type(value), [value])
+    return f"{class_name(type(value))}{list(map(_sort_key, columns[0]))}" if columns else repr(value)
+
+
 def _items(collection: Any) -> Any:
     if isinstance(collection, dict):
         return collection.values()
-    if isinstance(collection, (set, frozenset)):
+    if isinstance(collection, _SETS):
         return sorted(collection, key=repr)  # The order of a set differs between processes.
     return collection
 

@@ -6,8 +6,10 @@ import functools
 import io
 import ipaddress
 import logging
+import os
 import re
 import sqlite3
+import subprocess
 import sys
 import threading
 from collections import defaultdict
@@ -238,3 +240,44 @@ def test_a_damaged_supplement_gives_a_record_or_an_error_of_the_cache():
             except nokv.NoKVError:
                 continue
             assert found.named["a"][0].at == DENVER
+
+
+class Tagged(pydantic.BaseModel, extra="allow"):
+    tags: set[str] = {"a", "b"}
+    days: list[date] = []
+
+
+def test_records_with_sets_are_told_apart_by_their_other_parts(tmp_path):
+    days = [date(2026, 1, 1), date(2026, 1, 2)]
+    records = [Tagged(tags={"a", "c"}), Tagged(days=days), Tagged(days=days[::-1]), Tagged(x=[1, 2]), Tagged(x=[2, 1])]
+    with nokv.Cache(tmp_path) as cache:
+        key_of = cache.memoize(name="function")(repr).__cache_key__
+        assert len(set(map(key_of, records))) == len(records)
+
+
+KEYS_OF_SETS = """
+import enum, sys, msgspec, pydantic, nokv
+WORDS = frozenset("tea ink pen nib wax map".split())
+Word = enum.Enum("Word", sorted(WORDS))
+class Inner(pydantic.BaseModel, frozen=True):
+    tags: frozenset[str]
+class Model(pydantic.BaseModel):
+    words: set[Word]
+    inner: dict[str, Inner]
+class Nested(pydantic.BaseModel):
+    groups: set[Inner]
+class Struct(msgspec.Struct):
+    tags: frozenset[str]
+records = [Model(words=set(Word), inner={"a": Inner(tags=WORDS)}), Struct(WORDS)]
+nested = Nested(groups={Inner(tags=WORDS - {word}) for word in WORDS})
+for serializer, arguments in (("json", [*records, nested]), ("pickle", records)):
+    with nokv.Cache(sys.argv[1], serializer=serializer) as cache:
+        print(*map(cache.memoize(name="function")(repr).__cache_key__, arguments), sep="\\n")
+"""
+
+
+@pytest.mark.long(ci=True)
+def test_records_with_sets_have_the_same_keys_in_every_process(tmp_path):
+    command = [sys.executable, "-c", KEYS_OF_SETS, tmp_path]
+    first, second = (subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed}) for seed in "12")
+    assert first.splitlines() == second.splitlines()
