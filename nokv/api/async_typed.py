@@ -38,7 +38,8 @@ class _AsyncView(View[K, V]):
 
     async def contains(self, key: K) -> bool:
         """Return True if there is a value under `key`."""
-        return await self.raw.get(self.key_bytes(key), UNREAD) is not UNREAD
+        stored = self._key_if_possible(key)
+        return stored is not None and await self.raw.get(stored, UNREAD) is not UNREAD
 
     @overload
     async def pop(self, key: K) -> V: ...

@@ -11,7 +11,7 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, M
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, overload
 
-from nokv.api.arguments import copied
+from nokv.api.arguments import as_bytes, copied
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
 from nokv.api.merging import CopyableKeys, copies, drop_copy, pair_for_copy
@@ -52,6 +52,13 @@ class View(Generic[K, V]):
         except _REFUSALS as error:
             raise _refused(key, "key", error) from error
         return data if type(data) is bytes else cast(bytes, copied(data))
+
+    def _key_if_possible(self, key: object) -> bytes | None:
+        """Encode a key, or return None if the view cannot have such a key."""
+        try:
+            return as_bytes(self.key_bytes(cast(K, key)))
+        except UsageError:
+            return None
 
     def value_bytes(self, value: V) -> bytes:
         """Encode a value. Raise UsageError if the codec does not accept it."""
@@ -100,10 +107,12 @@ class View(Generic[K, V]):
     ) -> Iterable[tuple[bytes, bytes]]:
         """Encode the pairs: all at once, or as they are needed if `options` says that they are a non-atomic stream.
 
-        Buffers are copied, because an iterator or a codec may refill them for the next pair."""
+        A directory for asyncio would read such a stream on another thread, so it gets a list. Buffers are copied,
+        because an iterator or a codec may refill them for the next pair."""
         items: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
         encoded = ((self.key_bytes(key), copied(self.value_bytes(value))) for key, value in items)
-        return list(encoded) if options.get("atomic", True) or isinstance(pairs, (list, tuple, dict)) else encoded
+        is_stream = not options.get("atomic", True) and not isinstance(pairs, (list, tuple, dict))
+        return encoded if is_stream and not hasattr(self.raw, "_blocking") else list(encoded)
 
     def _bound(self, bound: object) -> bytes | None:
         if bound is None:
@@ -167,6 +176,9 @@ class _Items(ItemsView[K, V]):
     def __iter__(self) -> Iterator[tuple[K, V]]:
         return self._mapping.scan()
 
+    def __contains__(self, item: object) -> bool:
+        return isinstance(item, tuple) and len(item) == 2 and item[0] in self._mapping and super().__contains__(item)
+
 
 class _Values(ValuesView[V]):
     __slots__ = ()
@@ -219,12 +231,13 @@ class Typed(View[K, V], MutableMapping[K, V]):
     def __delitem__(self, key: K) -> None:
         if copies:
             drop_copy()
-        if key not in self:
+        if self.raw.get(self.key_bytes(key), UNREAD) is UNREAD:
             raise NotFound(f"no key {key!r}")
         self.delete(key)
 
     def __contains__(self, key: object) -> bool:
-        return self.raw.get(self.key_bytes(cast(K, key)), UNREAD) is not UNREAD
+        stored = self._key_if_possible(key)
+        return stored is not None and self.raw.get(stored, UNREAD) is not UNREAD
 
     def __iter__(self) -> Iterator[K]:
         return map(self._key_of, self.raw.scan(values=False))

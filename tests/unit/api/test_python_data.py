@@ -1,7 +1,9 @@
 """Composite keys, records and buffers, through the public methods."""
 
+import contextlib
 import math
 import pickle
+import sqlite3
 import sys
 import tracemalloc
 from array import array
@@ -229,3 +231,24 @@ def test_a_test_of_presence_does_not_copy_the_value(tmp_path, options):
             assert all(found) and peak < 1 << 19
             if not options:  # a shared directory would start its helper process
                 db.flush()
+
+
+@pytest.mark.parametrize(("kind", "key"), [(str, "a"), (bytes, b"a"), (int, 1), ((str, int), ("a", 1))])
+async def test_a_key_of_another_type_is_not_in_a_view(memory_path, kind, key):
+    with nokv.open(memory_path) as db:
+        view = db.typed(key=kind, value=int)
+        view[key] = 1
+        assert key in view and (key, 1) in view.items()
+        for other in (object(), None, 0.5, ("a",)):
+            assert other not in view and (other, 1) not in view.items()
+            assert not view.keys() & {other}
+    async with nokv.aio.open(memory_path) as db:
+        view = db.typed(key=kind, value=int)
+        assert await view.contains(key) and not await view.contains(object())
+
+
+async def test_a_view_reads_the_pairs_of_a_load_on_the_callers_thread(memory_path):
+    async with nokv.aio.open(memory_path) as db:
+        with contextlib.closing(sqlite3.connect(":memory:")) as source:
+            await db.typed(key=int, value=str).put_many(source.execute("select 1, 'Ada'"), atomic=False)
+        assert await db.typed(key=int, value=str).get(1) == "Ada"
