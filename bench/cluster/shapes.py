@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Generator, Iterator, Sequence
+from datetime import timedelta
 from time import perf_counter
 from typing import Any, Protocol
 
@@ -29,6 +30,7 @@ SLOTS, PER_SLOT, CALLERS_MAX = 64, 160, 32
 """A slot is a 64th of the key space. Every slot has an equal share of each kind of key."""
 TIMEOUT_S = 20.0
 TTL_S = 3600
+TTL = timedelta(seconds=TTL_S)
 VALUE = random.Random(1).randbytes(256)
 KEYS = [b"s/%02d/k/%03d" % (slot, n) for slot in range(SLOTS) for n in range(PER_SLOT)]
 SCANNED = [key.replace(b"/k/", b"/f/") for key in KEYS]
@@ -112,7 +114,7 @@ class NoKVClient:
             elif work == "get":
                 check(db.get(keys[0]) == VALUE, "a wrong value")
             elif work == "ttl":
-                db.put(keys[0], VALUE, ttl=TTL_S * 1000)
+                db.put(keys[0], VALUE, ttl=TTL)
             elif work == "get20":
                 check(db.get_many(keys) == [VALUE] * 20, "wrong values")
             elif work == "scan10":
@@ -140,7 +142,7 @@ class NoKVClient:
                 elif work == "get":
                     check(await db.get(keys[0]) == VALUE, "a wrong value")
                 elif work == "ttl":
-                    await db.put(keys[0], VALUE, ttl=TTL_S * 1000)
+                    await db.put(keys[0], VALUE, ttl=TTL)
                 else:
                     await db.run(add)
 

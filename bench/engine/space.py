@@ -52,7 +52,7 @@ class Store:
 @contextlib.contextmanager
 def open_nokv(path: str, _ttl_s: int | None) -> Iterator[Store]:
     def put_many(pairs: Pairs, expires_s: float | None) -> None:
-        db.put_many(pairs, ttl=None if expires_s is None else max(int((expires_s - time.time()) * 1000), 1))
+        db.put_many(pairs, ttl_ms=None if expires_s is None else max(int((expires_s - time.time()) * 1000), 1))
 
     def delete_many(keys: list[bytes]) -> None:
         with db.write_batch() as batch:

@@ -17,6 +17,7 @@ from nokv.aio.threads import Host, threaded
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.arguments import copied, copied_pairs
 from nokv.api.derived import MISSING
+from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_typed
 from nokv.api.types import UNREAD, BytesLike, Pairs, Ttl
 from nokv.engine.db import DB
@@ -153,6 +154,7 @@ class Writes:
         value: BytesLike,
         *,
         ttl: int | timedelta | None = None,
+        ttl_ms: int | None = None,
         expect: None = None,
         sync: bool | None = None,
     ) -> None: ...
@@ -163,6 +165,7 @@ class Writes:
         value: BytesLike,
         *,
         ttl: int | timedelta | None = None,
+        ttl_ms: int | None = None,
         expect: int,
         sync: bool | None = None,
     ) -> int: ...
@@ -172,22 +175,33 @@ class Writes:
         value: BytesLike,
         *,
         ttl: int | timedelta | None = None,
+        ttl_ms: int | None = None,
         expect: Any = None,
         sync: bool | None = None,
     ) -> Any:
         """Store `value` under `key`. The write survives the death of this process, and with `sync=True` also a power
         loss.
 
-        `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key
-        has that version (0 for a missing key), and return the new version."""
-        return await self._host.call(self._target.put, copied(key), copied(value), ttl=ttl, expect=expect, sync=sync)
+        `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
+        version (0 for a missing key), and return the new version."""
+        return await self._host.call(
+            self._target.put, copied(key), copied(value), ttl_ms=milliseconds(ttl, ttl_ms), expect=expect, sync=sync
+        )
 
     async def put_many(
-        self, pairs: Pairs, *, ttl: int | timedelta | None = None, atomic: bool = True, sync: bool | None = None
+        self,
+        pairs: Pairs,
+        *,
+        ttl: int | timedelta | None = None,
+        ttl_ms: int | None = None,
+        atomic: bool = True,
+        sync: bool | None = None,
     ) -> None:
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a
         cluster."""
-        await self._host.call(self._target.put_many, copied_pairs(pairs), ttl=ttl, atomic=atomic, sync=sync)
+        await self._host.call(
+            self._target.put_many, copied_pairs(pairs), ttl_ms=milliseconds(ttl, ttl_ms), atomic=atomic, sync=sync
+        )
 
     async def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
@@ -231,10 +245,18 @@ class Writes:
         return found
 
     async def setdefault(
-        self, key: bytes, default: bytes | None = None, *, ttl: Ttl = None, sync: bool | None = None
+        self,
+        key: bytes,
+        default: bytes | None = None,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        sync: bool | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        found: bytes = await self._host.call(self._target.setdefault, copied(key), copied(default), ttl=ttl, sync=sync)
+        found: bytes = await self._host.call(
+            self._target.setdefault, copied(key), copied(default), ttl_ms=milliseconds(ttl, ttl_ms), sync=sync
+        )
         return found
 
     async def clear(self, *, sync: bool | None = None) -> None:

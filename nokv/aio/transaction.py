@@ -13,6 +13,7 @@ from nokv.aio.threads import Host
 from nokv.api.arguments import copied
 from nokv.api.derived import DONE, Done
 from nokv.api.scans import WrappedScan
+from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.transaction import Transaction
@@ -168,13 +169,13 @@ class AsyncTransaction:
         family: FamilyLike = None,
         *,
         ttl: Ttl = None,
+        ttl_ms: int | None = None,
         expires_at_ms: int | None = None,
     ) -> None:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 
-        `ttl` is in milliseconds or a `timedelta`, and counts from this call. `expires_at_ms` gives a Unix time
-        instead."""
-        self._inner.put(key, value, ttl=ttl, expires_at_ms=expires_at_ms, family=_plain(family))
+        `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
+        self._inner.put(key, value, ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, family=_plain(family))
 
     def put_many(
         self,
@@ -182,9 +183,10 @@ class AsyncTransaction:
         family: FamilyLike = None,
         *,
         ttl: Ttl = None,
+        ttl_ms: int | None = None,
     ) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
-        self._inner.put_many(pairs, ttl=ttl, family=_plain(family))
+        self._inner.put_many(pairs, ttl=ttl, ttl_ms=ttl_ms, family=_plain(family))
 
     def delete(self, key: Buffer, family: FamilyLike = None) -> None:
         """Delete `key` at the commit. It need not exist."""
@@ -196,11 +198,22 @@ class AsyncTransaction:
         return found
 
     async def setdefault(
-        self, key: Buffer, default: BytesLike | None = None, *, ttl: Ttl = None, family: FamilyLike = None
+        self,
+        key: Buffer,
+        default: BytesLike | None = None,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         found: bytes = await self._host.call(
-            self._locked, self._inner.setdefault, copied(key), copied(default), ttl=ttl, family=_plain(family)
+            self._locked,
+            self._inner.setdefault,
+            copied(key),
+            copied(default),
+            ttl_ms=milliseconds(ttl, ttl_ms),
+            family=_plain(family),
         )
         return found
 

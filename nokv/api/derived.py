@@ -70,13 +70,19 @@ class TransactionMethods:
         raise NotFound("there is no key left")
 
     def setdefault(
-        self: Any, key: Buffer, default: BytesLike | None = None, *, ttl: Ttl = None, family: FamilyLike = None
+        self: Any,
+        key: Buffer,
+        default: BytesLike | None = None,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         value: bytes | None = self.get(key, family=family)
         if value is None:
             value = as_bytes(cast("BytesLike", default), "value")  # raises for None
-            self.put(key, value, ttl=ttl, family=family)
+            self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
         return value
 
 
@@ -145,14 +151,20 @@ class AsyncTransactionMethods:
         raise NotFound("there is no key left")
 
     async def setdefault(
-        self: Any, key: Buffer, default: Any = None, *, ttl: Ttl = None, family: FamilyLike = None
+        self: Any,
+        key: Buffer,
+        default: Any = None,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         key, default = copied(key), copied(default)
         value: bytes | None = await self.get(key, family=family)
         if value is None:
             value = as_bytes(default, "value")
-            self.put(key, value, ttl=ttl, family=family)
+            self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
         return value
 
 

@@ -27,9 +27,11 @@ class DeleteOptions(WriteOptions, total=False):
 
 class PutOptions(DeleteOptions, total=False):
     ttl: Ttl
+    ttl_ms: int | None
     expires_at_ms: int | None
 
 
 class PutManyOptions(WriteOptions, total=False):
     ttl: Ttl
+    ttl_ms: int | None
     atomic: bool

@@ -296,7 +296,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
         return self._atomically(take)
 
-    def setdefault(self, key: K, default: Any = None, *, ttl: Ttl = None) -> V:
+    def setdefault(self, key: K, default: Any = None, *, ttl: Ttl = None, ttl_ms: int | None = None) -> V:
         """Return the value of `key`. If it is missing, atomically store `default` and return that."""
         stored = self.key_bytes(key)
 
@@ -304,7 +304,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
             data = txn.get(stored, **family)
             if data is not None:
                 return self._value_at(stored, data)
-            txn.put(stored, self.value_bytes(default), ttl=ttl, **family)
+            txn.put(stored, self.value_bytes(default), ttl=ttl, ttl_ms=ttl_ms, **family)
             return cast(V, default)
 
         return self._atomically(keep)
@@ -381,7 +381,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
         return found
 
     def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> int | None:
-        """Store `value` under `key`. `ttl` makes it expire.
+        """Store `value` under `key`. `ttl` (a `timedelta`) or `ttl_ms` makes it expire.
 
         With `expect`, raise Conflict unless the key has that version, and return the new version."""
         found: int | None = self.raw.put(self.key_bytes(key), self.value_bytes(value), **options)

@@ -41,7 +41,7 @@ Pairs = Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]
 # `get(key, UNREAD)` is a test of presence. A directory then returns True instead of a copy of the value.
 UNREAD = object()
 
-# A time to live: milliseconds, a timedelta, or None for a value that does not expire.
+# A time to live, or None for a value that does not expire. An int means milliseconds, and is deprecated (ttl.py).
 Ttl = int | timedelta | None
 
 # The keys with first <= key < last. None as `last` means that there is no upper bound.

@@ -333,8 +333,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
             self._list_expiry(target, name, expires_ms)
         if not expires_ms:
             target.put(name, entry)
-        elif (ttl := expires_ms - time.time_ns() // 1_000_000) > 0:
-            target.put(name, entry, ttl=ttl)
+        elif (ttl_ms := expires_ms - time.time_ns() // 1_000_000) > 0:
+            target.put(name, entry, ttl_ms=ttl_ms)
         else:
             target.delete(name)
         return size

@@ -119,14 +119,14 @@ class EarlierKeys(Adapter):
     def count(self, *, prefix: bytes) -> int:
         return sum(1 for _ in self._rows(prefix))
 
-    def put(self, key: bytes, value: bytes, *, ttl: int | None = None) -> None:
+    def put(self, key: bytes, value: bytes, *, ttl_ms: int | None = None) -> None:
         stored = _unmarked(key)
         if self._is_foreign(key, self.handle.get(stored)):
             raise PreconditionFailed(
                 f"the key {stored[:64]!r} belongs to the program, and this cache of an earlier release would need it",
                 hint="open the cache with a new namespace, which keeps its keys apart",
             )
-        self.handle.put(stored, value, ttl=ttl)
+        self.handle.put(stored, value, ttl_ms=ttl_ms)
 
     def put_many(self, pairs: list[Row]) -> None:
         """Store the pairs whose keys are not the program's. Only the notes of reads come here, and may be left out."""
@@ -163,8 +163,8 @@ def _put_rows(rows: list[Row], entries: bytes, txn: Any) -> None:
         expires_ms = entry_details(value)[0] if key.startswith(entries) else 0
         if not expires_ms:
             txn.put(key, value)
-        elif 0 < (ttl := expires_ms - time.time_ns() // 1_000_000) < NUMBER_MAX:
-            txn.put(key, value, ttl=ttl)
+        elif 0 < (ttl_ms := expires_ms - time.time_ns() // 1_000_000) < NUMBER_MAX:
+            txn.put(key, value, ttl_ms=ttl_ms)
 
 
 def _delete_rows(rows: list[Row], txn: Any) -> None:

@@ -85,7 +85,7 @@ class Leases:
             if found == old and new is None:
                 txn.delete(key)
             elif found == old:
-                txn.put(key, new, ttl=FAILED_MS if new == FAILED else LEASE_MS)
+                txn.put(key, new, ttl_ms=FAILED_MS if new == FAILED else LEASE_MS)
             return found
 
         return self._store.write(swap)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
 from nokv.api.arguments import as_bytes, check_sequence, check_version, copied, deleted_range, missing_key, scan_range
 from nokv.api.derived import MISSING
+from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
@@ -111,7 +112,14 @@ class AsyncWrites(AsyncReads):
 
     @overload
     async def put(
-        self, key: Buffer, value: BytesLike, *, ttl: Ttl = None, sync: object = None, timeout_s: float | None = None
+        self,
+        key: Buffer,
+        value: BytesLike,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        sync: object = None,
+        timeout_s: float | None = None,
     ) -> None: ...
     @overload
     async def put(
@@ -120,6 +128,7 @@ class AsyncWrites(AsyncReads):
         value: BytesLike,
         *,
         ttl: Ttl = None,
+        ttl_ms: int | None = None,
         expect: int,
         sync: object = None,
         timeout_s: float | None = None,
@@ -130,25 +139,28 @@ class AsyncWrites(AsyncReads):
         value: BytesLike,
         *,
         ttl: Ttl = None,
+        ttl_ms: int | None = None,
         expect: int | None = None,
         sync: object = None,
         timeout_s: float | None = None,
     ) -> int | None:
         """Store `value` under `key`.
 
-        `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key
+        `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key
         has that version (0 for a missing key), and return the new version."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
         if type(key) is not bytes or type(value) is not bytes:
             key, value = as_bytes(key), as_bytes(value, "value")
         backend, raw = self.backend, self._space.wrap(key)
         if backend.unfixed:
             await fix_read_points(backend)
         if expect is not None:
-            return await self._write_expecting(raw, value, expect, ttl, timeout_s)
-        if ttl is None:
+            return await self._write_expecting(raw, value, expect, ttl_ms, timeout_s)
+        if ttl_ms is None:
             await backend.write_one(raw, value, timeout_s)
         else:
-            await backend.put_expiring([(raw, value)], ttl, backend.deadlines.deadline(timeout_s))
+            await backend.put_expiring([(raw, value)], ttl_ms, backend.deadlines.deadline(timeout_s))
         return None
 
     async def delete(
@@ -164,40 +176,47 @@ class AsyncWrites(AsyncReads):
             await self._write_expecting(raw, None, expect, None, timeout_s)
 
     async def _write_expecting(
-        self, raw: bytes, value: bytes | None, expect: int, ttl: Ttl, timeout_s: float | None
+        self, raw: bytes, value: bytes | None, expect: int, ttl_ms: int | None, timeout_s: float | None
     ) -> int:
         backend = self.backend
         check_version(expect)
         try:
-            return await backend.write_expecting(raw, value, expect, ttl, backend.deadlines.deadline(timeout_s))
+            return await backend.write_expecting(raw, value, expect, ttl_ms, backend.deadlines.deadline(timeout_s))
         except Conflict as error:
             unwrap_conflict(backend, error)
             raise
 
     async def put_many(
-        self, pairs: Pairs, *, ttl: Ttl = None, atomic: bool = True, sync: object = None, timeout_s: float | None = None
+        self,
+        pairs: Pairs,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        atomic: bool = True,
+        sync: object = None,
+        timeout_s: float | None = None,
     ) -> None:
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`.
 
         With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
         then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
         does the same after a RuntimeWarning."""
-        if ttl is not None:
-            expiry_after(0, ttl)  # raises for an invalid ttl
+        if (ttl_ms := milliseconds(ttl, ttl_ms)) is not None:
+            expiry_after(0, ttl_ms)  # raises for an invalid ttl
         if atomic:
             pairs = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
-            if await self._put_whole(self._space.wrap_pairs(pairs), ttl, timeout_s):
+            if await self._put_whole(self._space.wrap_pairs(pairs), ttl_ms, timeout_s):
                 return
-        await BulkLoad(self.backend, self._space, ttl, timeout_s).run(pairs)
+        await BulkLoad(self.backend, self._space, ttl_ms, timeout_s).run(pairs)
 
-    async def _put_whole(self, items: list[Pair], ttl: Ttl, timeout_s: float | None) -> bool:
+    async def _put_whole(self, items: list[Pair], ttl_ms: int | None, timeout_s: float | None) -> bool:
         """Write raw pairs atomically. Return False, and write nothing, if the server cannot do that."""
         backend, deadline = self.backend, self.backend.deadlines.deadline(timeout_s)
         if backend.unfixed:
             await fix_read_points(backend)
         if len(items) > 1:
-            return await backend.put_whole(items, ttl, deadline)
-        await (backend.write(items, deadline) if ttl is None else backend.put_expiring(items, ttl, deadline))
+            return await backend.put_whole(items, ttl_ms, deadline)
+        await (backend.write(items, deadline) if ttl_ms is None else backend.put_expiring(items, ttl_ms, deadline))
         return True
 
     async def update(self, other: Any = (), /) -> None:
@@ -260,13 +279,14 @@ class AsyncWrites(AsyncReads):
         default: Buffer | None = None,
         *,
         ttl: Ttl = None,
+        ttl_ms: int | None = None,
         sync: object = None,
         timeout_s: float | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, atomically store `default` with `ttl` and return that."""
-        key, default = copied(key), copied(default)
+        key, default, ttl_ms = copied(key), copied(default), milliseconds(ttl, ttl_ms)
         return await self._atomically(
-            lambda txn, family: txn.setdefault(key, default, ttl=ttl, family=family), timeout_s
+            lambda txn, family: txn.setdefault(key, default, ttl_ms=ttl_ms, family=family), timeout_s
         )
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> AsyncClusterWatcher:

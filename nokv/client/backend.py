@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from nokv._ext.base.batch import expiry_after
-from nokv.api.types import Ttl
 from nokv.client.arguments import Write, check_step_sizes
 from nokv.client.contention import KeyQueues
 from nokv.client.forks import register
@@ -264,11 +263,13 @@ class Backend(ABC):
         """Write atomically. Raise Conflict if one of the keys has been written since the transaction began."""
 
     @abstractmethod
-    async def write_expecting(self, key: bytes, value: bytes | None, expected: int, ttl: Ttl, deadline: float) -> int:
+    async def write_expecting(
+        self, key: bytes, value: bytes | None, expected: int, ttl_ms: int | None, deadline: float
+    ) -> int:
         """Write a key if it has the expected version, and return its new version."""
 
     @abstractmethod
-    async def put_whole(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> bool:
+    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> bool:
         """Write all pairs atomically, and return True.
 
         If the server cannot do that, call `warn_not_atomic` and return False without writing anything.
@@ -281,7 +282,7 @@ class Backend(ABC):
         """Return the number of regions that these keys are known to be in."""
         return 1
 
-    async def put_expiring(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
+    async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write values with a time to live in groups, each of which is atomic."""
         check_step_sizes(pairs)
         at = 0
@@ -290,18 +291,18 @@ class Backend(ABC):
             while end < min(len(pairs), at + EXPIRING_AT_ONCE) and (end == at or size < EXPIRING_BYTES):
                 size += len(pairs[end][0]) + len(pairs[end][1])
                 end += 1
-            await self.put_in_transaction(pairs[at:end], ttl, deadline)
+            await self.put_in_transaction(pairs[at:end], ttl_ms, deadline)
             at = end
 
-    async def put_in_transaction(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
+    async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Commit the pairs as a transaction that reads nothing. After a conflict it begins again."""
         writes, clock = sorted(dict(pairs).items()), self.deadlines.now
 
         async def attempt() -> None:
             began_s, hold, expiries = clock(), await self.begin(deadline), {}
-            if ttl is not None:
+            if ttl_ms is not None:
                 now_ms = hold.time_ms + int((clock() - began_s) * 1000) + 1
-                expiries = dict.fromkeys(dict(writes), expiry_after(now_ms, ttl))
+                expiries = dict.fromkeys(dict(writes), expiry_after(now_ms, ttl_ms))
             await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
 
         await self.deadlines.repeat(attempt, Conflict, deadline)

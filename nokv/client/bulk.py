@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from nokv._ext.base.batch import checked_pairs, checked_slices, expiry_after
 from nokv.api.derived import update_batches
-from nokv.api.types import Pairs, Ttl
+from nokv.api.types import Pairs
 from nokv.client.backend import Backend, Pair
 from nokv.client.txn.readpoint import fix_read_points
 from nokv.errors import Indeterminate, NoKVError
@@ -55,12 +55,12 @@ class BulkLoad:
 
     `timeout_s` bounds the whole load. If it is None, each slice gets the client's timeout."""
 
-    def __init__(self, backend: Backend, space: Keyspace, ttl: Ttl, timeout_s: float | None) -> None:
-        if ttl is not None:
-            expiry_after(0, ttl)  # raises for an invalid ttl
+    def __init__(self, backend: Backend, space: Keyspace, ttl_ms: int | None, timeout_s: float | None) -> None:
+        if ttl_ms is not None:
+            expiry_after(0, ttl_ms)  # raises for an invalid ttl
         self._backend = backend
         self._space = space
-        self._ttl = ttl
+        self._ttl_ms = ttl_ms
         deadline = backend.deadlines.deadline(timeout_s)
         self._deadline = None if timeout_s is None else deadline
         self._under_way: deque[_Slice] = deque()
@@ -95,7 +95,7 @@ class BulkLoad:
 
     async def _add(self, pairs: list[Pair]) -> None:
         self._joined.append(pairs := self._space.wrap_pairs(pairs))
-        regions = self._backend.regions_of(key for key, _ in pairs[:SAMPLED_KEYS]) if self._ttl is None else 1
+        regions = self._backend.regions_of(key for key, _ in pairs[:SAMPLED_KEYS]) if self._ttl_ms is None else 1
         if len(self._joined) >= min(regions // REGIONS_FOR_A_SLICE, JOINED_MAX):
             await self._start()
 
@@ -154,7 +154,7 @@ class BulkLoad:
         self._stored += self._under_way.popleft().pairs
 
     async def _write(self, pairs: list[Pair]) -> None:
-        backend, ttl = self._backend, self._ttl
+        backend, ttl_ms = self._backend, self._ttl_ms
         self._has_begun = True
         deadline = backend.deadlines.deadline(None) if self._deadline is None else self._deadline
-        await (backend.write(pairs, deadline) if ttl is None else backend.put_expiring(pairs, ttl, deadline))
+        await (backend.write(pairs, deadline) if ttl_ms is None else backend.put_expiring(pairs, ttl_ms, deadline))

@@ -14,7 +14,6 @@ from nokv._ext.base.batch import expiry_after
 from nokv._ext.cluster.calls import ALONE, TOGETHER_KEYS_MAX, Call, CallKind, read_call
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
-from nokv.api.types import Ttl
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
@@ -278,17 +277,19 @@ class ClusterBackend(Backend):
             commit = commit._replace(writes=list(({ranges[0][0]: None} | dict(commit.writes)).items()))
         return commit, locks
 
-    async def write_expecting(self, key: bytes, value: bytes | None, expected: int, ttl: Ttl, deadline: float) -> int:
+    async def write_expecting(
+        self, key: bytes, value: bytes | None, expected: int, ttl_ms: int | None, deadline: float
+    ) -> int:
         from nokv.client.txn.versions import write_expecting
 
         return await write_expecting(
-            self.sender, self.oracle, self.steps, key, value, expected, ttl, deadline, unique=self.unique_versions
+            self.sender, self.oracle, self.steps, key, value, expected, ttl_ms, deadline, unique=self.unique_versions
         )
 
-    async def put_whole(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> bool:
+    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> bool:
         """Use one plain write if a single region has all keys, and otherwise a transaction."""
         check_sizes(pairs)
-        if ttl is None and await self._put_plainly(pairs, deadline):
+        if ttl_ms is None and await self._put_plainly(pairs, deadline):
             return True
         if any(len(value) > STEP_VALUE_MAX for _, value in pairs):
             raise NotSupported(
@@ -296,7 +297,7 @@ class ClusterBackend(Backend):
                 hint="pass atomic=False, or split the value",
             )
         try:
-            await self.put_in_transaction(pairs, ttl, deadline)
+            await self.put_in_transaction(pairs, ttl_ms, deadline)
         except DeadlineExceeded as error:
             error.add_note("this put_many was a transaction; for a large load pass atomic=False, or a longer timeout_s")
             raise
@@ -375,16 +376,20 @@ class ClusterBackend(Backend):
                 return
         await self.write([(key, value)], deadline)
 
-    async def put_expiring(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
+    async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write pairs with a time to live. A single small pair commits by value, which needs no new timestamp."""
         is_single = len(pairs) == 1 and len(pairs[0][0]) + len(pairs[0][1]) <= SMALL_BYTES_MAX
-        if not (is_single and await self._put_by_value(pairs, 0 if ttl is None else expiry_after(0, ttl), deadline)):
-            await super().put_expiring(pairs, ttl, deadline)
+        if not (
+            is_single and await self._put_by_value(pairs, 0 if ttl_ms is None else expiry_after(0, ttl_ms), deadline)
+        ):
+            await super().put_expiring(pairs, ttl_ms, deadline)
 
-    async def put_in_transaction(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
+    async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write pairs in a transaction. A small write without a time to live commits by value."""
-        if not (ttl is None and is_small(pairs) and await self._put_by_value(sorted(dict(pairs).items()), 0, deadline)):
-            await super().put_in_transaction(pairs, ttl, deadline)
+        if not (
+            ttl_ms is None and is_small(pairs) and await self._put_by_value(sorted(dict(pairs).items()), 0, deadline)
+        ):
+            await super().put_in_transaction(pairs, ttl_ms, deadline)
 
     async def _put_by_value(self, pairs: Sequence[Pair], ttl_ms: int, deadline: float) -> bool:
         hold, began_s = await self.oracle.commit_id(deadline)

@@ -96,7 +96,7 @@ class ClusterTransactions:
             elif write.keep_ttl:
                 txn.put(write.key, write.put, expires_at_ms=expiries.get((write.family, write.key)), family=family)
             else:
-                txn.put(write.key, write.put, ttl=write.ttl_ms or None, family=family)
+                txn.put(write.key, write.put, ttl_ms=write.ttl_ms or None, family=family)
         return []
 
 

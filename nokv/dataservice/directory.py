@@ -66,7 +66,7 @@ class DirectoryTransactions:
                 elif write.keep_ttl:
                     batch.put(write.key, write.put, family, expires_at_ms=expiries[write.family, write.key])
                 else:
-                    batch.put(write.key, write.put, family, ttl=write.ttl_ms or None)
+                    batch.put(write.key, write.put, family, ttl_ms=write.ttl_ms or None)
             try:
                 db.write_if(batch, check)
             except _Changed:

@@ -84,11 +84,11 @@ class DataService:
             return await self._put_keeping_ttl(request)
         await self._transactions.wait_for_turn(request.family, request.key)
         family = await self._families.find(request.family)
-        ttl = request.ttl_ms or None
+        ttl_ms = request.ttl_ms or None
         if request.HasField("expected_version"):
-            version = await family.put(request.key, request.value, ttl=ttl, expect=request.expected_version)
+            version = await family.put(request.key, request.value, ttl_ms=ttl_ms, expect=request.expected_version)
             return pb.PutResponse(version=version)
-        await family.put(request.key, request.value, ttl=ttl)
+        await family.put(request.key, request.value, ttl_ms=ttl_ms)
         return pb.PutResponse()
 
     async def _put_keeping_ttl(self, request: pb.PutRequest) -> pb.PutResponse:

@@ -184,11 +184,20 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
         return cast("tuple[bytes, bytes]", self._atomically(lambda txn, family: txn.popitem(family=family), sync))
 
     def setdefault(
-        self, key: bytes, default: bytes | None = None, *, ttl: Ttl = None, sync: bool | None = None
+        self,
+        key: bytes,
+        default: bytes | None = None,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        sync: bool | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         return cast(
-            bytes, self._atomically(lambda txn, family: txn.setdefault(key, default, ttl=ttl, family=family), sync)
+            bytes,
+            self._atomically(
+                lambda txn, family: txn.setdefault(key, default, ttl=ttl, ttl_ms=ttl_ms, family=family), sync
+            ),
         )
 
     def update(self, other: Any = (), /, **more: Any) -> None:
@@ -231,16 +240,18 @@ class DirectoryMapping(StoredMapping):
         Every write gives the key a higher version, which it has never had before."""
         return get_versioned(self._place()[0], self, as_bytes(key))
 
-    def _write_expecting(self, key: Buffer, value: bytes | None, ttl: Ttl, expect: int, sync: bool | None) -> int:
+    def _write_expecting(
+        self, key: Buffer, value: bytes | None, ttl_ms: int | None, expect: int, sync: bool | None
+    ) -> int:
         """The compiled `put` and `delete` call this if they are given `expect`. `value` is None for a delete."""
         db, family = self._place()
-        return write_expecting(db, family, as_bytes(key), value, ttl, expect, sync)
+        return write_expecting(db, family, as_bytes(key), value, ttl_ms, expect, sync)
 
-    def _put_many_expiring(self, pairs: Pairs, ttl: Ttl, sync: bool | None) -> None:
-        """The compiled `put_many` calls this if it is given `ttl`."""
+    def _put_many_expiring(self, pairs: Pairs, ttl_ms: int | None, sync: bool | None) -> None:
+        """The compiled `put_many` calls this if it is given a time to live."""
         db, family = self._place()
         with db.transaction(sync=sync) as txn:
-            txn.put_many(pairs, ttl=ttl, family=family)
+            txn.put_many(pairs, ttl_ms=ttl_ms, family=family)
 
 
 class Family(compiled.Family, DirectoryMapping):

@@ -17,7 +17,6 @@ import re
 from typing import Any
 
 from nokv.api.arguments import check_version, wrong_version
-from nokv.api.types import Ttl
 from nokv.env.ports import Files
 from nokv.errors import Conflict
 
@@ -36,7 +35,7 @@ def get_versioned(db: Any, keyspace: Any, key: bytes) -> tuple[bytes | None, int
 
 
 def write_expecting(
-    db: Any, family: Any, key: bytes, value: bytes | None, ttl: Ttl, expected: int, sync: bool | None
+    db: Any, family: Any, key: bytes, value: bytes | None, ttl_ms: int | None, expected: int, sync: bool | None
 ) -> int:
     """Put or delete `key` if it has the expected version, and return its new version. Otherwise raise Conflict."""
     db._check_open()
@@ -45,7 +44,7 @@ def write_expecting(
     if value is None:
         batch.delete(key, family)
     else:
-        batch.put(key, value, family, ttl=ttl)
+        batch.put(key, value, family, ttl_ms=ttl_ms)
     (base, origin), sequence = _marker(db), 0
 
     def check() -> None:

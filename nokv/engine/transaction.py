@@ -29,6 +29,7 @@ from nokv.api.arguments import as_bytes, deleted_range, is_empty, missing_key, s
 from nokv.api.buffer import ABSENT, PendingWrites, Walk, merge
 from nokv.api.derived import TransactionMethods
 from nokv.api.scans import WrappedScan
+from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.handles import Snapshot, refuse_copy
@@ -172,18 +173,18 @@ class Transaction(TransactionMethods):
         value: BytesLike,
         *,
         ttl: Ttl = None,
+        ttl_ms: int | None = None,
         expires_at_ms: int | None = None,
         family: FamilyLike = None,
     ) -> None:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 
-        `ttl` is in milliseconds or a `timedelta`, and counts from this call. `expires_at_ms` gives a Unix time
-        instead."""
+        `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
         self._check()
         if expires_at_ms is not None:
-            WriteBatch().put(b"", b"", ttl=ttl, expires_at_ms=expires_at_ms)  # checks both
-        elif ttl is not None:
-            expires_at_ms = expiry_after(self._db._now_ms(), ttl)
+            WriteBatch().put(b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms)  # checks both
+        elif ttl is not None or ttl_ms is not None:
+            expires_at_ms = self._expiry(milliseconds(ttl, ttl_ms))
         self._write(key, as_bytes(value, "value"), family, expires_at_ms)
 
     def delete(self, key: Buffer, *, family: FamilyLike = None) -> None:
@@ -220,15 +221,19 @@ class Transaction(TransactionMethods):
         pairs: Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes],
         *,
         ttl: Ttl = None,
+        ttl_ms: int | None = None,
         family: FamilyLike = None,
     ) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
         self._check()
-        expires_at_ms = None if ttl is None else expiry_after(self._db._now_ms(), ttl)
+        expires_at_ms = self._expiry(milliseconds(ttl, ttl_ms))
         checked = checked_pairs(pairs)
         self._check()  # the iterator of the pairs may have ended the transaction
         for key, value in checked:
             self._write(key, value, family, expires_at_ms)
+
+    def _expiry(self, ttl_ms: int | None) -> int | None:
+        return None if ttl_ms is None else expiry_after(self._db._now_ms(), ttl_ms)
 
     def _write(self, key: Buffer, value: bytes | None, family: FamilyLike, expires_at_ms: int | None = None) -> None:
         key = as_bytes(key, "key")

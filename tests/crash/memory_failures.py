@@ -73,7 +73,7 @@ def ranges(db: nokv.DB) -> None:
 OPERATIONS: dict[str, Callable[[nokv.DB], Any]] = {
     "put": lambda db: db.put(b"new", b"1"),
     "put_big": lambda db: db.put(b"new", BIG),
-    "put_ttl": lambda db: db.put(b"new", b"1", ttl=1 << 40),
+    "put_ttl": lambda db: db.put(b"new", b"1", ttl_ms=1 << 40),
     "delete_range": lambda db: [db.delete_range(b"new%d" % i, b"newer") for i in range(5)],
     "ranges": ranges,
     "put_many": lambda db: db.put_many([(b"new%d" % i, b"1" * 100) for i in range(500)]),

@@ -15,10 +15,9 @@ from nokv._ext.base.codec cimport reader
 from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
 
 from nokv.api.arguments import buffer_of
-from nokv.api.types import timedelta
+from nokv.api.ttl import milliseconds
 from nokv.errors import BytesRequired, Corruption, NotFound, UsageError
 
-MILLISECOND = timedelta(milliseconds=1)
 KEY_BYTES_LIMIT = KEY_BYTES_MAX
 VALUE_BYTES_LIMIT = VALUE_BYTES_MAX
 TTL_MS_LIMIT = 1 << 48            # about 8,900 years
@@ -126,18 +125,16 @@ cdef bytes range_end(int family, object end):
 
 
 cdef uint64_t expiry_of(object ttl, object now_ms) except 0:
-    """Return the Unix millisecond at which a value expires that is put at `now_ms` with this time to live."""
-    if isinstance(ttl, timedelta):
-        ttl = ttl // MILLISECOND + bool(ttl % MILLISECOND)      # round up, so that no value expires early
+    """Return the Unix millisecond at which a value expires that is put at `now_ms` and lives for `ttl` milliseconds."""
     if type(ttl) is not int or not 0 < ttl <= TTL_MS_LIMIT:
-        raise UsageError(f"ttl={ttl!r} is not a valid time to live",
-                         hint="milliseconds, an int from 1 to 2**48, or a datetime.timedelta; None: the value does not expire")
+        raise UsageError(f"the ttl {ttl!r} is not a valid time to live",
+                         hint="give ttl a datetime.timedelta, or ttl_ms 1 to 2**48 milliseconds; None: the value does not expire")
     return min(now_ms + ttl, EXPIRY_MS_LIMIT)
 
 
-def expiry_after(uint64_t now_ms, object ttl):
-    """Return the Unix millisecond at which a value expires that is put at `now_ms`. Raise UsageError for a bad `ttl`."""
-    return expiry_of(ttl, now_ms)
+def expiry_after(uint64_t now_ms, object ttl_ms):
+    """Return the Unix millisecond at which a value expires that is put at `now_ms`. Raise UsageError for a bad `ttl_ms`."""
+    return expiry_of(ttl_ms, now_ms)
 
 
 cdef bytes with_expiry(uint64_t expiry, bytes value):
@@ -272,18 +269,20 @@ cdef class WriteBatch:
             self.family_max = family
         return 0
 
-    def put(self, key, value, family=None, *, ttl=None, expires_at_ms=None):
-        """Add a put. The value expires after `ttl` (milliseconds or a `datetime.timedelta`), or at the Unix time `expires_at_ms`."""
+    def put(self, key, value, family=None, *, ttl=None, ttl_ms=None, expires_at_ms=None):
+        """Add a put. The value expires after `ttl` (a `timedelta`) or `ttl_ms`, or at the Unix time `expires_at_ms`."""
         cdef int number = 0 if family is None else self.family_id(family)
         cdef uint64_t expiry
-        if ttl is None and expires_at_ms is None:
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        if ttl_ms is None and expires_at_ms is None:
             self.add(KIND_PUT, number, as_bytes(key, "key"), as_bytes(value, "value"))
             return
         if expires_at_ms is None:
             if self.now_ms is None:
                 raise UsageError("this batch does not know the time", hint="use db.write_batch(), or expires_at_ms")
-            expiry = expiry_of(ttl, self.now_ms())
-        elif ttl is not None:
+            expiry = expiry_of(ttl_ms, self.now_ms())
+        elif ttl_ms is not None:
             raise UsageError("ttl and expires_at_ms say the same thing twice", hint="give one of them")
         elif type(expires_at_ms) is not int or not 0 < expires_at_ms <= EXPIRY_MS_LIMIT:
             raise UsageError(f"expires_at_ms={expires_at_ms!r} is not a valid expiry time", hint="Unix time in milliseconds, from 1 to 2**53")

@@ -20,6 +20,7 @@ from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 from nokv._ext.db.handles import Family, Snapshot, SnapshotFamily
 from nokv._ext.read.view import SEQUENCE_MAX, View
 from nokv.api import types
+from nokv.api.ttl import milliseconds
 
 cdef object UNREAD = types.UNREAD
 
@@ -44,15 +45,17 @@ cdef class Core(WritableStore):
         cdef uint64_t now_ms = self.view_time()     # this may let a writer run, so do it before reading the sequence
         return self.read_many(0, keys, self.sequence, now_ms)
 
-    def put(self, key, value, *, ttl=None, expect=None, sync=None):
+    def put(self, key, value, *, ttl=None, ttl_ms=None, expect=None, sync=None):
         """Store `value` under `key`. The write survives the death of this process, and with `sync=True` also a power loss.
 
-        `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key has that
+        `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
         version (0 for a missing key), and return the new version."""
-        if expect is not None:
-            return self._write_expecting(key, as_bytes(value, "value"), ttl, expect, sync)
         if ttl is not None:
-            self.put_expiring(0, key, value, ttl, sync)
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        if expect is not None:
+            return self._write_expecting(key, as_bytes(value, "value"), ttl_ms, expect, sync)
+        if ttl_ms is not None:
+            self.put_expiring(0, key, value, ttl_ms, sync)
             return
         self.write_one(KIND_PUT, 0, key, value, sync)
 
@@ -69,10 +72,10 @@ cdef class Core(WritableStore):
             start, end = prefix_bounds(start, end, prefix)
         self._delete_range(0, start, end, sync)
 
-    def put_many(self, pairs, *, ttl=None, atomic=True, sync=None):
+    def put_many(self, pairs, *, ttl=None, ttl_ms=None, atomic=True, sync=None):
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a cluster."""
-        if ttl is not None:
-            self._put_many_expiring(pairs, ttl, sync)
+        if ttl is not None or ttl_ms is not None:
+            self._put_many_expiring(pairs, milliseconds(ttl, ttl_ms), sync)
             return
         self._put_many(0, pairs, sync)
 

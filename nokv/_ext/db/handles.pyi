@@ -67,6 +67,7 @@ class _Writes:
         value: BytesLike,
         *,
         ttl: int | timedelta | None = None,
+        ttl_ms: int | None = None,
         expect: None = None,
         sync: bool | None = None,
     ) -> None: ...
@@ -77,6 +78,7 @@ class _Writes:
         value: BytesLike,
         *,
         ttl: int | timedelta | None = None,
+        ttl_ms: int | None = None,
         expect: int,
         sync: bool | None = None,
     ) -> int: ...
@@ -90,7 +92,13 @@ class _Writes:
         sync: bool | None = None,
     ) -> None: ...
     def put_many(
-        self, pairs: Pairs, *, ttl: int | timedelta | None = None, atomic: bool = True, sync: bool | None = None
+        self,
+        pairs: Pairs,
+        *,
+        ttl: int | timedelta | None = None,
+        ttl_ms: int | None = None,
+        atomic: bool = True,
+        sync: bool | None = None,
     ) -> None: ...
 
 class Snapshot(_Reads):

@@ -14,6 +14,7 @@ from nokv._ext.read.view cimport Store
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 
 from nokv.api import types
+from nokv.api.ttl import milliseconds
 from nokv.errors import Closed
 
 cdef enum:
@@ -193,15 +194,17 @@ cdef class Family(FamilyRef):
         self.check()
         return self.core.read_many(self.number, keys, self.core.sequence, now_ms)
 
-    def put(self, key, value, *, ttl=None, expect=None, sync=None):
+    def put(self, key, value, *, ttl=None, ttl_ms=None, expect=None, sync=None):
         """Store `value` under `key`. The write survives the death of this process, and with `sync=True` also a power loss.
 
-        `ttl`, in milliseconds or as a `timedelta`, makes the key expire. With `expect`, raise Conflict unless the key has that
+        `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
         version (0 for a missing key), and return the new version."""
-        if expect is not None:
-            return self._write_expecting(key, as_bytes(value, "value"), ttl, expect, sync)
         if ttl is not None:
-            self.core.put_expiring(self.number, key, value, ttl, sync, self)
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        if expect is not None:
+            return self._write_expecting(key, as_bytes(value, "value"), ttl_ms, expect, sync)
+        if ttl_ms is not None:
+            self.core.put_expiring(self.number, key, value, ttl_ms, sync, self)
             return
         self.core.write_one(KIND_PUT, self.number, key, value, sync, self)
 
@@ -218,10 +221,10 @@ cdef class Family(FamilyRef):
             start, end = prefix_bounds(start, end, prefix)
         self.core._delete_range(self.number, start, end, sync, self)
 
-    def put_many(self, pairs, *, ttl=None, atomic=True, sync=None):
+    def put_many(self, pairs, *, ttl=None, ttl_ms=None, atomic=True, sync=None):
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a cluster."""
-        if ttl is not None:
-            self._put_many_expiring(pairs, ttl, sync)
+        if ttl is not None or ttl_ms is not None:
+            self._put_many_expiring(pairs, milliseconds(ttl, ttl_ms), sync)
             return
         self.core._put_many(self.number, pairs, sync, self)
 

@@ -727,12 +727,13 @@ cdef class PointTransaction:
             return self.general().get_many(keys, family=family)
         return [self.get(key) for key in keys]
 
-    def put(self, key, value, *, ttl=None, family=None, **options):
-        """Store `value` under `key` at the commit. `ttl` is in milliseconds or a `timedelta`, and counts from now."""
-        if self.takes(key, family) and ttl is None and not options and type(value) is bytes and len(<bytes>value) <= VALUE_BYTES_MAX:
+    def put(self, key, value, *, ttl=None, ttl_ms=None, family=None, **options):
+        """Store `value` under `key` at the commit. `ttl` (a `timedelta`) or `ttl_ms` counts from now."""
+        cdef bint is_plain = ttl is None and ttl_ms is None and not options
+        if self.takes(key, family) and is_plain and type(value) is bytes and len(<bytes>value) <= VALUE_BYTES_MAX:
             self.writes[key] = value
         else:
-            return self.general().put(key, value, ttl=ttl, family=family, **options)
+            return self.general().put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family, **options)
 
     def delete(self, key, *, family=None, **options):
         """Delete `key` at the commit. It need not exist."""

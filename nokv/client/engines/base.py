@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 from nokv._ext.base.batch import expiry_after
-from nokv.api.types import Ttl
 from nokv.client.address import Address
 from nokv.client.arguments import Write
 from nokv.client.backend import Backend, Pair, Scan, warn_not_atomic
@@ -156,8 +155,8 @@ class EngineBackend(Backend):
     async def write(self, writes: Sequence[Write], deadline: float) -> None:
         await self._write_groups(writes, {}, deadline)
 
-    async def put_whole(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> bool:
-        expiries = {} if ttl is None else dict.fromkeys(dict(pairs), expiry_after(now_ms(), ttl))
+    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> bool:
+        expiries = {} if ttl_ms is None else dict.fromkeys(dict(pairs), expiry_after(now_ms(), ttl_ms))
         self._check(pairs, expiries)
         group, *others = self._groups(pairs)
         if others:
@@ -166,9 +165,9 @@ class EngineBackend(Backend):
         await self._write_group(group, expiries, deadline)
         return True
 
-    async def put_expiring(self, pairs: Sequence[Pair], ttl: Ttl, deadline: float) -> None:
-        assert ttl is not None
-        await self._write_groups(pairs, dict.fromkeys(dict(pairs), expiry_after(now_ms(), ttl)), deadline)
+    async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
+        assert ttl_ms is not None
+        await self._write_groups(pairs, dict.fromkeys(dict(pairs), expiry_after(now_ms(), ttl_ms)), deadline)
 
     async def _write_groups(self, writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float) -> None:
         self._check(writes, expiries)

@@ -9,7 +9,6 @@ from typing import Any
 
 from nokv._ext.base.batch import expiry_after
 from nokv.api.arguments import wrong_version
-from nokv.api.types import Ttl
 from nokv.client.address import Address
 from nokv.client.arguments import Write
 from nokv.client.backend import RUN_AGAIN, Commit, Pair, Scan
@@ -133,8 +132,10 @@ class EtcdBackend(EngineBackend):
             message = f"{key[:64]!r} was written since this transaction began"
             raise Conflict(message, first=key, end=key + b"\0", hint=RUN_AGAIN)
 
-    async def write_expecting(self, key: bytes, value: bytes | None, expected: int, ttl: Ttl, deadline: float) -> int:
-        expiries = {} if ttl is None else {key: expiry_after(now_ms(), ttl)}
+    async def write_expecting(
+        self, key: bytes, value: bytes | None, expected: int, ttl_ms: int | None, deadline: float
+    ) -> int:
+        expiries = {} if ttl_ms is None else {key: expiry_after(now_ms(), ttl_ms)}
         self._check([(key, value)], expiries)
         if self.unique_versions:
             condition = pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=expected)

@@ -18,7 +18,6 @@ import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
-from nokv.api.types import Ttl
 from nokv.client.address import Address
 from nokv.client.arguments import Write
 from nokv.client.backend import RUN_AGAIN, Commit, Pair, Scan
@@ -150,7 +149,9 @@ class TikvBackend(EngineBackend):
         raise self._absent("get_versioned()", "read and write the key in a transaction")
 
     # -- writes -------------------------------------------------------------------------------------------------------
-    async def write_expecting(self, key: bytes, value: bytes | None, expected: int, ttl: Ttl, deadline: float) -> int:
+    async def write_expecting(
+        self, key: bytes, value: bytes | None, expected: int, ttl_ms: int | None, deadline: float
+    ) -> int:
         raise self._absent("expect", "read and write the key in a transaction")
 
     def _check(self, writes: Sequence[Write], expiries: Mapping[bytes, int]) -> None:

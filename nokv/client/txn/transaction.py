@@ -16,6 +16,7 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.api.arguments import as_bytes, check_isolation, deleted_range, is_empty, missing_key, scan_range
 from nokv.api.buffer import ABSENT, PAUSE, PendingWrites, Walk, merge
 from nokv.api.derived import DONE, AsyncTransactionMethods, Done
+from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import check_step_sizes, is_small
@@ -281,26 +282,26 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         family: FamilyLike = None,
         *,
         ttl: Ttl = None,
+        ttl_ms: int | None = None,
         expires_at_ms: int | None = None,
     ) -> None:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 
-        `ttl` is in milliseconds or a `timedelta`, and counts from this call. `expires_at_ms` gives a Unix time
-        instead."""
+        `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
         self._check()
         if expires_at_ms is not None:
-            WriteBatch().put(b"", b"", ttl=ttl, expires_at_ms=expires_at_ms)  # checks both
-        elif ttl is not None:
-            expires_at_ms = self._expiry(ttl)
+            WriteBatch().put(b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms)  # checks both
+        elif ttl is not None or ttl_ms is not None:
+            expires_at_ms = self._expiry(milliseconds(ttl, ttl_ms))
         if type(key) is not bytes or type(value) is not bytes:
             key, value = as_bytes(key), as_bytes(value, "value")
         if len(key) + len(value) > WRITE_KEY_MAX:
             check_step_sizes([(key, value)])
         self._pending(self._name(family), 1).write(key, value, expires_at_ms or None)
 
-    def put_many(self, pairs: Pairs, family: FamilyLike = None, *, ttl: Ttl = None) -> None:
+    def put_many(self, pairs: Pairs, family: FamilyLike = None, *, ttl: Ttl = None, ttl_ms: int | None = None) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
-        expiry = self._expiry(ttl)
+        expiry = self._expiry(milliseconds(ttl, ttl_ms))
         self._write(checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs), family, expiry)
 
     def delete(self, key: Buffer, family: FamilyLike = None) -> None:
@@ -330,9 +331,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Delete every key, as `delete_range()` does."""
         return self.delete_range(family=family)
 
-    def _expiry(self, ttl: Ttl) -> int | None:
+    def _expiry(self, ttl_ms: int | None) -> int | None:
         point = self._check()
-        return None if ttl is None else -expiry_after(int((point.clock() - self._created_s) * 1000) + 1, ttl)
+        if ttl_ms is None:
+            return None
+        return -expiry_after(int((point.clock() - self._created_s) * 1000) + 1, ttl_ms)
 
     def _write(self, writes: list[Any], family: FamilyLike, expiry: int | None) -> None:
         self._check()

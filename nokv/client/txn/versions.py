@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from datetime import timedelta
 from functools import partial
 
 from nokv._ext.base.batch import expiry_after
@@ -104,7 +103,7 @@ async def write_expecting(
     key: bytes,
     value: bytes | None,
     expected: int,
-    ttl: int | timedelta | None,
+    ttl_ms: int | None,
     deadline: float,
     *,
     unique: bool,
@@ -129,7 +128,7 @@ async def write_expecting(
             hold = await oracle.hold(deadline)  # while it is held, the stores can tell whether the write has happened
             began_s = sender.deadlines.now()  # the wait for a coordinator must not prolong the time to live
         now_ms = hold.time_ms + int((sender.deadlines.now() - began_s) * 1000)
-        expiries = {} if ttl is None else {key: expiry_after(now_ms, ttl)}
+        expiries = {} if ttl_ms is None else {key: expiry_after(now_ms, ttl_ms)}
         by_stamp = bool(wanted.stamp) or wanted == 0
         step = PutIfVersion(
             hold.timestamp,

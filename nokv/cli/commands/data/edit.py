@@ -55,7 +55,7 @@ def edit(key: str, target: Target, any_shape: bool, timeout_s: float) -> None:
             if data.get(wanted) != old:
                 problem = f"{key_text(wanted, limit=80)} has changed in the meantime: nothing was written"
                 raise PreconditionFailed(problem, hint="edit it again")
-            data.put(wanted, new, ttl=data.ttl(wanted))
+            data.put(wanted, new, ttl_ms=data.ttl(wanted))
 
         with select(target, write=True, timeout_s=timeout_s) as selection:
             selection.run(replace)

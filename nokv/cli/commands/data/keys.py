@@ -173,9 +173,9 @@ def put(
             old = selection.data.get(wanted)
             click.echo("would add a new key" if old is None else f"would replace {value_text(old, 80)}")
         elif keep_ttl:
-            selection.run(lambda data: data.put(wanted, content, ttl=_remaining_ms(data, wanted)))
+            selection.run(lambda data: data.put(wanted, content, ttl_ms=_remaining_ms(data, wanted)))
         else:
-            selection.data.put(wanted, content, ttl=ttl_ms)
+            selection.data.put(wanted, content, ttl_ms=ttl_ms)
 
 
 def _remaining_ms(data: Data, key: bytes) -> int | None:
@@ -306,7 +306,7 @@ def expire(key: str, duration: str, target: Target, timeout_s: float, output: st
         def change(data: Data) -> bool:
             value = data.get(wanted)
             if value is not None:
-                data.put(wanted, value, ttl=ttl_ms)
+                data.put(wanted, value, ttl_ms=ttl_ms)
             return value is not None
 
         if not selection.run(change):

@@ -1,0 +1,44 @@
+"""The arguments `ttl` and `ttl_ms`, and the warning for a `ttl` that is a bare number.
+
+Such a number means milliseconds. A programmer who means seconds loses data, and no error tells of it.
+"""
+
+import sys
+import warnings
+
+from nokv.api.types import Ttl, timedelta
+from nokv.errors import UsageError
+
+__all__ = ["milliseconds"]
+
+_MILLISECOND = timedelta(milliseconds=1)
+_has_warned = False
+
+
+def milliseconds(ttl: Ttl, ttl_ms: int | None) -> int | None:
+    """Return the time to live that one of the two arguments gives, or None. The write checks its range.
+
+    Call this on the program's own thread, so that the warning can name its line."""
+    if ttl is None:
+        return ttl_ms
+    if ttl_ms is not None:
+        raise UsageError("ttl and ttl_ms say the same thing twice", hint="give one of them")
+    if isinstance(ttl, timedelta):
+        return ttl // _MILLISECOND + bool(ttl % _MILLISECOND)  # Round up, so that no value expires early.
+    if not _has_warned and type(ttl) is int:
+        _warn(ttl)
+    return ttl
+
+
+def _warn(ttl: int) -> None:
+    """Warn at the innermost frame of the program. For a call that is a task of its own, that runs the event loop."""
+    global _has_warned
+    _has_warned = True
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("nokv.", "asyncio.")):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(
+        f"ttl={ttl} means {ttl} milliseconds, not seconds. Write ttl=timedelta(seconds=...), or ttl_ms={ttl}",
+        DeprecationWarning,
+        stacklevel=level,
+    )
