@@ -184,8 +184,10 @@ class Writes:
 
         `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
         version (0 for a missing key), and return the new version."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
         return await self._host.call(
-            self._target.put, copied(key), copied(value), ttl_ms=milliseconds(ttl, ttl_ms), expect=expect, sync=sync
+            self._target.put, copied(key), copied(value), ttl_ms=ttl_ms, expect=expect, sync=sync
         )
 
     async def put_many(
@@ -199,9 +201,9 @@ class Writes:
     ) -> None:
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a
         cluster."""
-        await self._host.call(
-            self._target.put_many, copied_pairs(pairs), ttl_ms=milliseconds(ttl, ttl_ms), atomic=atomic, sync=sync
-        )
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        await self._host.call(self._target.put_many, copied_pairs(pairs), ttl_ms=ttl_ms, atomic=atomic, sync=sync)
 
     async def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
@@ -254,8 +256,10 @@ class Writes:
         sync: bool | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
         found: bytes = await self._host.call(
-            self._target.setdefault, copied(key), copied(default), ttl_ms=milliseconds(ttl, ttl_ms), sync=sync
+            self._target.setdefault, copied(key), copied(default), ttl_ms=ttl_ms, sync=sync
         )
         return found
 

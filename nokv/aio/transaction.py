@@ -207,13 +207,10 @@ class AsyncTransaction:
         family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
         found: bytes = await self._host.call(
-            self._locked,
-            self._inner.setdefault,
-            copied(key),
-            copied(default),
-            ttl_ms=milliseconds(ttl, ttl_ms),
-            family=_plain(family),
+            self._locked, self._inner.setdefault, copied(key), copied(default), ttl_ms=ttl_ms, family=_plain(family)
         )
         return found
 

@@ -324,9 +324,9 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
         `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
         version (0 for a missing key), and return the new version."""
-        return self._here(
-            self._inner.put(key, value, ttl_ms=milliseconds(ttl, ttl_ms), expect=expect, sync=sync, timeout_s=timeout_s)
-        )  # type: ignore[arg-type, misc]
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        return self._here(self._inner.put(key, value, ttl_ms=ttl_ms, expect=expect, sync=sync, timeout_s=timeout_s))  # type: ignore[arg-type, misc]
 
     delete = blocking(AsyncWrites.delete, here=True)
     delete_range = blocking(AsyncWrites.delete_range)
@@ -354,9 +354,9 @@ class BlockingWrites(BlockingReads, StoredMapping):
         timeout_s: float | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, atomically store `default` with `ttl` and return that."""
-        return self._live().run(
-            self._inner.setdefault(key, default, ttl_ms=milliseconds(ttl, ttl_ms), sync=sync, timeout_s=timeout_s)
-        )
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        return self._live().run(self._inner.setdefault(key, default, ttl_ms=ttl_ms, sync=sync, timeout_s=timeout_s))
 
     clear = blocking(AsyncWrites.clear)
 

@@ -130,5 +130,5 @@ def test_handles_describe_themselves(tmp_path, shared):
     with nokv.open(tmp_path, shared=shared, durability="sync", families=["f"]) as db:
         assert db.durability == "sync"
         for handle in (db, db.family("f")):
-            assert list(inspect.signature(handle.put).parameters) == ["key", "value", "ttl", "expect", "sync"]
+            assert list(inspect.signature(handle.put).parameters) == ["key", "value", "ttl", "ttl_ms", "expect", "sync"]
         assert "prefix" in inspect.signature(db.scan).parameters
