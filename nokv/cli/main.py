@@ -45,7 +45,8 @@ class LazyGroup(click.Group):
     """A group that imports a subcommand's module only when that subcommand runs or prints its own help.
 
     `lazy` maps a name to ("module:attribute", one line of help), so that `nokv --help` and completion import nothing.
-    Names in `hidden` are aliases, which work but are not listed. `sections` maps each heading to its names.
+    A module that begins with a dot is in `nokv.cli.commands`. Names in `hidden` are aliases, which work but are not
+    listed. `sections` maps each heading to its names.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class LazyGroup(click.Group):
         if cmd_name not in self.lazy:
             return None
         module, attribute = self.lazy[cmd_name][0].split(":")
-        command = getattr(importlib.import_module(module), attribute)
+        command = getattr(importlib.import_module(module, "nokv.cli.commands"), attribute)
         assert isinstance(command, click.Command)
         interpret_paths(command)
         if command.epilog is None:
@@ -125,83 +126,80 @@ _OS_HINTS = {
     errno.EMFILE: "raise the limit of open files: ulimit -n",
 }
 
-_DATA, _CLUSTER, _DIRECTORY, _SERVERS = (
-    f"nokv.cli.commands.{folder}" for folder in ("data", "cluster", "directory", "servers")
-)
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Read and write": {
         "shell": ("nokv.cli.shell_options:shell", "Open an interactive prompt."),
-        "get": (f"{_DATA}.keys:get", "Print the values of keys."),
-        "exists": (f"{_DATA}.keys:exists", "Say whether keys exist."),
-        "put": (f"{_DATA}.keys:put", "Store a value, optionally with a time to live."),
-        "edit": (f"{_DATA}.edit:edit", "Change a value in your editor."),
-        "del": (f"{_DATA}.keys:delete", "Delete keys by name, prefix or range."),
-        "ttl": (f"{_DATA}.keys:ttl", "Print the time until a key expires."),
-        "expire": (f"{_DATA}.keys:expire", "Set or remove the time to live of a key."),
-        "scan": (f"{_DATA}.keys:scan", "List keys and values in order."),
-        "keys": (f"{_DATA}.keys:keys", "List the keys that match a pattern."),
-        "count": (f"{_DATA}.keys:count", "Count the keys in a range."),
-        "tail": (f"{_DATA}.tail:tail", "Print changes as they happen."),
-        "families": (f"{_DATA}.space:families", "List the column families with their keys and bytes."),
-        "family": (f"{_DATA}.family:family", "Create or drop a column family."),
-        "txn": (f"{_DATA}.txn:txn", "Run several reads and writes as one transaction."),
+        "get": (".data.keys:get", "Print the values of keys."),
+        "exists": (".data.keys:exists", "Say whether keys exist."),
+        "put": (".data.keys:put", "Store a value, optionally with a time to live."),
+        "edit": (".data.edit:edit", "Change a value in your editor."),
+        "del": (".data.keys:delete", "Delete keys by name, prefix or range."),
+        "ttl": (".data.keys:ttl", "Print the time until a key expires."),
+        "expire": (".data.keys:expire", "Set or remove the time to live of a key."),
+        "scan": (".data.keys:scan", "List keys and values in order."),
+        "keys": (".data.keys:keys", "List the keys that match a pattern."),
+        "count": (".data.keys:count", "Count the keys in a range."),
+        "tail": (".data.tail:tail", "Print changes as they happen."),
+        "families": (".data.space:families", "List the column families with their keys and bytes."),
+        "family": (".data.family:family", "Create or drop a column family."),
+        "txn": (".data.txn:txn", "Run several reads and writes as one transaction."),
     },
     "Move data": {
-        "import": (f"{_DATA}.transfer:import_", "Load JSON Lines, CSV, LevelDB or RocksDB."),
-        "export": (f"{_DATA}.transfer:export", "Write keys and values as JSON Lines or CSV."),
-        "copy": (f"{_DATA}.copy:copy", "Copy between directories, clusters, etcd and TiKV."),
-        "backup": (f"{_DATA}.backup:backup", "Create, verify, restore and prune backups."),
-        "digest": (f"{_DATA}.backup:digest", "Print a checksum of all data, to compare two copies."),
-        "migrate": (f"{_DIRECTORY}.migrate:migrate", "Turn a directory into a cluster, or back."),
+        "import": (".data.transfer:import_", "Load JSON Lines, CSV, LevelDB or RocksDB."),
+        "export": (".data.transfer:export", "Write keys and values as JSON Lines or CSV."),
+        "copy": (".data.copy:copy", "Copy between directories, clusters, etcd and TiKV."),
+        "backup": (".data.backup:backup", "Create, verify, restore and prune backups."),
+        "digest": (".data.backup:digest", "Print a checksum of all data, to compare two copies."),
+        "migrate": (".directory.migrate:migrate", "Turn a directory into a cluster, or back."),
     },
     "Monitor and diagnose": {
-        "status": (f"{_DATA}.status:status", "Summarize the health of a directory or a cluster."),
-        "top": (f"{_DATA}.top:top", "Show health, load and leaders live."),
-        "dashboard": (f"{_SERVERS}.dashboard:dashboard", "Serve a live web page about a cluster."),
-        "stats": (f"{_DATA}.stats:stats", "Print internal counters and sizes."),
-        "hot": (f"{_CLUSTER}.diagnostics:hot", "Find the busiest keys, and their clients."),
-        "slow": (f"{_CLUSTER}.diagnostics:slow", "List recent slow requests."),
-        "blockers": (f"{_CLUSTER}.diagnostics:blockers", "List locks, snapshots and watchers by client."),
-        "release": (f"{_CLUSTER}.diagnostics:release", "End a client's hold on old versions."),
-        "elections": (f"{_CLUSTER}.diagnostics:elections", "List recent leader changes with their reasons."),
-        "explain": (f"{_DATA}.explain:explain", "Time each stage of a read."),
+        "status": (".data.status:status", "Summarize the health of a directory or a cluster."),
+        "top": (".data.top:top", "Show health, load and leaders live."),
+        "dashboard": (".servers.dashboard:dashboard", "Serve a live web page about a cluster."),
+        "stats": (".data.stats:stats", "Print internal counters and sizes."),
+        "hot": (".cluster.diagnostics:hot", "Find the busiest keys, and their clients."),
+        "slow": (".cluster.diagnostics:slow", "List recent slow requests."),
+        "blockers": (".cluster.diagnostics:blockers", "List locks, snapshots and watchers by client."),
+        "release": (".cluster.diagnostics:release", "End a client's hold on old versions."),
+        "elections": (".cluster.diagnostics:elections", "List recent leader changes with their reasons."),
+        "explain": (".data.explain:explain", "Time each stage of a read."),
         "watch": ("nokv.cli.watch:watch", "Run another command repeatedly."),
         "doctor": ("nokv.cli.doctor:doctor", "Check limits, ports, clock, disk and certificates."),
-        "bench": (f"{_DATA}.bench:bench", "Measure the speed of this machine or of a cluster."),
+        "bench": (".data.bench:bench", "Measure the speed of this machine or of a cluster."),
     },
     "Maintain storage": {
-        "du": (f"{_DATA}.space:du", "Show the space by family and by prefix."),
-        "compact": (f"{_DATA}.keys:compact", "Free the disk space of deleted and expired data."),
-        "check": (f"{_DIRECTORY}.repair:check", "Verify every checksum in a directory."),
-        "repair": (f"{_DIRECTORY}.repair:repair", "Salvage a damaged directory."),
+        "du": (".data.space:du", "Show the space by family and by prefix."),
+        "compact": (".data.keys:compact", "Free the disk space of deleted and expired data."),
+        "check": (".directory.repair:check", "Verify every checksum in a directory."),
+        "repair": (".directory.repair:repair", "Salvage a damaged directory."),
     },
     "Operate a cluster": {
-        "cluster": (f"{_CLUSTER}.local:cluster", "Start, stop and test a cluster on this machine."),
-        "regions": (f"{_CLUSTER}.routes:regions", "List regions with their leaders and replicas."),
-        "region": (f"{_CLUSTER}.region:region", "Show, split, merge, move, check or recover a region."),
-        "stores": (f"{_CLUSTER}.stores:stores", "List stores with their state and size."),
-        "store": (f"{_CLUSTER}.stores:store", "Drain or remove a store."),
-        "root": (f"{_CLUSTER}.root:root", "Inspect the meta-root and change its members."),
-        "upgrade": (f"{_CLUSTER}.upgrade:upgrade", "Upgrade a cluster one process at a time."),
-        "cert": (f"{_CLUSTER}.cert:cert", "Create TLS certificates."),
-        "config": (f"{_CLUSTER}.config:config", "Validate or print a topology file."),
+        "cluster": (".cluster.local:cluster", "Start, stop and test a cluster on this machine."),
+        "regions": (".cluster.routes:regions", "List regions with their leaders and replicas."),
+        "region": (".cluster.region:region", "Show, split, merge, move, check or recover a region."),
+        "stores": (".cluster.stores:stores", "List stores with their state and size."),
+        "store": (".cluster.stores:store", "Drain or remove a store."),
+        "root": (".cluster.root:root", "Inspect the meta-root and change its members."),
+        "upgrade": (".cluster.upgrade:upgrade", "Upgrade a cluster one process at a time."),
+        "cert": (".cluster.cert:cert", "Create TLS certificates."),
+        "config": (".cluster.config:config", "Validate or print a topology file."),
     },
     "Run a server": {
-        "serve": (f"{_SERVERS}.planes:serve", "Run a store, which holds a cluster's data."),
-        "coordinator": (f"{_SERVERS}.planes:coordinator", "Run a coordinator, which routes clients."),
-        "meta-root": (f"{_SERVERS}.planes:meta_root", "Run a meta-root, which holds the cluster metadata."),
-        "grpc": (f"{_SERVERS}.data_service:grpc", "Serve a directory or a cluster to gRPC clients."),
-        "redis": (f"{_SERVERS}.redis:redis", "Serve a directory or a cluster to Redis clients."),
-        "etcd": (f"{_SERVERS}.etcd:etcd", "Run a server that implements the etcd v3 API."),
+        "serve": (".servers.planes:serve", "Run a store, which holds a cluster's data."),
+        "coordinator": (".servers.planes:coordinator", "Run a coordinator, which routes clients."),
+        "meta-root": (".servers.planes:meta_root", "Run a meta-root, which holds the cluster metadata."),
+        "grpc": (".servers.data_service:grpc", "Serve a directory or a cluster to gRPC clients."),
+        "redis": (".servers.redis:redis", "Serve a directory or a cluster to Redis clients."),
+        "etcd": (".servers.etcd:etcd", "Run a server that implements the etcd v3 API."),
     },
     "Inspect internals": {
-        "lease": (f"{_CLUSTER}.coordinator:status", "List coordinators and show which holds the lease."),
-        "execution": (f"{_CLUSTER}.execution:execution", "Show a store's recent requests and region changes."),
-        "wal": (f"{_DIRECTORY}.files:wal", "Print the records of a write-ahead log."),
-        "manifest": (f"{_DIRECTORY}.files:manifest", "List the tables, value files and column families."),
-        "sst": (f"{_DIRECTORY}.files:sst", "Print the contents of a table file."),
-        "blob": (f"{_DIRECTORY}.files:blob", "Print the contents of a value file."),
-        "check-history": (f"{_CLUSTER}.check_history:check_history", "Check a recorded history for anomalies."),
+        "lease": (".cluster.coordinator:status", "List coordinators and show which holds the lease."),
+        "execution": (".cluster.execution:execution", "Show a store's recent requests and region changes."),
+        "wal": (".directory.files:wal", "Print the records of a write-ahead log."),
+        "manifest": (".directory.files:manifest", "List the tables, value files and column families."),
+        "sst": (".directory.files:sst", "Print the contents of a table file."),
+        "blob": (".directory.files:blob", "Print the contents of a value file."),
+        "check-history": (".cluster.check_history:check_history", "Check a recorded history for anomalies."),
     },
     "Help": {
         "help": ("nokv.cli.manual:help_", "Show the help of a command."),

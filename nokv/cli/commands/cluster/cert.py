@@ -16,8 +16,8 @@ from nokv.rpc.roles import Role
 __all__ = ["cert"]
 
 COMMANDS = {
-    "init": ("nokv.cli.commands.cluster.cert:init", "Create a certificate authority in the directory CA."),
-    "issue": ("nokv.cli.commands.cluster.cert:issue", "Issue a certificate into CA/NAME, for use as --tls-dir."),
+    "init": (".cluster.cert:init", "Create a certificate authority in the directory CA."),
+    "issue": (".cluster.cert:issue", "Issue a certificate into CA/NAME, for use as --tls-dir."),
 }
 
 

@@ -14,8 +14,8 @@ from nokv.local.topology import check_processes, load_topology
 __all__ = ["check", "config", "show"]
 
 COMMANDS = {
-    "check": ("nokv.cli.commands.cluster.config:check", "Validate a topology file."),
-    "show": ("nokv.cli.commands.cluster.config:show", "Print it with all defaults filled in."),
+    "check": (".cluster.config:check", "Validate a topology file."),
+    "show": (".cluster.config:show", "Print it with all defaults filled in."),
 }
 
 

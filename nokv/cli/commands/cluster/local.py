@@ -29,16 +29,13 @@ if TYPE_CHECKING:
 __all__ = ["cluster", "status_text"]
 
 COMMANDS = {
-    "init": ("nokv.cli.commands.cluster.site:init", "Prepare a folder for each machine of a cluster."),
-    "up": (
-        "nokv.cli.commands.cluster.local:up",
-        "Create and start a cluster, or start its stopped processes.",
-    ),
-    "status": ("nokv.cli.commands.cluster.local:status", "Show problems, processes, leaders and regions."),
-    "kill": ("nokv.cli.commands.cluster.local:kill", "Kill one process with SIGKILL."),
-    "start": ("nokv.cli.commands.cluster.local:start", "Restart one process on the same ports."),
-    "drill": ("nokv.cli.commands.cluster.drill:drill", "Inject a fault and check how the cluster reacts."),
-    "down": ("nokv.cli.commands.cluster.local:down", "Stop every process in order."),
+    "init": (".cluster.site:init", "Prepare a folder for each machine of a cluster."),
+    "up": (".cluster.local:up", "Create and start a cluster, or start its stopped processes."),
+    "status": (".cluster.local:status", "Show problems, processes, leaders and regions."),
+    "kill": (".cluster.local:kill", "Kill one process with SIGKILL."),
+    "start": (".cluster.local:start", "Restart one process on the same ports."),
+    "drill": (".cluster.drill:drill", "Inject a fault and check how the cluster reacts."),
+    "down": (".cluster.local:down", "Stop every process in order."),
 }
 DESCRIPTION = "cluster.json"
 LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed"})

@@ -33,15 +33,15 @@ if TYPE_CHECKING:
 __all__ = ["check", "merge", "move", "recover", "region", "replicate", "show", "split"]
 
 COMMANDS = {
-    "list": ("nokv.cli.commands.cluster.routes:regions", "Alias of `nokv regions`."),
-    "show": ("nokv.cli.commands.cluster.region:show", "Show a region's range, size, load and replicas."),
-    "split": ("nokv.cli.commands.cluster.region:split", "Split a region in two."),
-    "merge": ("nokv.cli.commands.cluster.region:merge", "Merge two adjacent regions."),
-    "move": ("nokv.cli.commands.cluster.region:move", "Move a region's replicas to other stores."),
-    "replicate": ("nokv.cli.commands.cluster.region:replicate", "Add the replicas that regions lack."),
-    "check": ("nokv.cli.commands.cluster.region:check", "Verify that all replicas hold the same data."),
-    "locks": ("nokv.cli.commands.cluster.locks:locks", "List the keys that transactions have locked."),
-    "recover": ("nokv.cli.commands.cluster.region:recover", "Revive a region that has lost its majority."),
+    "list": (".cluster.routes:regions", "Alias of `nokv regions`."),
+    "show": (".cluster.region:show", "Show a region's range, size, load and replicas."),
+    "split": (".cluster.region:split", "Split a region in two."),
+    "merge": (".cluster.region:merge", "Merge two adjacent regions."),
+    "move": (".cluster.region:move", "Move a region's replicas to other stores."),
+    "replicate": (".cluster.region:replicate", "Add the replicas that regions lack."),
+    "check": (".cluster.region:check", "Verify that all replicas hold the same data."),
+    "locks": (".cluster.locks:locks", "List the keys that transactions have locked."),
+    "recover": (".cluster.region:recover", "Revive a region that has lost its majority."),
 }
 
 

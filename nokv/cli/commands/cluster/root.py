@@ -23,17 +23,14 @@ __all__ = ["root", "root_options"]
 ROUTINE_KINDS = ("lease-renewed", "allocator-fenced", "holds-announced")
 
 COMMANDS = {
-    "log": ("nokv.cli.commands.cluster.root:log", "Print the events of the rooted log."),
-    "snapshot": ("nokv.cli.commands.cluster.root:snapshot", "Print the current cluster metadata."),
-    "status": ("nokv.cli.commands.cluster.root:status", "Show the leader and each member's Raft state."),
-    "member": ("nokv.cli.commands.cluster.root_member:member", "Add, replace or remove a meta-root."),
-    "recover": (
-        "nokv.cli.commands.cluster.root_recover:recover",
-        "Revive a meta-root that has lost its majority.",
-    ),
-    "verify": ("nokv.cli.commands.cluster.root:verify", "Check that replaying the log gives the current state."),
-    "audit": ("nokv.cli.commands.cluster.root:audit", "Check the lease's four guarantees against the log."),
-    "transitions": ("nokv.cli.commands.cluster.root:transitions", "List region changes and their outcomes."),
+    "log": (".cluster.root:log", "Print the events of the rooted log."),
+    "snapshot": (".cluster.root:snapshot", "Print the current cluster metadata."),
+    "status": (".cluster.root:status", "Show the leader and each member's Raft state."),
+    "member": (".cluster.root_member:member", "Add, replace or remove a meta-root."),
+    "recover": (".cluster.root_recover:recover", "Revive a meta-root that has lost its majority."),
+    "verify": (".cluster.root:verify", "Check that replaying the log gives the current state."),
+    "audit": (".cluster.root:audit", "Check the lease's four guarantees against the log."),
+    "transitions": (".cluster.root:transitions", "List region changes and their outcomes."),
 }
 _F = TypeVar("_F", bound=Callable[..., Any])
 

@@ -16,16 +16,10 @@ from nokv.operator.root_members import change_member, members_now
 __all__ = ["add", "list_", "member", "remove", "replace"]
 
 COMMANDS = {
-    "list": (
-        "nokv.cli.commands.cluster.root_member:list_",
-        "List the members with their roles and log positions.",
-    ),
-    "add": ("nokv.cli.commands.cluster.root_member:add", "Add a member."),
-    "replace": (
-        "nokv.cli.commands.cluster.root_member:replace",
-        "Replace a member with a new directory or machine.",
-    ),
-    "remove": ("nokv.cli.commands.cluster.root_member:remove", "Remove a member."),
+    "list": (".cluster.root_member:list_", "List the members with their roles and log positions."),
+    "add": (".cluster.root_member:add", "Add a member."),
+    "replace": (".cluster.root_member:replace", "Replace a member with a new directory or machine."),
+    "remove": (".cluster.root_member:remove", "Remove a member."),
 }
 
 

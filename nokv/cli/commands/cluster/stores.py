@@ -33,10 +33,10 @@ __all__ = [
 
 FOLLOW_S = 1.0
 COMMANDS = {
-    "list": ("nokv.cli.commands.cluster.stores:stores", "Alias of `nokv stores`."),
-    "drain": ("nokv.cli.commands.cluster.stores:drain", "Move a store's replicas to other stores."),
-    "replace": ("nokv.cli.commands.cluster.stores:replace", "Rebuild a lost store's replicas on other stores."),
-    "remove": ("nokv.cli.commands.cluster.stores:remove", "Remove an empty store permanently."),
+    "list": (".cluster.stores:stores", "Alias of `nokv stores`."),
+    "drain": (".cluster.stores:drain", "Move a store's replicas to other stores."),
+    "replace": (".cluster.stores:replace", "Rebuild a lost store's replicas on other stores."),
+    "remove": (".cluster.stores:remove", "Remove an empty store permanently."),
 }
 
 

@@ -25,16 +25,10 @@ __all__ = ["upgrade"]
 
 
 COMMANDS = {
-    "status": ("nokv.cli.commands.cluster.upgrade:status", "Show each process's release and the enabled formats."),
-    "prepare": (
-        "nokv.cli.commands.cluster.upgrade:prepare",
-        "Make it safe to restart one process.",
-    ),
-    "restart": (
-        "nokv.cli.commands.cluster.upgrade:restart",
-        "Restart a local cluster with this release, one process at a time.",
-    ),
-    "enable": ("nokv.cli.commands.cluster.upgrade:enable", "Enable a new format, which rules out a downgrade."),
+    "status": (".cluster.upgrade:status", "Show each process's release and the enabled formats."),
+    "prepare": (".cluster.upgrade:prepare", "Make it safe to restart one process."),
+    "restart": (".cluster.upgrade:restart", "Restart a local cluster with this release, one process at a time."),
+    "enable": (".cluster.upgrade:enable", "Enable a new format, which rules out a downgrade."),
 }
 
 

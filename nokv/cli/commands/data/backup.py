@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 __all__ = ["backup", "create", "digest", "list_", "mark", "metrics", "prune", "restore", "verify"]
 
 COMMANDS = {
-    "create": ("nokv.cli.commands.data.backup:create", "Back up a directory or a running cluster."),
-    "mark": ("nokv.cli.commands.data.backup:mark", "Pin a cluster's current state for ten minutes, for --at."),
-    "list": ("nokv.cli.commands.data.backup:list_", "List the backups in a repository."),
-    "verify": ("nokv.cli.commands.data.backup:verify", "Read backups and verify their checksums."),
-    "restore": ("nokv.cli.commands.data.backup:restore", "Restore a backup into a new directory or cluster."),
-    "prune": ("nokv.cli.commands.data.backup:prune", "Remove old backups."),
-    "metrics": ("nokv.cli.commands.data.backup:metrics", "Print the time of the newest backups for Prometheus."),
+    "create": (".data.backup:create", "Back up a directory or a running cluster."),
+    "mark": (".data.backup:mark", "Pin a cluster's current state for ten minutes, for --at."),
+    "list": (".data.backup:list_", "List the backups in a repository."),
+    "verify": (".data.backup:verify", "Read backups and verify their checksums."),
+    "restore": (".data.backup:restore", "Restore a backup into a new directory or cluster."),
+    "prune": (".data.backup:prune", "Remove old backups."),
+    "metrics": (".data.backup:metrics", "Print the time of the newest backups for Prometheus."),
 }
 
 repository_argument = click.argument("repository", type=click.Path())

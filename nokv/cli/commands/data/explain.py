@@ -17,7 +17,7 @@ from nokv.engine.tools.explain import ExplainedStep, Lookup
 __all__ = ["explain", "get"]
 
 
-@click.group(cls=LazyGroup, lazy={"get": ("nokv.cli.commands.data.explain:get", "Read one key, and time each step.")})
+@click.group(cls=LazyGroup, lazy={"get": (".data.explain:get", "Read one key, and time each step.")})
 def explain() -> None:
     """Trace an operation and show where its time goes."""
 

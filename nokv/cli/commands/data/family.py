@@ -17,8 +17,8 @@ from nokv.errors import UsageError
 __all__ = ["create", "drop", "family"]
 
 COMMANDS = {
-    "create": ("nokv.cli.commands.data.family:create", "Create an empty column family."),
-    "drop": ("nokv.cli.commands.data.family:drop", "Delete a column family with all its keys."),
+    "create": (".data.family:create", "Create an empty column family."),
+    "drop": (".data.family:drop", "Delete a column family with all its keys."),
 }
 
 

@@ -27,37 +27,24 @@ limit_option = click.option(
 )
 
 
-@click.group(
-    cls=LazyGroup,
-    lazy={"dump": ("nokv.cli.commands.directory.files:dump", "Print every record, oldest first.")},
-)
+@click.group(cls=LazyGroup, lazy={"dump": (".directory.files:dump", "Print every record, oldest first.")})
 def wal() -> None:
     """Inspect the write-ahead log of a directory."""
 
 
-@click.group(
-    cls=LazyGroup,
-    lazy={"show": ("nokv.cli.commands.directory.files:sst_show", "Print a table's properties or entries.")},
-)
+@click.group(cls=LazyGroup, lazy={"show": (".directory.files:sst_show", "Print a table's properties or entries.")})
 def sst() -> None:
     """Inspect table files (NNNNNN.sst)."""
 
 
-@click.group(
-    cls=LazyGroup, lazy={"show": ("nokv.cli.commands.directory.files:blob_show", "List the values in a value file.")}
-)
+@click.group(cls=LazyGroup, lazy={"show": (".directory.files:blob_show", "List the values in a value file.")})
 def blob() -> None:
     """Inspect value files (NNNNNN.val), which hold large values."""
 
 
 @click.group(
     cls=LazyGroup,
-    lazy={
-        "show": (
-            "nokv.cli.commands.directory.files:manifest_show",
-            "List the levels, tables, value files and column families.",
-        )
-    },
+    lazy={"show": (".directory.files:manifest_show", "List the levels, tables, value files and column families.")},
     invoke_without_command=True,
 )
 @db_option("workdir", env=False)

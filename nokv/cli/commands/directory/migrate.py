@@ -37,36 +37,21 @@ if TYPE_CHECKING:
 __all__ = ["migrate"]
 
 COMMANDS = {
-    "plan": ("nokv.cli.commands.directory.migrate:plan", "Check whether a directory can be promoted."),
-    "rename-family": (
-        "nokv.cli.commands.directory.migrate:rename_family",
-        "Rename a family whose name a store needs.",
-    ),
-    "guide": ("nokv.cli.commands.directory.migrate_guide:guide", "Promote it to a local cluster, interactively."),
-    "init": ("nokv.cli.commands.directory.migrate:init", "Promote a directory in place, as a cluster's first store."),
-    "status": ("nokv.cli.commands.directory.migrate_status:status", "Show the progress and the next command."),
-    "report": (
-        "nokv.cli.commands.directory.migrate_status:report",
-        "Print status, plan and the cluster's view together.",
-    ),
-    "expand": ("nokv.cli.commands.directory.migrate:expand", "Add replicas to a region."),
-    "transfer-leader": (
-        "nokv.cli.commands.directory.migrate:transfer_leader",
-        "Make another replica the region's leader.",
-    ),
-    "remove-peer": ("nokv.cli.commands.directory.migrate:remove_peer", "Remove a replica from a region."),
-    "rollback": (
-        "nokv.cli.commands.directory.migrate_back:rollback",
-        "Undo a promotion if the cluster has written nothing.",
-    ),
+    "plan": (".directory.migrate:plan", "Check whether a directory can be promoted."),
+    "rename-family": (".directory.migrate:rename_family", "Rename a family whose name a store needs."),
+    "guide": (".directory.migrate_guide:guide", "Promote it to a local cluster, interactively."),
+    "init": (".directory.migrate:init", "Promote a directory in place, as a cluster's first store."),
+    "status": (".directory.migrate_status:status", "Show the progress and the next command."),
+    "report": (".directory.migrate_status:report", "Print status, plan and the cluster's view together."),
+    "expand": (".directory.migrate:expand", "Add replicas to a region."),
+    "transfer-leader": (".directory.migrate:transfer_leader", "Make another replica the region's leader."),
+    "remove-peer": (".directory.migrate:remove_peer", "Remove a replica from a region."),
+    "rollback": (".directory.migrate_back:rollback", "Undo a promotion if the cluster has written nothing."),
     "collapse": (
-        "nokv.cli.commands.directory.migrate_back:collapse",
+        ".directory.migrate_back:collapse",
         "Copy a cluster, or a stopped store, into a standalone directory.",
     ),
-    "run": (
-        "nokv.cli.commands.directory.migrate_run:run",
-        "Run all steps, here or into a running cluster.",
-    ),
+    "run": (".directory.migrate_run:run", "Run all steps, here or into a running cluster."),
 }
 _F = TypeVar("_F", bound=Callable[..., Any])
 leave_option = click.option(

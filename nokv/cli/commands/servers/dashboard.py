@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from nokv.cli.commands.servers.planes import certificate_options
+from nokv.cli.commands.servers.options import certificate_options, log_level_option, metrics_option
 from nokv.cli.output import note
 from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.dashboard.tokens import links, load_tokens, new_tokens
@@ -59,15 +59,10 @@ __all__ = ["dashboard"]
     help="A further host name by which browsers reach the dashboard (repeatable).",
 )
 @click.option("--insecure-listen", is_flag=True, help="Allow listening on a non-loopback address without HTTPS.")
-@click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address.")
+@metrics_option
 @tls_option
 @certificate_options
-@click.option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    default="info",
-    help="Lowest severity of the messages logged to stderr.",
-)
+@log_level_option()
 def dashboard(
     coordinator: tuple[str, ...],
     directory: str | None,

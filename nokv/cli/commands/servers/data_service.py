@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
-from nokv.cli.commands.servers.planes import certificate_options, limit_options
+from nokv.cli.commands.servers.options import certificate_options, limit_options, log_level_option, metrics_option
 from nokv.cli.target import cluster_tls_option, coordinators_of, current_tls_dir, db_option
 from nokv.errors import UsageError
 from nokv.rpc.tls import Tls, load_tls
@@ -41,13 +41,8 @@ SCAN_BYTES_MAX = 2 << 20
 @cluster_tls_option
 @click.option("--insecure-listen", is_flag=True, help="Allow listening without TLS on an address other than loopback.")
 @limit_options
-@click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address.")
-@click.option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    default="info",
-    help="Log messages of at least this level to stderr.",
-)
+@metrics_option
+@log_level_option(help="Log messages of at least this level to stderr.")
 def grpc(
     addr: str,
     workdir: str | None,

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import logging
 import os
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
 from nokv.cli.commands.servers.etcd_flags import OWN, Settings, gather, split_flags
+from nokv.cli.commands.servers.options import (
+    insecure_option,
+    log_level_option,
+    metrics_option,
+    mutual_tls_option,
+    peer_option,
+)
 from nokv.cli.main import LazyGroup
 from nokv.cli.target import POSITIVE, parse_peers
 from nokv.errors import UsageError
@@ -22,8 +30,8 @@ if TYPE_CHECKING:
 __all__ = ["etcd"]
 
 COMMANDS = {
-    "import": ("nokv.cli.commands.servers.etcd_files:import_", "Create a member's directory from an etcd snapshot."),
-    "export": ("nokv.cli.commands.servers.etcd_files:export", "Write a stopped member's data as an etcd snapshot."),
+    "import": (".servers.etcd_files:import_", "Create a member's directory from an etcd snapshot."),
+    "export": (".servers.etcd_files:export", "Write a stopped member's data as an etcd snapshot."),
 }
 
 
@@ -60,13 +68,7 @@ class _EtcdGroup(LazyGroup):
     "--addr", metavar="HOST:PORT", show_default="its own --peer, or 127.0.0.1:2379", help="Listen on this address."
 )
 @click.option("--node-id", type=POSITIVE, default=1, help="This member's id.")
-@click.option(
-    "--peer",
-    "peers",
-    multiple=True,
-    metavar="ID=HOST:PORT",
-    help="A member's id and address. Name every member, including this one (repeatable).",
-)
+@peer_option
 @click.option("--join", "joins", is_flag=True, help="Join a running cluster, after `etcdctl member add`.")
 @click.option("--name", default="", show_default="member-ID", help="This member's name in the member list.")
 @click.option(
@@ -115,24 +117,15 @@ class _EtcdGroup(LazyGroup):
     type=click.IntRange(2, 4),
     help="Format of new tables: 4 by default. Releases before 0.4.0 need 3, and those before 0.3.0 need 2.",
 )
-@click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address.")
-@click.option(
-    "--tls-dir",
-    type=click.Path(),
-    help="Use mutual TLS on every connection, with ca.crt, tls.crt and tls.key from this directory.",
-)
+@metrics_option
+@mutual_tls_option
 @click.option(
     "--ca-file",
     type=click.Path(),
     help="The trusted authorities (PEM). With --cert-file and --key-file, it replaces --tls-dir.",
 )
-@click.option("--insecure-listen", is_flag=True, help="Allow listening on a non-loopback address without TLS.")
-@click.option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    default="info",
-    help="Lowest severity of the messages logged to stderr.",
-)
+@insecure_option
+@log_level_option()
 def etcd(**options: Any) -> None:
     """Run a store that speaks the etcd v3 API: alone, or as one of 3 or 5 members.
 
@@ -253,8 +246,6 @@ def _uses_urls(settings: Settings, flags: dict[str, str], *, by_id: bool, workdi
 
 
 async def _serve(config: EtcdConfig, options: DaemonOptions, peer_tls: Tls | None) -> None:
-    from functools import partial
-
     from nokv.etcd.front.site import PROBES
     from nokv.etcd.server import EtcdServer
     from nokv.metaroot.server import ServerPorts

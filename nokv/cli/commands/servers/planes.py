@@ -13,18 +13,27 @@ import os
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
+from nokv.cli.commands.servers.options import (
+    certificate_options,
+    combined,
+    insecure_option,
+    limit_options,
+    log_level_option,
+    metrics_option,
+    mutual_tls_option,
+    peer_option,
+)
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound
 from nokv.cli.paths import complete_connections
 from nokv.cli.target import POSITIVE, coordinators_of, parse_peers
 from nokv.errors import UsageError
-from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX
 from nokv.rpc.tls import split_address
 from nokv.server.addresses import advertised_address, is_loopback, is_wildcard
 from nokv.server.config import configurable
@@ -35,47 +44,13 @@ from nokv.server.partition import LOCAL_VARIABLE
 if TYPE_CHECKING:
     from nokv.local.topology import Topology
 
-__all__ = ["DaemonOptions", "certificate_options", "coordinator", "limit_options", "meta_root", "serve"]
+__all__ = ["coordinator", "meta_root", "serve"]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 DEFAULT = click.core.ParameterSource.DEFAULT
 EARLIER_LEASE_TTL_S = 10.0
 """The default of release 0.3.0. It still applies if --lease-renew-before alone needs a longer lease."""
-
-
-def certificate_options(function: _F) -> _F:
-    """Add the three options that can replace --tls-dir."""
-    for flag, text in (
-        ("--ca-file", "The authorities whose certificates are trusted (PEM)."),
-        ("--key-file", "The private key of --cert-file (PEM)."),
-        ("--cert-file", "This server's certificate and its intermediates (PEM), instead of --tls-dir."),
-    ):
-        function = click.option(flag, type=click.Path(), help=text)(function)
-    return function
-
-
-def limit_options(function: _F) -> _F:
-    """Add the limits on the connections and calls of a gRPC server."""
-    for option in (
-        click.option(
-            "--max-concurrent-streams",
-            "max_streams",
-            type=click.IntRange(1, 1 << 30),
-            default=STREAMS_MAX,
-            show_default=True,
-            help="Maximum number of concurrent calls on one connection.",
-        ),
-        click.option(
-            "--max-connections",
-            type=click.IntRange(1),
-            default=CONNECTIONS_MAX,
-            show_default=True,
-            help="Maximum number of client connections.",
-        ),
-    ):
-        function = option(function)
-    return function
 
 
 def server_options(function: _F) -> _F:
@@ -85,6 +60,7 @@ def server_options(function: _F) -> _F:
     DaemonOptions.
     """
 
+    @wraps(function)
     def collect(**kwargs: Any) -> Any:
         names = ("metrics_addr", "insecure_listen", "log_level", "max_connections", "max_streams")
         common = {name: kwargs.pop(name) for name in names}
@@ -101,22 +77,14 @@ def server_options(function: _F) -> _F:
             topology = load_scoped(path, scope)
         return function(topology=topology, settle=settle, **kwargs)
 
-    collect.__name__ = function.__name__
-    collect.__doc__ = function.__doc__
-    collect.__click_params__ = getattr(function, "__click_params__", [])  # type: ignore[attr-defined]
-    for option in (
+    add_options = combined(
         click.option(
-            "--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address."
+            "--advertise-addr",
+            metavar="HOST:PORT",
+            show_default="--addr",
+            help="The address at which other processes and clients reach this server.",
         ),
-        limit_options,
-        certificate_options,
-        click.option(
-            "--tls-dir",
-            type=click.Path(),
-            help="Use mutual TLS on every connection, with ca.crt, tls.crt and tls.key from this directory.",
-        ),
-        click.option("--insecure-listen", is_flag=True, help="Allow listening on a non-loopback address without TLS."),
-        click.option("--config", type=click.Path(), help="Take addresses and directories from this topology file."),
+        log_level_option(show_default=True),
         click.option(
             "--scope",
             type=click.Choice(["host", "docker"]),
@@ -124,22 +92,14 @@ def server_options(function: _F) -> _F:
             show_default=True,
             help="Use the host addresses or the Docker addresses from --config.",
         ),
-        click.option(
-            "--log-level",
-            type=click.Choice(["debug", "info", "warning", "error"]),
-            default="info",
-            show_default=True,
-            help="Lowest severity of the messages logged to stderr.",
-        ),
-        click.option(
-            "--advertise-addr",
-            metavar="HOST:PORT",
-            show_default="--addr",
-            help="The address at which other processes and clients reach this server.",
-        ),
-    ):
-        collect = option(collect)
-    return cast(_F, collect)
+        click.option("--config", type=click.Path(), help="Take addresses and directories from this topology file."),
+        insecure_option,
+        mutual_tls_option,
+        certificate_options,
+        limit_options,
+        metrics_option,
+    )
+    return cast(_F, add_options(collect))
 
 
 Settle = Callable[[str, str | None], DaemonOptions]
@@ -150,13 +110,7 @@ Settle = Callable[[str, str | None], DaemonOptions]
 @click.option("--addr", metavar="HOST:PORT", show_default="127.0.0.1:2380", help="Listen on this address.")
 @click.option("--workdir", type=click.Path(), help="This member's data directory. It is created if it is missing.")
 @click.option("--node-id", type=POSITIVE, default=1, show_default=True, help="This member's id.")
-@click.option(
-    "--peer",
-    "peers",
-    multiple=True,
-    metavar="ID=HOST:PORT",
-    help="A member's id and address. Name every member, including this one (repeatable).",
-)
+@peer_option
 @click.option("--join", "joins", is_flag=True, help="Join a running meta-root, after `nokv root member add`.")
 @click.option(
     "--tick-interval",
@@ -222,12 +176,7 @@ async def _meta_root(
 @click.group(
     "coordinator",
     cls=LazyGroup,
-    lazy={
-        "status": (
-            "nokv.cli.commands.cluster.coordinator:status",
-            "Alias of `nokv lease`.",
-        )
-    },
+    lazy={"status": (".cluster.coordinator:status", "Alias of `nokv lease`.")},
     hidden=("status",),  # the same as `nokv lease`
     invoke_without_command=True,
 )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from nokv.cli.commands.servers.planes import certificate_options
+from nokv.cli.commands.servers.options import certificate_options, log_level_option, metrics_option
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
 from nokv.cli.target import Target, cluster_tls_option, coordinators_of, current_tls_dir, db_option
@@ -27,18 +27,9 @@ __all__ = ["commands", "open_database", "redis"]
 
 CLUSTER_TIMEOUT_S = 15.0
 SUBCOMMANDS = {
-    "import": (
-        "nokv.cli.commands.servers.redis_transfer:import_",
-        "Import an RDB file, or all data of a running Redis.",
-    ),
-    "export": (
-        "nokv.cli.commands.servers.redis_transfer:export",
-        "Write an RDB file, or send all keys to a running Redis.",
-    ),
-    "commands": (
-        "nokv.cli.commands.servers.redis:commands",
-        "List the commands that are supported, and those that are refused.",
-    ),
+    "import": (".servers.redis_transfer:import_", "Import an RDB file, or all data of a running Redis."),
+    "export": (".servers.redis_transfer:export", "Write an RDB file, or send all keys to a running Redis."),
+    "commands": (".servers.redis:commands", "List the commands that are supported, and those that are refused."),
 }
 
 
@@ -125,13 +116,8 @@ SUBCOMMANDS = {
 @click.option("--no-client-certificates", is_flag=True, help="Accept TLS clients that have no certificate.")
 @cluster_tls_option
 @click.option("--insecure-listen", is_flag=True, help="Allow listening without TLS on an address other than loopback.")
-@click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz on this address.")
-@click.option(
-    "--log-level",
-    type=click.Choice(["debug", "info", "warning", "error"]),
-    default="info",
-    help="Log messages of at least this level to stderr.",
-)
+@metrics_option
+@log_level_option(help="Log messages of at least this level to stderr.")
 def redis(
     addr: str,
     workdir: str | None,
