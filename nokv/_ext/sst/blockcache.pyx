@@ -15,11 +15,13 @@ is therefore freed only when the next block is added, or by the last cursor that
 
 glibc gives each thread a heap of its own, and keeps freed memory in the heap that it came from. If threads simply freed each
 other's frames and allocated new ones, each heap would grow to the whole capacity. So a small frame that is evicted becomes a
-spare for the next one of its size class, and the pages of a frame that is freed are given back to the system.
+spare for the next one of its size class. A large frame is a mapping of its own, and any other frame that is freed gives its
+pages back to the system.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
+from posix.mman cimport MAP_ANON, MAP_FAILED, MAP_PRIVATE, PROT_READ, PROT_WRITE, mmap, munmap
 from posix.unistd cimport _SC_PAGESIZE, sysconf
 
 from nokv._ext.runtime.lock cimport is_reading
@@ -52,6 +54,7 @@ cdef enum:
     FRAME_DIVISOR = 8                   # a frame takes at most one in this many bytes of the capacity
     BUCKETS_PER_FRAME_MAX = 4
     SMALL_FRAME_BYTES = 64 << 10
+    MAPPINGS_MAX = 8192                 # Linux allows a process 65,530 of them
     SIZE_CLASSES = 80                   # more than `size_class` needs for small frames
     SPARES_DIVISOR = 8                  # spares take at most one in this many bytes of the capacity, in addition to it
 
@@ -107,10 +110,12 @@ cdef void empty_limbo(CacheData* cache) noexcept nogil:
     while block != NULL:
         following = block.older
         block.older = NULL
-        if block.count == 0:
-            release_frame(<Cache*>cache, <Frame*>block)
-        else:
+        if block.count != 0:
             release_block(block)
+        elif block.references == 1:
+            release_frame(<Cache*>cache, <Frame*>block)
+        else:                           # A get holds the frame, and only the cache knows how to free it.
+            block.older, cache.limbo = cache.limbo, block
         block = following
 
 
@@ -210,9 +215,10 @@ cdef uint8_t* add_decoded(CacheData* cache, DecodedFrames* frames, uint64_t offs
     if find_frame(frames, offset) != NULL:
         return NULL
     cache_reserve(cache, charge_for(size))
-    cdef Frame* frame = new_frame(<Cache*>cache, size)
-    if frame == NULL or (frames.count == frames.bucket_count and not rehash(frames, 2 * frames.count + 1)):
-        free(frame)
+    cdef Frame* frame = NULL
+    if frames.count < frames.bucket_count or rehash(frames, 2 * frames.count + 1):
+        frame = new_frame(<Cache*>cache, size)
+    if frame == NULL:
         cache.used -= charge_for(size)
         return NULL
     frame.block.size, frame.block.count = charge_for(size), 0
@@ -250,20 +256,28 @@ cdef inline int size_class(size_t* size) noexcept nogil:
     return 8 * doublings + <int>(size[0] >> (5 + doublings))
 
 
+cdef inline bint is_mapped(Cache* cache, size_t size) noexcept nogil:
+    return size > SMALL_FRAME_BYTES and size > cache.data.capacity // MAPPINGS_MAX
+
+
 cdef Frame* new_frame(Cache* cache, size_t size) noexcept nogil:
     """Return memory for a frame with contents of this size, or NULL."""
+    cdef void* mapping
     cdef int number = size_class(&size)
+    if is_mapped(cache, size):
+        mapping = mmap(NULL, sizeof(Frame) + size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0)
+        return NULL if mapping == MAP_FAILED else <Frame*>mapping
     if number < 0 or cache.spares[number] == NULL:
         return <Frame*>malloc(sizeof(Frame) + size)
     return take_spare(cache, number)
 
 
 cdef void release_frame(Cache* cache, Frame* frame) noexcept nogil:
-    """Drop the cache's reference to a frame that has left it."""
+    """Free a frame that has left the cache and that no get holds, or keep it as a spare."""
     cdef size_t size = frame.size
     cdef int number = size_class(&size)
-    if frame.block.references > 1:
-        release_block(&frame.block)
+    if is_mapped(cache, size):
+        munmap(frame, sizeof(Frame) + size)
     elif number < 0:
         free_frame(frame)
     else:
