@@ -24,14 +24,13 @@ from nokv.raft.errors import (
     LogUnavailable,
     PeerNotFound,
     ProposalDropped,
-    SnapshotOutOfDate,
     SnapshotTemporarilyUnavailable,
     StepLocalMessage,
     StepRejected,
     StorageError,
 )
 from nokv.raft.rawnode import RaftStatus, RawNode
-from nokv.raft.storage import LogStorage, MemoryStorage
+from nokv.raft.storage import LogStorage
 from nokv.raft.types import (
     ConfState,
     Entry,
@@ -61,7 +60,6 @@ __all__ = [
     "LogLost",
     "LogStorage",
     "LogUnavailable",
-    "MemoryStorage",
     "Message",
     "MessageType",
     "NodeRole",
@@ -77,7 +75,6 @@ __all__ = [
     "Ready",
     "SingleChange",
     "SnapshotMetadata",
-    "SnapshotOutOfDate",
     "SnapshotTemporarilyUnavailable",
     "SoftState",
     "StepLocalMessage",

@@ -11,7 +11,6 @@ __all__ = [
     "LogUnavailable",
     "PeerNotFound",
     "ProposalDropped",
-    "SnapshotOutOfDate",
     "SnapshotTemporarilyUnavailable",
     "StepLocalMessage",
     "StepRejected",
@@ -82,13 +81,6 @@ class LogUnavailable(StorageError):
     """The requested index is after the last entry."""
 
     def __init__(self, message: str = "the log ends before this entry") -> None:
-        super().__init__(message)
-
-
-class SnapshotOutOfDate(StorageError):
-    """The snapshot is older than the stored one."""
-
-    def __init__(self, message: str = "the stored snapshot is at least as new as this one") -> None:
         super().__init__(message)
 
 

@@ -19,9 +19,10 @@ from nokv.multiraft.raftlog import RaftLog
 from nokv.raft.config import RaftConfig
 from nokv.raft.errors import Compacted, LogUnavailable
 from nokv.raft.rawnode import RawNode
-from nokv.raft.storage import LogStorage, MemoryStorage, entry_size_bytes
+from nokv.raft.storage import LogStorage, entry_size_bytes
 from nokv.raft.types import ConfState, Entry, EntryKind, HardState, NodeRole, RaftSnapshot, SnapshotMetadata
 from nokv.testing.files import CrashFiles
+from tests.support.memory_storage import MemoryStorage
 
 BIG = 1 << 30
 GROUP = 7

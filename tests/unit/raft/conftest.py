@@ -13,7 +13,6 @@ from nokv.raft import (
     Entry,
     EntryKind,
     HardState,
-    MemoryStorage,
     Message,
     NodeRole,
     RaftConfig,
@@ -23,6 +22,7 @@ from nokv.raft import (
     StepRejected,
     decode_conf_change,
 )
+from tests.support.memory_storage import MemoryStorage
 
 TICK_NS = 100
 

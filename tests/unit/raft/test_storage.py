@@ -11,16 +11,15 @@ from nokv.raft import (
     Entry,
     HardState,
     LogUnavailable,
-    MemoryStorage,
     RaftConfig,
     RaftSnapshot,
     RawNode,
     ReadMode,
     SnapshotMetadata,
-    SnapshotOutOfDate,
 )
 from nokv.raft.log import RaftLog
 from nokv.raft.storage import entry_size_bytes
+from tests.support.memory_storage import MemoryStorage, SnapshotOutOfDate
 
 
 @pytest.fixture

@@ -20,7 +20,6 @@ from nokv.raft import (
     Entry,
     EntryKind,
     HardState,
-    MemoryStorage,
     NodeRole,
     RaftConfig,
     RaftSnapshot,
@@ -37,6 +36,7 @@ from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.writes import SUCCESSOR_NS
 from nokv.raftstore.request import KvRequest
 from nokv.region import Peer, PeerRole, Region, RegionState
+from tests.support.memory_storage import MemoryStorage
 
 FIRST, TERM = 10, 5
 VOTERS = (Peer(101, 1), Peer(201, 2))

@@ -14,7 +14,6 @@ from nokv.raft import (
     Entry,
     EntryKind,
     HardState,
-    MemoryStorage,
     Message,
     MessageType,
     NodeRole,
@@ -26,6 +25,7 @@ from nokv.raft import (
     decode_conf_change,
 )
 from nokv.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, NO_LIMIT
+from tests.support.memory_storage import MemoryStorage
 from tests.unit.raft.datadriven.calculators import parse_changes
 from tests.unit.raft.datadriven.describe import describe_entry, describe_message, describe_ready
 from tests.unit.raft.datadriven.script import Case, ScriptError, number
