@@ -17,7 +17,7 @@ from typing import Any
 from nokv.admin.dating import DatingStream
 from nokv.admin.learning import LearnedCoordinators, follows_same_log
 from nokv.admin.reachability import CoordinatorReachability
-from nokv.control import Horizon, LeaderReport, ReplicaProblem, StoreOperation, StoreRecord, StoreReport
+from nokv.control import Horizon, LeaderReport, StoreOperation, StoreRecord, StoreReport
 from nokv.coordinator.node import Freshness
 from nokv.coordinator.view import Route
 from nokv.coordinator.wire import horizon_from_pb, operation_from_pb, report_to_pb, route_from_pb, transition_from_pb
@@ -32,17 +32,14 @@ from nokv.region import Region, Store
 from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain, unary
 from nokv.rpc.regions import peer_to_pb, region_to_pb, store_from_pb, store_to_pb
 
-__all__ = ["CoordinatorCalls", "CoordinatorClient", "CoordinatorStatus", "RoutedView", "StoreInfo"]
+__all__ = ["CoordinatorCalls", "CoordinatorClient", "RoutedView"]
 
 _FRESHNESS = {
     Freshness.BEST_EFFORT: pb.FRESHNESS_BEST_EFFORT,
     Freshness.BOUNDED: pb.FRESHNESS_BOUNDED,
     Freshness.STRONG: pb.FRESHNESS_STRONG,
 }
-
-
 _FRESHNESS_FROM_PB = {value: key for key, value in _FRESHNESS.items()}
-
 
 ROUTES_PER_PAGE = 500
 REGIONS_PER_SCAN = 5_000
@@ -59,34 +56,6 @@ class RoutedView:
     by_lease_holder: bool
     catch_up: str = ""
     freshness: Freshness = Freshness.BEST_EFFORT
-
-
-@dataclass(slots=True)
-class StoreInfo:
-    """A store's record from the rooted log (`store`), and the coordinator's view of it (all other fields)."""
-
-    store: Store
-    liveness: str
-    last_heartbeat_ms: int
-    region_count: int
-    leader_count: int
-    used_bytes: int
-    incarnation: int = 0
-    problems: tuple[ReplicaProblem, ...] = ()
-
-
-@dataclass(slots=True)
-class CoordinatorStatus:
-    coordinator_id: str
-    lease_holder: bool
-    holder: str
-    era: int
-    view: RoutedView
-    id_next: int
-    tso_last: int
-    reads_served: int
-    region_count: int
-    store_count: int
 
 
 def _view(message: pb.ViewInfo) -> RoutedView:
@@ -304,7 +273,7 @@ class CoordinatorCalls:
             key=key, freshness=_FRESHNESS[freshness], at_least=token_to_pb(at_least), max_lag=max_lag
         )
         ask = self._coordinators.call if address is None else partial(self._coordinators.at, address)
-        response = await ask(unary("GetRegionByKey", request), timeout_s)
+        response: pb.RouteResponse = await ask(unary("GetRegionByKey", request), timeout_s)
         return route_from_pb(response.route), _view(response.view)
 
     async def region_by_id(
@@ -339,12 +308,13 @@ class CoordinatorCalls:
             at_least=token_to_pb(at_least),
             max_lag=max_lag,
         )
-        response = await self._scan(request)
+        response: pb.ScanRegionsResponse = await self._coordinators.call(unary("ScanRegions", request))
         return [route_from_pb(r) for r in response.routes], _view(response.view)
 
     async def routes_message(self, start_key: bytes = b"", limit: int = 0) -> pb.ScanRegionsResponse:
         """Like `scan_regions` with best-effort freshness, but return the undecoded response."""
-        return await self._scan(pb.ScanRegionsRequest(start_key=start_key, limit=limit))
+        request = pb.ScanRegionsRequest(start_key=start_key, limit=limit)
+        return await self._coordinators.call(unary("ScanRegions", request))
 
     async def all_routes(self) -> list[pb.Route]:
         """Return the undecoded routes of all regions in key order, with best-effort freshness."""
@@ -357,10 +327,6 @@ class CoordinatorCalls:
             routes += page
             if not page or page[-1].region.end_key <= start:
                 return routes
-
-    async def _scan(self, request: pb.ScanRegionsRequest) -> pb.ScanRegionsResponse:
-        response: pb.ScanRegionsResponse = await self._coordinators.call(unary("ScanRegions", request))
-        return response
 
     async def remove_region(self, region_id: int) -> None:
         request = pb.RemoveRegionRequest(region_id=region_id)
@@ -380,25 +346,8 @@ class CoordinatorCalls:
         await self._coordinators.call(unary("RequestRepair", request))
 
     async def stores_message(self) -> pb.ListStoresResponse:
-        """Like `list_stores`, but return the undecoded response."""
-        response: pb.ListStoresResponse = await self._coordinators.call(unary("ListStores", pb.ListStoresRequest()))
-        return response
-
-    async def list_stores(self) -> list[StoreInfo]:
-        response = await self.stores_message()
-        return [
-            StoreInfo(
-                store_from_pb(s.store),
-                s.liveness,
-                s.last_heartbeat_ms,
-                s.stats.region_count,
-                s.stats.leader_count,
-                s.stats.used_bytes,
-                s.incarnation,
-                tuple(ReplicaProblem(p.region_id, p.peer_id, p.detail) for p in s.problems),
-            )
-            for s in response.stores
-        ]
+        """Return each store's record from the rooted log, with the coordinator's view of it."""
+        return await self._coordinators.call(unary("ListStores", pb.ListStoresRequest()))
 
     # -- ids and timestamps -------------------------------------------------------------------------------------------
     async def alloc_id(self, count: int = 1, *, timeout_s: float | None = None) -> int:
@@ -438,39 +387,16 @@ class CoordinatorCalls:
     async def status_message(
         self, address: str | None = None, *, timeout_s: float | None = None
     ) -> pb.CoordinatorStatusResponse:
-        """Like `status`, but return the undecoded response, which has more fields."""
+        """Return the status of the coordinator at `address`, or of any coordinator if `address` is None."""
         request = pb.CoordinatorStatusRequest()
         ask = self._coordinators.call if address is None else partial(self._coordinators.at, address)
-        response: pb.CoordinatorStatusResponse = await ask(unary("Status", request), timeout_s)
-        return response
-
-    async def status(self, address: str | None = None, *, timeout_s: float | None = None) -> CoordinatorStatus:
-        """Return the status of the coordinator at `address`, or of any coordinator if `address` is None."""
-        response = await self.status_message(address, timeout_s=timeout_s)
-        return CoordinatorStatus(
-            response.coordinator_id,
-            response.lease_holder,
-            response.lease.holder,
-            response.lease.era,
-            _view(response.view),
-            response.id_next,
-            response.tso_last,
-            response.reads_served,
-            response.region_count,
-            response.store_count,
-        )
+        return await ask(unary("Status", request), timeout_s)
 
     async def stats(self) -> diagnostics_pb2.StatsResponse:
-        response: diagnostics_pb2.StatsResponse = await self._coordinators.call(
-            unary("Stats", diagnostics_pb2.StatsRequest())
-        )
-        return response
+        return await self._coordinators.call(unary("Stats", diagnostics_pb2.StatsRequest()))
 
     async def holds(self) -> diagnostics_pb2.HoldsResponse:
-        response: diagnostics_pb2.HoldsResponse = await self._coordinators.call(
-            unary("Holds", diagnostics_pb2.HoldsRequest())
-        )
-        return response
+        return await self._coordinators.call(unary("Holds", diagnostics_pb2.HoldsRequest()))
 
     async def release_holds(self, client: str, *, watchers: bool) -> None:
         """End the snapshots and timestamps that a client holds now, or the positions of its watchers."""

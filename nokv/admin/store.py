@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TypeVar
 
 from nokv.env.stopwatch import Passed
 from nokv.pb import admin_pb2, diagnostics_pb2, meta_pb2
@@ -13,6 +13,8 @@ from nokv.rpc.callers import Dispatcher, unary
 from nokv.rpc.regions import peer_to_pb, region_from_pb, region_to_pb
 
 __all__ = ["Progress", "RegionDigest", "RegionStatus", "StoreCalls"]
+
+_Response = TypeVar("_Response")
 
 
 @dataclass(slots=True, frozen=True)
@@ -96,50 +98,37 @@ class StoreCalls:
 
     async def region_status_message(self, region_id: int) -> admin_pb2.RegionStatusResponse:
         """Like `region_status`, but return the undecoded response, which also describes a merged region."""
-        answer = await self._call("RegionStatus", admin_pb2.RegionStatusRequest(region_id=region_id))
-        assert isinstance(answer, admin_pb2.RegionStatusResponse)
-        return answer
+        return await self._call("RegionStatus", admin_pb2.RegionStatusRequest(region_id=region_id))
 
     async def execution_status(
         self, region_id: int = 0, transition_id: str = "", *, brief: bool = False
     ) -> admin_pb2.ExecutionStatusResponse:
         request = admin_pb2.ExecutionStatusRequest(region_id=region_id, transition_id=transition_id, brief=brief)
-        answer = await self._call("ExecutionStatus", request)
-        assert isinstance(answer, admin_pb2.ExecutionStatusResponse)
-        return answer
+        return await self._call("ExecutionStatus", request)
 
     async def stats(self) -> diagnostics_pb2.StatsResponse:
-        answer: diagnostics_pb2.StatsResponse = await self._call("Stats", diagnostics_pb2.StatsRequest())
-        return answer
+        return await self._call("Stats", diagnostics_pb2.StatsRequest())
 
     async def slow_requests(self) -> diagnostics_pb2.SlowRequestsResponse:
-        answer: diagnostics_pb2.SlowRequestsResponse = await self._call(
-            "SlowRequests", diagnostics_pb2.SlowRequestsRequest()
-        )
-        return answer
+        return await self._call("SlowRequests", diagnostics_pb2.SlowRequestsRequest())
 
     async def blockers(self) -> diagnostics_pb2.BlockersResponse:
-        answer: diagnostics_pb2.BlockersResponse = await self._call("Blockers", diagnostics_pb2.BlockersRequest())
-        return answer
+        return await self._call("Blockers", diagnostics_pb2.BlockersRequest())
 
     async def elections(self) -> diagnostics_pb2.ElectionsResponse:
-        answer: diagnostics_pb2.ElectionsResponse = await self._call("Elections", diagnostics_pb2.ElectionsRequest())
-        return answer
+        return await self._call("Elections", diagnostics_pb2.ElectionsRequest())
 
     async def hot_keys(self, for_s: float, limit: int, timeout_s: float) -> diagnostics_pb2.HotKeysResponse:
         """Make the store count keys for `for_s` seconds, and return the busiest. `timeout_s` begins after that time."""
         request = diagnostics_pb2.HotKeysRequest(for_ms=round(for_s * 1000), limit=limit)
-        answer: diagnostics_pb2.HotKeysResponse = await self._call("HotKeys", request, for_s + timeout_s)
-        return answer
+        return await self._call("HotKeys", request, for_s + timeout_s)
 
     async def hosted_regions(self) -> tuple[Region, ...]:
         return tuple(region_from_pb(region) for region in (await self.execution_status()).regions)
 
     async def drain(self, *, undo: bool = False) -> admin_pb2.DrainStoreResponse:
         """Ask the store to give its replicas away or, with `undo`, to keep them after all."""
-        answer = await self._call("DrainStore", admin_pb2.DrainStoreRequest(undo=undo))
-        assert isinstance(answer, admin_pb2.DrainStoreResponse)
-        return answer
+        return await self._call("DrainStore", admin_pb2.DrainStoreRequest(undo=undo))
 
     async def prepare_target(self, region: Region, peer: Peer, addresses: Mapping[int, str]) -> None:
         """Tell the store to expect the replica `peer`. `addresses` maps the ids of the region's stores to addresses."""
@@ -163,7 +152,7 @@ class StoreCalls:
         request = admin_pb2.AddPeerRequest(
             region_id=region_id, peer=peer_to_pb(peer), store_address=store_address, destination=destination
         )
-        return region_from_pb((await self._call("AddPeer", request, timeout_s)).region)
+        return await self._change("AddPeer", request, timeout_s)
 
     async def add_learner(
         self,
@@ -181,42 +170,42 @@ class StoreCalls:
 
     async def promote(self, region_id: int, peer_id: int, timeout_s: float | None = None) -> Region:
         request = admin_pb2.PromotePeerRequest(region_id=region_id, peer_id=peer_id)
-        return region_from_pb((await self._call("PromotePeer", request, timeout_s)).region)
+        return await self._change("PromotePeer", request, timeout_s)
 
     async def swap_voters(self, region: Region, store_ids: Sequence[int], timeout_s: float | None = None) -> Region:
         """Begin to make the replicas on these stores the only voters. Raises Busy if the members have changed."""
         request = admin_pb2.SwapVotersRequest(
             region_id=region.region_id, store_ids=store_ids, conf_version=region.epoch.conf_version
         )
-        return region_from_pb((await self._call("SwapVoters", request, timeout_s)).region)
+        return await self._change("SwapVoters", request, timeout_s)
 
     async def remove_peer(self, region_id: int, peer_id: int, timeout_s: float | None = None) -> Region:
         request = admin_pb2.RemovePeerRequest(region_id=region_id, peer_id=peer_id)
-        return region_from_pb((await self._call("RemovePeer", request, timeout_s)).region)
+        return await self._change("RemovePeer", request, timeout_s)
 
     async def split_region(self, region_id: int, key: bytes, timeout_s: float) -> tuple[Region, Region]:
         """Split a region at `key`, or in the middle by size if `key` is empty. Return (parent, new child)."""
         request = admin_pb2.SplitRegionRequest(region_id=region_id, key=key)
-        answer = await self._call("SplitRegion", request, timeout_s)
+        answer: admin_pb2.SplitRegionResponse = await self._call("SplitRegion", request, timeout_s)
         return region_from_pb(answer.region), region_from_pb(answer.child)
 
     async def merge_regions(self, target_id: int, source_id: int, timeout_s: float) -> Region:
         """Merge the source into the target, which this store must lead, and return the merged region."""
         request = admin_pb2.MergeRegionsRequest(target_id=target_id, source_id=source_id)
-        return region_from_pb((await self._call("MergeRegions", request, timeout_s)).region)
+        return await self._change("MergeRegions", request, timeout_s)
 
     async def transfer_leader(
         self, region_id: int, peer_id: int, timeout_s: float | None = None, *, reason: str = ""
     ) -> Region:
         request = admin_pb2.TransferLeaderRequest(region_id=region_id, peer_id=peer_id, reason=reason)
-        return region_from_pb((await self._call("TransferLeader", request, timeout_s)).region)
+        return await self._change("TransferLeader", request, timeout_s)
 
     async def expiries(self, region_id: int, start: bytes, end: bytes, read_ts: int) -> tuple[dict[bytes, int], bytes]:
         """Return the expiry times of keys in [start, end), and the key at which to continue, which is empty
         at the end.
         """
         request = admin_pb2.ExpiriesRequest(region_id=region_id, start_key=start, end_key=end, read_ts=read_ts)
-        answer = await self._call("Expiries", request, 30.0)
+        answer: admin_pb2.ExpiriesResponse = await self._call("Expiries", request, 30.0)
         return {found.key: found.expires_at_ms for found in answer.found}, answer.next_key
 
     async def read_at(self, region_id: int, key: bytes, read_ts: int) -> None:
@@ -231,15 +220,11 @@ class StoreCalls:
         request = admin_pb2.UsageRequest(region_ids=region_ids, prefix_bytes=prefix_bytes)
         for low, high in spans:
             request.spans.add(low=low, high=high)
-        answer = await self._call("Usage", request)
-        assert isinstance(answer, admin_pb2.UsageResponse)
-        return answer
+        return await self._call("Usage", request)
 
     async def explain_get(self, region_id: int, key: bytes) -> admin_pb2.ExplainGetResponse:
         """Run a get and return the time of each stage. A store of an earlier release raises NotSupported."""
-        answer = await self._call("ExplainGet", admin_pb2.ExplainGetRequest(region_id=region_id, key=key))
-        assert isinstance(answer, admin_pb2.ExplainGetResponse)
-        return answer
+        return await self._call("ExplainGet", admin_pb2.ExplainGetRequest(region_id=region_id, key=key))
 
     async def measure(self, for_s: float) -> None:
         """Make the store time its operations for `for_s` seconds. A store of an earlier release raises NotSupported."""
@@ -247,7 +232,7 @@ class StoreCalls:
 
     async def measured(self) -> dict[tuple[str, str], Passed]:
         """Stop measuring, and return the results by (operation, stage), in the order of the stages."""
-        answer = await self._call("Measure", admin_pb2.MeasureRequest())
+        answer: admin_pb2.MeasureResponse = await self._call("Measure", admin_pb2.MeasureRequest())
         return {
             (found.verb, found.stage): Passed(found.operations, found.elapsed_ns, found.processor_ns)
             for found in answer.stages
@@ -273,17 +258,21 @@ class StoreCalls:
             at_index=at_index,
             timeout_ms=int(timeout_s * 1000),
         )
-        answer = await self._call("RegionDigest", request, timeout_s + read_s)
+        answer: admin_pb2.RegionDigestResponse = await self._call("RegionDigest", request, timeout_s + read_s)
         return RegionDigest(answer.digest, answer.keys, answer.bytes, answer.applied_index)
 
     async def range_checksum(self, request: admin_pb2.RangeChecksumRequest) -> admin_pb2.RangeChecksumResponse:
         """Return the checksums of a range's first page. A store of an earlier release raises NotSupported."""
-        answer: admin_pb2.RangeChecksumResponse = await self._call("RangeChecksum", request)
-        return answer
+        return await self._call("RangeChecksum", request)
 
     async def reach_store(self, address: str, store_id: int) -> None:
         """Make the store call another one, and raise its error. A store of an earlier release raises NotSupported."""
         await self._call("ReachStore", admin_pb2.ReachStoreRequest(address=address, store_id=store_id))
 
-    async def _call(self, method: str, request: object, timeout_s: float | None = None) -> Any:
+    async def _change(self, method: str, request: object, timeout_s: float | None) -> Region:
+        """Call a method that changes a region, and return the region's new descriptor."""
+        answer: admin_pb2.MembershipResponse = await self._call(method, request, timeout_s)
+        return region_from_pb(answer.region)
+
+    async def _call(self, method: str, request: object, timeout_s: float | None = None) -> _Response:
         return await self._dispatcher.call(unary(method, request), timeout_s)

@@ -101,8 +101,7 @@ class RootCalls:
     ) -> root_pb2.RootSnapshotResponse:
         """Like `snapshot`, but return the undecoded response."""
         request = root_pb2.RootSnapshotRequest(linearizable=linearizable, without_catalog=without_catalog)
-        response: root_pb2.RootSnapshotResponse = await self._dispatcher.call(unary("Snapshot", request), timeout_s)
-        return response
+        return await self._dispatcher.call(unary("Snapshot", request), timeout_s)
 
     async def read(
         self, from_revision: int = 0, limit: int = 1000, *, timeout_s: float | None = None
@@ -119,20 +118,13 @@ class RootCalls:
     ) -> root_pb2.RootReadResponse:
         """Like `read`, but return the undecoded response."""
         request = root_pb2.RootReadRequest(from_revision=from_revision, limit=limit, format=FORMAT_VERSION)
-        response: root_pb2.RootReadResponse = await self._dispatcher.call(unary("Read", request), timeout_s)
-        return response
+        return await self._dispatcher.call(unary("Read", request), timeout_s)
 
     async def stats(self) -> diagnostics_pb2.StatsResponse:
-        response: diagnostics_pb2.StatsResponse = await self._dispatcher.call(
-            unary("Stats", diagnostics_pb2.StatsRequest())
-        )
-        return response
+        return await self._dispatcher.call(unary("Stats", diagnostics_pb2.StatsRequest()))
 
     async def elections(self) -> diagnostics_pb2.ElectionsResponse:
-        response: diagnostics_pb2.ElectionsResponse = await self._dispatcher.call(
-            unary("Elections", diagnostics_pb2.ElectionsRequest())
-        )
-        return response
+        return await self._dispatcher.call(unary("Elections", diagnostics_pb2.ElectionsRequest()))
 
     async def status(
         self,
@@ -149,8 +141,7 @@ class RootCalls:
         request = root_pb2.RootStatusRequest(node_id=asker[0], address=asker[1])
         request.directory, request.incarnation = incarnation
         ask = self._dispatcher.call if address is None else partial(self._dispatcher.at, address)
-        answer: root_pb2.RootStatusResponse = await ask(unary("Status", request), timeout_s)
-        return answer
+        return await ask(unary("Status", request), timeout_s)
 
     async def join(self, root: RootPeer, *, empty: bool, timeout_s: float | None = None) -> RootPeer:
         """Ask the leader to record a member's new address or, if `empty`, to give it a peer id for an empty log."""

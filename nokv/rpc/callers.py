@@ -50,8 +50,8 @@ def dial_with(tls: Tls | None) -> Dialer:
 dial_plain = dial_with(None)
 
 
-def unary(method: str, request: object) -> Send[Any]:
-    """Return the function that sends `request` to this unary method of a stub."""
+def unary(method: str, request: object) -> Send[T]:
+    """Return the function that sends `request` to this unary method of a stub. The caller declares the result type."""
     return lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s)
 
 

@@ -127,7 +127,7 @@ async def test_every_call_over_the_wire(tmp_path: Path) -> None:
             lambda: client.store_heartbeat(StoreReport(Store(1, "127.0.0.1:20001"), 2, 1, 3)), "a heartbeat"
         )
         assert operations == []
-        stores = await client.list_stores()
+        stores = (await client.stores_message()).stores
         assert [(s.store.store_id, s.liveness) for s in stores] == [(1, "up"), (2, "unknown")]
         first = await client.alloc_id(5)
         assert first > 12  # above every id in use
@@ -149,8 +149,8 @@ async def test_every_call_over_the_wire(tmp_path: Path) -> None:
         await client.remove_region(2)
         with pytest.raises(NotFound):
             await client.region_by_key(b"zebra")
-        status = await client.status()
-        assert status.lease_holder and status.holder == "c1" and status.region_count == 1
+        status = await client.status_message()
+        assert status.lease_holder and status.lease.holder == "c1" and status.region_count == 1
         assert coordinators.servers["c1"].stats()["lease_holder"] is True
         await client.close()
 
@@ -256,7 +256,7 @@ async def test_a_standby_takes_over_and_answers_before(tmp_path: Path) -> None:
         address = coordinators.addresses[standby]
         route, view = await client.region_by_key(b"a", address=address)
         assert route.region == LEFT and not view.by_lease_holder
-        assert (await client.status(address)).reads_served > 0
+        assert (await client.status_message(address)).reads_served > 0
         node = coordinators.servers[standby].node
         assert node is not None
         with pytest.raises(NotLeaseHolder) as refused:
@@ -399,7 +399,7 @@ async def test_a_coordinator_that_never_saw_the_truth_says_so(tmp_path: Path) ->
     server = CoordinatorServer(CoordinatorConfig("c1", "127.0.0.1:0", root_peers={1: nobody}, root_timeout_s=0.5))
     await server.start()
     client, hasty = (CoordinatorClient([server.address], timeout_s=timeout_s) for timeout_s in (30.0, 1.0))
-    status = await client.status()
+    status = await client.status_message()
     assert (status.view.degraded, status.view.catch_up) == ("root-unavailable", "bootstrapping")
     with pytest.raises((Unavailable, DeadlineExceeded)):
         await hasty.region_by_key(b"a")

@@ -101,7 +101,7 @@ async def test_leaders_of_one_store_are_balanced(tmp_path: Path, monkeypatch: py
         stack.push_async_callback(client.close)
 
         async def registered() -> bool:
-            return len(await client.list_stores()) == 3
+            return len((await client.stores_message()).stores) == 3
 
         await eventually(registered, "the stores are known")
         await client.publish_all([RegionBootstrapped(region) for region in REGIONS])

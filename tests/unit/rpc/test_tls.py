@@ -228,7 +228,7 @@ async def test_heartbeats_outlive_a_change_of_every_certificate(tmp_path: Path) 
             while True:
                 try:
                     await client.store_heartbeat(StoreReport(Store(1, "127.0.0.1:1")))
-                    await client.status(address)
+                    await client.status_message(address)
                     return
                 except Unavailable:
                     await asyncio.sleep(0.05)
