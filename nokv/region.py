@@ -102,6 +102,9 @@ class Region:
     def stores(self) -> frozenset[int]:
         return frozenset(peer.store_id for peer in self.peers)
 
+    def voters(self) -> list[Peer]:
+        return [peer for peer in self.peers if peer.role is PeerRole.VOTER]
+
     def voter_stores(self) -> frozenset[int]:
         return frozenset(peer.store_id for peer in self.peers if peer.role is PeerRole.VOTER)
 

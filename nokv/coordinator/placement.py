@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import product
 
 from nokv.coordinator.disks import Disk
-from nokv.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.region import Region, RegionEpoch
 
 __all__ = [
     "Candidate",
@@ -24,7 +24,6 @@ __all__ = [
     "needed_move",
     "obstacle_to",
     "spreading_move",
-    "voters_of",
 ]
 
 
@@ -88,10 +87,6 @@ class Move:
 
 def host_of(address: str) -> str:
     return address.rpartition(":")[0]
-
-
-def voters_of(region: Region) -> list[Peer]:
-    return [peer for peer in region.peers if peer.role is PeerRole.VOTER]
 
 
 def needed_move(

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from nokv.coordinator.placement import Candidate, voters_of
+from nokv.coordinator.placement import Candidate
 from nokv.region import Region
 
 __all__ = [
@@ -109,7 +109,7 @@ def empty_stores(candidates: Mapping[int, Candidate]) -> list[int]:
 def voter_counts(regions: Iterable[Region], candidates: Mapping[int, Candidate]) -> set[int]:
     """Return the regions' numbers of voters. A leaving voter whose successor votes already does not count."""
     counts = set()
-    for voters in map(voters_of, regions):
+    for voters in map(Region.voters, regions):
         has_successor = _is_moving(len(voters)) and any(candidates[peer.store_id].leaves for peer in voters)
         counts.add(len(voters) - has_successor)
     return counts

@@ -36,6 +36,10 @@ REGION_BYTES = 1 << 20
 """The weight of a region without data, so that empty regions are spread over the stores as well."""
 SLACK = 0.03
 """Differences below this fraction of the mean load of a store are not balanced."""
+HANDS_OFF_MS = 30_000
+"""A region that an operator has changed is left alone for this long."""
+MOVES_MAX, ARRIVING_MAX = 8, 3
+"""Maximum number of regions that move at the same time, and of those that move to one store."""
 LISTENING_NS = 60_000_000_000
 """After this time a new lease holder stops waiting for the regions that no store has reported."""
 REQUEST_NS = 30_000_000_000
@@ -78,27 +82,16 @@ class ReplicaPlanner:
     """Plans the steps that move replicas between stores.
 
     `replicas` is the number of voters that each region should have. A store may be silent for `grace_ms` before its
-    replicas are replaced. A region that an operator has changed is left alone for `hands_off_ms`. At most `moves_max`
-    regions move at the same time, and at most `arriving_max` of them to one store.
+    replicas are replaced.
 
     If `replicas` is 0, and while a repair command runs, placement is not automatic. The planner then only finishes
     moves, empties the stores that leave, and adds the replicas that the command asks for.
     """
 
-    def __init__(
-        self,
-        *,
-        replicas: int,
-        grace_ms: int = 300_000,
-        hands_off_ms: int = 30_000,
-        moves_max: int = 8,
-        arriving_max: int = 3,
-    ) -> None:
+    def __init__(self, *, replicas: int, grace_ms: int = 300_000) -> None:
         self.replicas = replicas
         self.grace_ns = grace_ms * 1_000_000
-        self.hands_off_ns = min(hands_off_ms, grace_ms) * 1_000_000
-        self.moves_max = moves_max
-        self.arriving_max = arriving_max
+        self.hands_off_ns = min(HANDS_OFF_MS, grace_ms) * 1_000_000
         self.begin(0)
 
     def begin(self, now_ns: int) -> None:
@@ -205,7 +198,7 @@ class ReplicaPlanner:
             now.count(move.region, move.stores)
 
     def _may_receive(self, now: _Round, store_id: int) -> bool:
-        return now.copying < self.moves_max and now.arriving[store_id] < self.arriving_max
+        return now.copying < MOVES_MAX and now.arriving[store_id] < ARRIVING_MAX
 
     def _repair(self, now: _Round, odd: list[Region], wanted: int) -> None:
         was_recovered = any(not now.candidates[store_id].removed for store_id in now.view.lost_starts())
@@ -234,7 +227,7 @@ class ReplicaPlanner:
             self._begin(now, move)
         for first, *others in runs:
             for region in others:
-                if now.copying < self.moves_max and {first.region_id, region.region_id} <= movable:
+                if now.copying < MOVES_MAX and {first.region_id, region.region_id} <= movable:
                     self._begin(now, gathering_move(region, first, now.candidates, now.weights[region.region_id]))
         if all(len(region.peers) <= self.replicas for region in odd):  # Otherwise the loads are about to change.
             placed = {region.region_id for run in runs for region in run} | self.relief.placed
@@ -382,7 +375,7 @@ class ReplicaPlanner:
             fullest = max(candidate.load for candidate in staying)
             emptiest = min((one.load for one in staying if one.has_room(REGION_BYTES)), default=fullest)
             widest = fullest - emptiest
-            if now.copying >= self.moves_max or widest < max(slack, 3 * REGION_BYTES // 2):
+            if now.copying >= MOVES_MAX or widest < max(slack, 3 * REGION_BYTES // 2):
                 break
             if 2 * widest < 3 * weight or region.region_id in unmeasured:
                 continue

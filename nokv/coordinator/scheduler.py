@@ -83,28 +83,6 @@ class Scheduler:
     is passed to ReplicaPlanner. With `spread_leaders`, leaders never gather.
     """
 
-    __slots__ = (
-        "_by_store",
-        "_cooling",
-        "_era",
-        "_loads_at_ns",
-        "_next",
-        "_pending",
-        "_plan_at_ns",
-        "_planner",
-        "_resting",
-        "_saturation",
-        "_trial",
-        "_trial_stores",
-        "burst",
-        "cooldown_ns",
-        "deadline_ns",
-        "ended",
-        "issued",
-        "pending_max",
-        "spread_leaders",
-    )
-
     def __init__(
         self,
         *,
@@ -114,7 +92,6 @@ class Scheduler:
         cooldown_ms: int = 30_000,
         replicas: int = 0,
         grace_ms: int = 300_000,
-        moves_max: int = 8,
         spread_leaders: bool = False,
     ) -> None:
         self.spread_leaders = spread_leaders
@@ -124,7 +101,7 @@ class Scheduler:
         self.cooldown_ns = cooldown_ms * 1_000_000
         self.issued = 0
         self.ended: dict[str, int] = {}
-        self._planner = ReplicaPlanner(replicas=replicas, grace_ms=grace_ms, moves_max=moves_max)
+        self._planner = ReplicaPlanner(replicas=replicas, grace_ms=grace_ms)
         self._plan_at_ns = 0
         self._loads_at_ns = 0
         self._saturation = Saturation()
@@ -133,7 +110,6 @@ class Scheduler:
         self._era = 0
         self._next = 0
         self._pending: dict[int, Operation] = {}  # by region
-        self._by_store: dict[int, dict[int, Operation]] = {}  # by source store, then by region
         self._cooling: dict[int, int] = {}  # region -> until when its leader must not move
         self._resting: dict[int, int] = {}  # region -> end of the pause after a refused membership change
 
@@ -156,7 +132,6 @@ class Scheduler:
         if era != self._era:
             self._era, self._next = era, 0
             self._pending.clear()
-            self._by_store.clear()
             self._plan_at_ns = 0
             self._loads_at_ns = now_ns + LOAD_REST_NS
             self._trial = SpreadTrial()
@@ -192,7 +167,6 @@ class Scheduler:
 
     def _end(self, operation: Operation, outcome: str, now_ns: int) -> None:
         del self._pending[operation.region_id]
-        del self._by_store[operation.source_store][operation.region_id]
         self.ended[outcome] = self.ended.get(outcome, 0) + 1
         if operation.kind == TRANSFER_LEADER:
             self._loads_at_ns = now_ns + LOAD_REST_NS
@@ -233,10 +207,16 @@ class Scheduler:
         seen = view.stores.get(store_id)
         if seen is not None and seen.report.cpu_percent is not None:
             self._saturation.report(store_id, seen.report.cpu_percent, len(view.busy.get(store_id, ())), now_ns)
-        mine = self._by_store.setdefault(store_id, {})
-        if len(mine) < self.pending_max:
+        if self._room(store_id) > 0:
             self._balance(store_id, view.leaves(store), view, now_ns, now_ms)
-        return list(mine.values())
+        return self._pending_at(store_id)
+
+    def _pending_at(self, store_id: int) -> list[Operation]:
+        return [operation for operation in self._pending.values() if operation.source_store == store_id]
+
+    def _room(self, store_id: int) -> int:
+        """Return how many new leader transfers this store may get now."""
+        return min(self.burst, self.pending_max - len(self._pending_at(store_id)))
 
     def _plan_replicas(self, view: ClusterView, now_ns: int, now_ms: int) -> None:
         under_way = {region_id for region_id, one in self._pending.items() if one.step is not None}
@@ -244,25 +224,18 @@ class Scheduler:
             region, step = planned.region, planned.step
             if region.region_id in self._pending or self._resting.get(region.region_id, 0) > now_ns:
                 continue
-            self._begin(region, planned.leader_store, step, now_ns, now_ms, STEP_DEADLINE_MS * 1_000_000)
+            self._begin(region, planned.leader_store, step, now_ns, now_ms, move=True)
         self._resting = {region_id: until for region_id, until in self._resting.items() if until > now_ns}
         moving = any(operation.step is not None for operation in self._pending.values())
         self._plan_at_ns = now_ns + (PLAN_NS if moving else PLAN_IDLE_NS)
 
     def _begin(
-        self,
-        region: Region,
-        source: int,
-        step: ReplicaStep,
-        now_ns: int,
-        now_ms: int,
-        limit_ns: int,
-        *,
-        move: bool = True,
+        self, region: Region, source: int, step: ReplicaStep, now_ns: int, now_ms: int, *, move: bool = False
     ) -> None:
         """Create a pending operation. `move` says that the step is a part of a replica's move."""
+        limit_ns = STEP_DEADLINE_MS * 1_000_000 if move else self.deadline_ns
         self._next += 1
-        operation = Operation(
+        self._pending[region.region_id] = Operation(
             (self._era << 32) | self._next,
             step.kind,
             region.region_id,
@@ -277,8 +250,6 @@ class Scheduler:
             step if move else None,
             region.epoch.conf_version if move else 0,
         )
-        self._pending[region.region_id] = operation
-        self._by_store.setdefault(source, {})[region.region_id] = operation
         self.issued += 1
 
     # -- leaders ------------------------------------------------------------------------------------------------------
@@ -301,7 +272,7 @@ class Scheduler:
             self._balance_load(source, counts, view, now_ns, now_ms)
             return
         new = 0
-        room = min(self.burst, self.pending_max - len(self._by_store[source]))
+        room = self._room(source)
         for region_id in list(islice(led, EXAMINED_MAX)):
             if new >= room:
                 return
@@ -311,7 +282,7 @@ class Scheduler:
             if region is None or found is None:
                 continue
             self._add_to_trial(region_id, source, view)
-            self._begin(region, source, found, now_ns, now_ms, self.deadline_ns, move=False)
+            self._begin(region, source, found, now_ns, now_ms)
             new += 1
             counts[source] = counts.get(source, 0) - 1
             counts[found.store_id] += 1
@@ -331,12 +302,12 @@ class Scheduler:
             self._trial.judge(self._trial_reports(view), now_ns)
         returns = self._trial.returns
         led = [region_id for region_id in returns if region_id in view.leaders[source]]
-        for region_id in led[: min(self.burst, self.pending_max - len(self._by_store[source]))]:
+        for region_id in led[: self._room(source)]:
             region, origin = view.truth.region(region_id), returns.pop(region_id)
             self._cooling.pop(region_id, None)
             if region and origin != source and voter_on(region, origin) and self._may_move(region, view, now_ns):
                 back = handover(region, source, origin, "spreading the leaders has lowered the cluster's rate")
-                self._begin(region, source, back.step, now_ns, now_ms, self.deadline_ns, move=False)
+                self._begin(region, source, back.step, now_ns, now_ms)
 
     def _gather(self, source: int, cpu_percent: dict[int, int], view: ClusterView, now_ns: int, now_ms: int) -> None:
         """Start transfers of the source's busy regions to stores that lead more load and have room for them."""
@@ -351,7 +322,7 @@ class Scheduler:
             and self._may_move(region, view, now_ns)
         ]
         for one in gather_steps(source, led, loads, cpu_percent, self.burst):
-            self._begin(one.region, one.source, one.step, now_ns, now_ms, self.deadline_ns, move=False)
+            self._begin(one.region, one.source, one.step, now_ns, now_ms)
 
     def _loads_are_known(self, now_ns: int) -> bool:
         """Return True if no leader transfer is in progress, and the reports already show the effect of the last one."""
@@ -375,7 +346,7 @@ class Scheduler:
 
         for one in load_steps(source, counts, loads, led_by):
             self._add_to_trial(one.region.region_id, one.source, view)
-            self._begin(one.region, one.source, one.step, now_ns, now_ms, self.deadline_ns, move=False)
+            self._begin(one.region, one.source, one.step, now_ns, now_ms)
 
     def _may_move(self, region: Region, view: ClusterView, now_ns: int) -> bool:
         region_id, truth = region.region_id, view.truth
@@ -404,17 +375,13 @@ class Scheduler:
         """Return the step that transfers the region's leadership to a better store, or None if there is none."""
         if not self._may_move(region, view, now_ns):
             return None
-        best: tuple[int, int, int] | None = None
-        for peer in region.peers:
-            if peer.store_id != source and peer.role is PeerRole.VOTER and peer.store_id in counts:
-                candidate = (counts[peer.store_id], peer.store_id, peer.peer_id)
-                best = candidate if best is None or candidate < best else best
-        if best is None or (not leaving and counts.get(source, 0) - best[0] < 2):
+        others = [peer for peer in region.voters() if peer.store_id != source and peer.store_id in counts]
+        best = min(others, key=lambda peer: (counts[peer.store_id], peer.store_id), default=None)
+        if best is None or (not leaving and counts.get(source, 0) - counts[best.store_id] < 2):
             return None
-        reason = (
-            f"store {source} {'is leaving' if leaving else f'leads {counts.get(source, 0)} regions'}, store {best[1]} "
-        )
-        return ReplicaStep(TRANSFER_LEADER, best[1], best[2], f"{reason}leads {best[0]}")
+        state = "is leaving" if leaving else f"leads {counts.get(source, 0)} regions"
+        reason = f"store {source} {state}, store {best.store_id} leads {counts[best.store_id]}"
+        return ReplicaStep(TRANSFER_LEADER, best.store_id, best.peer_id, reason)
 
 
 def _is_heard(store_id: int, view: ClusterView, now_ns: int) -> bool:

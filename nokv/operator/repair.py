@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from nokv.control import STORE_SILENT_MS
-from nokv.coordinator.placement import Candidate, best_target, voters_of
+from nokv.coordinator.placement import Candidate, best_target
 from nokv.coordinator.repairs import USUAL_REPLICAS, RepairRequest, voter_counts, wanted_replicas
 from nokv.coordinator.view import Route
 from nokv.errors import (
@@ -68,7 +68,7 @@ def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progres
     progress = Progress([], {})
     for route in state.routes:
         region = route.region
-        if region.peer_on(leaving) is None and len(voters_of(region)) >= request.replicas and not region.former_voters:
+        if region.peer_on(leaving) is None and len(region.voters()) >= request.replicas and not region.former_voters:
             continue
         try:
             _check_possible(route, candidates, request)
@@ -116,7 +116,7 @@ def _check_possible(route: Route, candidates: dict[int, Candidate], request: Rep
             f"region {region.region_id} has no leader, so its replicas cannot be changed",
             hint="start a majority of its stores. If that is impossible: nokv region recover --help",
         )
-    staying = {peer.store_id for peer in voters_of(region) if not candidates[peer.store_id].leaves}
+    staying = {peer.store_id for peer in region.voters() if not candidates[peer.store_id].leaves}
     staying |= {peer.store_id for peer in region.peers if candidates[peer.store_id].takes}
     while len(staying) < request.replicas:
         target = best_target(staying, candidates, size, successor=request.successor)
@@ -256,7 +256,7 @@ class Repair:
         self._pending = pending
         for region in (route.region for route in state.routes if route.region.region_id in finished):
             self._repaired.append(region.region_id)
-            stores = ", ".join(map(str, sorted(peer.store_id for peer in voters_of(region))))
+            stores = ", ".join(map(str, sorted(region.voter_stores())))
             self._say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
         self._show(len(self._repaired), len(self._repaired) + len(pending))
 

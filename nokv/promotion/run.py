@@ -23,7 +23,6 @@ from typing import TypeVar
 
 import nokv
 from nokv.admin.store import RegionStatus
-from nokv.coordinator.placement import voters_of
 from nokv.coordinator.repairs import USUAL_REPLICAS
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
 from nokv.env.files import OsFiles
@@ -464,12 +463,12 @@ class MigrationRun:
         return True
 
     def _missing_voters(self, region: Region) -> int:
-        staying = [peer for peer in voters_of(region) if not (self.goal.leave and peer.store_id == self._source_id)]
+        staying = [peer for peer in region.voters() if not (self.goal.leave and peer.store_id == self._source_id)]
         return self._promotion.replicas - len(staying)
 
     def _targets(self, state: ClusterState, region: Region, size: int) -> list[Target]:
         """Return the stores that are to get a vote in the region. Those that have a learner come first."""
-        voting = {peer.store_id for peer in voters_of(region)}
+        voting = region.voter_stores()
         if self.running.outside is None:
             targets = [Target(one.id, one.id * 100 + 1, one.address) for one in self.running.role("store")]
         else:

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.walk import unmap_pages
 from nokv.admin.blocking import AdminClient
-from nokv.coordinator.placement import voters_of
 from nokv.errors import Busy, Closed, EpochNotMatch, PreconditionFailed
 from nokv.operator.meter import ShowProgress
 from nokv.pb.admin_pb2 import RangeChecksumRequest
@@ -115,7 +114,7 @@ class Verification:
             read_ts=read_ts,
             at_least_applied_index=leader.commit_index,
         )
-        addresses = {peer.store_id: state.store(peer.store_id).store.address for peer in voters_of(region)}
+        addresses = {peer.store_id: state.store(peer.store_id).store.address for peer in region.voters()}
         self._count(*self._compare(addresses, request))
         return region
 

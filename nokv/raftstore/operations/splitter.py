@@ -21,7 +21,7 @@ from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, EventPublisher
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
-from nokv.region import PeerRole, Region
+from nokv.region import Region
 
 __all__ = ["Splitter"]
 
@@ -96,15 +96,12 @@ class Splitter:
         """
         if not peer.hosted:
             return False
-        voters = [member for member in peer.region.peers if member.role is PeerRole.VOTER]
         rested = self._rests_until_ns.get(peer.region_id, 0) <= self._store.runtime.now_ns()
-        return rested and peer.changes_nothing and 1 < len(voters) == len(peer.region.peers)
+        return rested and peer.changes_nothing and 1 < len(peer.region.voters()) == len(peer.region.peers)
 
     async def _split_if_large(self, peer: StorePeer, above_bytes: int) -> None:
-        store, region = self._store, peer.region
-        size = await self._tasks.in_thread(
-            lambda: region_size(store.storage.db, region)
-        )  # the cached size may be outdated
+        db, region = self._store.storage.db, peer.region
+        size = await self._tasks.in_thread(lambda: region_size(db, region))  # the cached size may be outdated
         if size.used_bytes <= above_bytes:
             return
         await self._split_by_itself(peer, region, b"", f"{size.used_bytes // 1_000_000} MB")

@@ -108,8 +108,7 @@ class MembershipChange:
     def apply_to(self, region: Region) -> Region:
         changed = region.with_peers(tuple(self._peers_after(region)))
         if self.kind is ChangeKind.BEGIN_SWAP:
-            former_voters = tuple(peer.peer_id for peer in region.peers if peer.role is PeerRole.VOTER)
-            return replace(changed, destination=(), former_voters=former_voters)
+            return replace(changed, destination=(), former_voters=tuple(peer.peer_id for peer in region.voters()))
         return replace(changed, destination=self._destination_of(changed), former_voters=())
 
     def _peers_after(self, region: Region) -> list[Peer]:
@@ -188,8 +187,7 @@ def plan_promotion(region: Region, peer_id: int) -> MembershipChange:
 
 def plan_removal(region: Region, peer_id: int, *, leader_peer_id: int) -> MembershipChange:
     known = _member(region, peer_id)
-    voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
-    if known.role is PeerRole.VOTER and len(voters) == 1:
+    if region.voters() == [known]:
         raise PreconditionFailed(f"peer {peer_id} is the only voter of region {region.region_id}")
     if peer_id == leader_peer_id:
         raise PreconditionFailed(
@@ -260,7 +258,7 @@ def check_majority(region: Region, change: MembershipChange, members: Sequence[M
     Otherwise the change would still commit, but the region could neither write nor undo the change afterwards.
     """
     known = {member.peer_id: member for member in members}
-    voters = [peer for peer in change.apply_to(region).peers if peer.role is PeerRole.VOTER]
+    voters = change.apply_to(region).voters()
     missing = [peer for peer in voters if peer.peer_id not in known or not known[peer.peer_id].ready]
     if len(voters) - len(missing) > len(voters) // 2:
         return

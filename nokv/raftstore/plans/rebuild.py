@@ -103,7 +103,7 @@ def next_step(region: Region, store_id: int, lost: LostReplica, *, hosted_peer: 
         # Do not bring back a replica that an operator has removed.
         return RebuildStep.JOIN if lost.asked else RebuildStep.LEFT
     if mine.peer_id == lost.peer_id:
-        others = [peer for peer in region.peers if peer.role is PeerRole.VOTER and peer.peer_id != mine.peer_id]
+        others = [peer for peer in region.voters() if peer.peer_id != mine.peer_id]
         return RebuildStep.REMOVE if others else RebuildStep.STUCK
     if mine.role is PeerRole.VOTER:
         return RebuildStep.DONE

@@ -92,7 +92,7 @@ def check_key(region: Region, key: bytes) -> None:
 
 def members_of(region: Region) -> ConfState:
     """Return the initial Raft membership of a group with this descriptor."""
-    voters = tuple(peer.peer_id for peer in region.peers if peer.role is PeerRole.VOTER)
+    voters = tuple(peer.peer_id for peer in region.voters())
     learners = tuple(peer.peer_id for peer in region.peers if peer.role is PeerRole.LEARNER)
     return ConfState(voters, learners)
 

@@ -25,7 +25,6 @@ from unittest.mock import patch
 import nokv
 from nokv.control import FORMAT_V4
 from nokv.coordinator.node import CoordinatorNode
-from nokv.coordinator.placement import voters_of
 from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
 from nokv.operator.recovery import Recovery
 from nokv.operator.repair import Goal, Repair
@@ -287,7 +286,7 @@ class RepairSim(ClusterSim):
             if not self.checker.state.incarnations[store.node_id].lost:
                 continue
             if store.up:
-                peers = {one.store_id for peer in store.hosted() for one in voters_of(peer.region) if peer.is_leader}
+                peers = {one.store_id for peer in store.hosted() for one in peer.region.voters() if peer.is_leader}
                 members = [one for one in self.recovered_on if one.node_id in peers] or self.coordinators
                 self._note("returned", f"{store.name} to {members[0].name}")
                 self.links.blocked.difference_update(_links(store.node_id, [members[0].node_id]))
