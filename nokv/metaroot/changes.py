@@ -1,4 +1,4 @@
-"""Pending and finished region changes, and helpers that compare region descriptors. Pure: it does no IO."""
+"""Pending and finished region changes. Pure: it does no IO."""
 
 from __future__ import annotations
 
@@ -18,10 +18,6 @@ __all__ = [
     "PendingRangeChange",
     "RegionCatalog",
     "Transition",
-    "check_effect",
-    "covers",
-    "has_effect",
-    "overtaken",
     "source_of_merge",
     "transitions",
     "union",
@@ -110,17 +106,9 @@ def transitions(state: RegionCatalog) -> Iterator[Transition]:
             ended.transition_id, kind_of(ended.transition_id), ended.region_id, ended.phase, ended.revision
         )
     pending: list[Transition] = []
-    for peer_change in state.pending.values():
-        kind = "remove-peer" if peer_change.removal else "add-peer"
-        pending.append(
-            Transition(
-                peer_change.transition_id,
-                kind,
-                peer_change.region_id,
-                TransitionPhase.PLANNED,
-                target=peer_change.target,
-            )
-        )
+    for one in state.pending.values():
+        kind = "remove-peer" if one.removal else "add-peer"
+        pending.append(Transition(one.transition_id, kind, one.region_id, TransitionPhase.PLANNED, target=one.target))
     for region_id, planned in state.pending_ranges.items():
         if region_id == planned.region_id:
             kind = "merge" if planned.merge else "split"
@@ -143,35 +131,9 @@ def source_of_merge(change: Transition) -> int:
     return int(source[0]) if source and source[0].isdecimal() else 0
 
 
-def overtaken(epoch: int, aimed: int) -> TransitionPhase:
-    """Return the final phase of a plan that aimed at epoch `aimed`, when another change has reached `epoch`."""
-    return TransitionPhase.CONFLICTED if epoch == aimed else TransitionPhase.SUPERSEDED
-
-
-def covers(outer: Region, inner: Region) -> bool:
-    """Return True if the key range of `outer` contains that of `inner`."""
-    return outer.start_key <= inner.start_key and (
-        not outer.end_key or (bool(inner.end_key) and inner.end_key <= outer.end_key)
-    )
-
-
 def union(one: Region, two: Region) -> tuple[bytes, bytes]:
     """Return the start and end key of two adjacent regions combined. Raises UsageError if they are not adjacent."""
     left, right = (one, two) if one.start_key < two.start_key else (two, one)
     if not left.end_key or left.end_key != right.start_key:
         raise UsageError(f"regions {one.region_id} and {two.region_id} are not neighbours")
     return left.start_key, right.end_key
-
-
-def has_effect(region: Region, peer: Peer, *, removal: bool) -> bool:
-    """Return True if `region` already reflects the change: it has `peer` in its role or, for a removal, lacks it."""
-    found = region.peer(peer.peer_id)
-    return found is None if removal else found == peer
-
-
-def check_effect(region: Region, peer: Peer, *, removal: bool) -> None:
-    if not has_effect(region, peer, removal=removal):
-        what = "still names" if removal else "does not name"
-        raise UsageError(
-            f"region {region.region_id} {what} peer {peer.peer_id}, so it cannot be the result of this change"
-        )

@@ -135,7 +135,7 @@ class _DiscardingWal:
         return self._wal.replay(types)
 
 
-def read_stopped(workdir: str, files: Files, *, retain_events: int = 100_000) -> StoppedRoot:
+def read_stopped(workdir: str, files: Files) -> StoppedRoot:
     """Read the committed state of a stopped meta-root, or of a coordinator with its own work directory.
 
     Raises Locked if the process is running, and Corruption if the directory is damaged.
@@ -151,7 +151,7 @@ def read_stopped(workdir: str, files: Files, *, retain_events: int = 100_000) ->
         raise Locked(f"{workdir}: its meta-root is running", hint="ask it: --addr HOST:PORT") from None
     try:
         raftlog = RaftLog.open(_DiscardingWal(ReadOnlyWal(files, f"{workdir}/wal")), rewrite_lag_segments=EVERYTHING)
-        machine = RootMachine(retain_max=retain_events)
+        machine = RootMachine()
         checkpoints = CheckpointFiles(f"{workdir}/root", files, create=False)
         restored = restore(workdir, checkpoints, raftlog, machine)
         group = restored.group

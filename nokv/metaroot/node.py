@@ -325,16 +325,10 @@ class RootNode(GroupCallbacks):
     # -- internals -----------------------------------------------------------------------------------------------------
     def _wake(self) -> None:
         applied = self.machine.applied_index
-        if self._reads_at:
-            waiting = []
-            for index, future in self._reads_at:
-                if future.done():
-                    continue
-                if index <= applied:
-                    future.set_result(None)
-                else:
-                    waiting.append((index, future))
-            self._reads_at = waiting
+        for index, future in self._reads_at:
+            if index <= applied and not future.done():
+                future.set_result(None)
+        self._reads_at = [(index, future) for index, future in self._reads_at if not future.done()]
         self._on_applied()
         self._notify()
 

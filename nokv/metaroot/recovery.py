@@ -79,19 +79,14 @@ def survey(reports: Sequence[StoreReport]) -> Survey:
     changed last wins.
     """
     newest: dict[int, Region] = {}
-    for report in reports:
-        for region in report.regions:
-            known = newest.get(region.region_id)
-            if known is None or (region.epoch.version, region.epoch.conf_version) > (
-                known.epoch.version,
-                known.epoch.conf_version,
-            ):
-                newest[region.region_id] = region
+    reported = [region for report in reports for region in report.regions]
+    for region in sorted(reported, key=lambda r: (r.epoch.version, r.epoch.conf_version), reverse=True):
+        newest.setdefault(region.region_id, region)
     found = Survey()
     for region in sorted(newest.values(), key=lambda r: (-r.epoch.version, r.region_id)):
         if region.state is RegionState.TOMBSTONE or not region.peers:
             continue
-        over = [other for other in found.regions if _overlap(region, other)]
+        over = [other for other in found.regions if region.overlaps(other)]
         if over:
             found.passed_over.append(f"region {region.region_id}: region {over[0].region_id} has taken its range")
         else:
@@ -107,10 +102,6 @@ def survey(reports: Sequence[StoreReport]) -> Survey:
     known_stores = {report.store.store_id for report in reports}
     found.silent_stores = sorted({p.store_id for region in found.regions for p in region.peers} - known_stores)
     return found
-
-
-def _overlap(one: Region, other: Region) -> bool:
-    return (not other.end_key or one.start_key < other.end_key) and (not one.end_key or other.start_key < one.end_key)
 
 
 # -- recovery ----------------------------------------------------------------------------------------------------------

@@ -5,17 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from nokv.errors import EpochNotMatch, NotFound, PreconditionFailed, UsageError
-from nokv.metaroot.changes import (
-    PendingPeerChange,
-    PendingRangeChange,
-    RegionCatalog,
-    check_effect,
-    covers,
-    has_effect,
-    overtaken,
-    union,
-)
-from nokv.metaroot.checks import ALREADY, NEW, check_descriptor, check_free, check_newer, check_no_pending, known_region
+from nokv.metaroot.changes import PendingPeerChange, PendingRangeChange, RegionCatalog, union
 from nokv.metaroot.events import (
     PeerAdded,
     PeerAdditionCancelled,
@@ -39,7 +29,11 @@ from nokv.metaroot.events import (
 )
 from nokv.region import Peer, Region, RegionState, StoreState
 
-__all__ = ["apply_to_regions"]
+__all__ = ["ALREADY", "NEW", "apply_to_regions"]
+
+ALREADY = False
+"""The result of applying an event that was already in effect, so that the state did not change."""
+NEW = True
 
 
 def apply_to_regions(state: RegionCatalog, event: RootEvent, revision: int) -> bool:
@@ -84,25 +78,25 @@ def apply_to_regions(state: RegionCatalog, event: RootEvent, revision: int) -> b
 
 
 def _bootstrapped(state: RegionCatalog, region: Region) -> bool:
-    check_descriptor(state, region)
+    _check_descriptor(state, region)
     known = state.regions.get(region.region_id)
     if known is not None:
         moved_on = region.epoch <= known.epoch and known.state is not RegionState.TOMBSTONE
         if moved_on and (region.start_key, region.end_key) == (known.start_key, known.end_key):
             return ALREADY
         raise PreconditionFailed(f"region {region.region_id} exists already, with another descriptor")
-    check_no_pending(state, region.region_id)  # A planned split may have reserved this id.
-    check_free(state, region)
+    _check_no_pending(state, region.region_id)  # A planned split may have reserved this id.
+    _check_free(state, region)
     state.put_region(region)
     return NEW
 
 
 def _published(state: RegionCatalog, region: Region, revision: int) -> bool:
-    known = known_region(state, region.region_id)
+    known = _known_region(state, region.region_id)
     if region == known:
         return ALREADY
-    check_descriptor(state, region)
-    check_newer(state, known, region)
+    _check_descriptor(state, region)
+    _check_newer(state, known, region)
     state.put_region(region)
     _settle(state, region, revision)
     return NEW
@@ -114,7 +108,7 @@ def _tombstoned(state: RegionCatalog, region: Region, revision: int) -> bool:
         raise NotFound(f"no region {region.region_id}")
     if known.state is RegionState.TOMBSTONE:
         return ALREADY
-    check_newer(state, known, region)
+    _check_newer(state, known, region)
     _abort(state, region.region_id, revision)
     state.put_region(replace(known, state=RegionState.TOMBSTONE))
     return NEW
@@ -127,20 +121,20 @@ def _peer_change_planned(
     if not transition_id:
         raise UsageError("a planned change needs a transition id")
     plan = PendingPeerChange(transition_id, target.region_id, peer, removal, target)
-    known = known_region(state, target.region_id)
+    known = _known_region(state, target.region_id)
     current = state.pending.get(target.region_id)
     if current == plan:
         return ALREADY
     ended = state.finished.get(transition_id)
     if ended is not None and ended.phase is TransitionPhase.COMPLETED:
         return ALREADY
-    check_no_pending(state, target.region_id)
-    check_descriptor(state, target)
+    _check_no_pending(state, target.region_id)
+    _check_descriptor(state, target)
     if target.epoch.conf_version <= known.epoch.conf_version or target.epoch.version < known.epoch.version:
         raise EpochNotMatch(
             f"region {target.region_id} is at {known.epoch}; the plan aims at {target.epoch}", regions=(known,)
         )
-    check_effect(target, peer, removal=removal)
+    _check_effect(target, peer, removal=removal)
     if not removal and state.stores[peer.store_id].state is StoreState.OFFLINE:
         raise PreconditionFailed(f"store {peer.store_id} is leaving: it takes no new peers")
     if removal and known.peer(peer.peer_id) is None:
@@ -153,15 +147,15 @@ def _peer_changed(
     state: RegionCatalog, transition_id: str, peer: Peer, region: Region, revision: int, *, removal: bool
 ) -> bool:
     """Record a change that the region's Raft log has applied. It is rejected only if it contradicts the state."""
-    known = known_region(state, region.region_id)
-    check_effect(region, peer, removal=removal)
+    known = _known_region(state, region.region_id)
+    _check_effect(region, peer, removal=removal)
     if region.epoch.conf_version <= known.epoch.conf_version:
         if region.epoch.conf_version == known.epoch.conf_version and region.peers != known.peers:
             raise EpochNotMatch(f"region {region.region_id} has other peers at {known.epoch}", regions=(known,))
         # The known descriptor already includes this change, so only the change's recorded phase may need fixing.
         return _mark_completed(state, transition_id, region.region_id, revision)
-    check_descriptor(state, region)
-    check_newer(state, known, region)
+    _check_descriptor(state, region)
+    _check_newer(state, known, region)
     state.finish(transition_id, region.region_id, TransitionPhase.COMPLETED, revision)
     state.put_region(region)
     _settle(state, region, revision)
@@ -172,7 +166,7 @@ def _swapped(state: RegionCatalog, event: SwapBegun | SwapEnded, revision: int) 
     region = event.region
     if bool(region.former_voters) is not isinstance(event, SwapBegun):
         raise UsageError(f"region {region.region_id} has former voters exactly from the beginning of a swap to its end")
-    if region.epoch.conf_version <= known_region(state, region.region_id).epoch.conf_version:
+    if region.epoch.conf_version <= _known_region(state, region.region_id).epoch.conf_version:
         return ALREADY
     if isinstance(event, SwapEnded):
         state.finish(event.transition_id, region.region_id, TransitionPhase.COMPLETED, revision)
@@ -202,7 +196,7 @@ def _cancelled_before(state: RegionCatalog, transition_id: str, region_id: int) 
 # -- splits and merges, where `target` is the region whose log carries the change --------------------------------------
 def _split_planned(state: RegionCatalog, event: RegionSplitPlanned) -> bool:
     parent, child = event.parent, event.child
-    known = known_region(state, parent.region_id)
+    known = _known_region(state, parent.region_id)
     plan = PendingRangeChange(event.transition_id, False, parent, child)
     if _range_plan_known(state, plan):
         return ALREADY
@@ -211,7 +205,7 @@ def _split_planned(state: RegionCatalog, event: RegionSplitPlanned) -> bool:
     _check_range_plan(state, plan, known, known.epoch.version)
     if union(parent, child) != (known.start_key, known.end_key):
         raise UsageError(f"the two parts are not what region {known.region_id} covers")
-    if {p.store_id for p in child.peers} != {p.store_id for p in known.peers}:
+    if child.stores() != known.stores():
         raise UsageError(f"region {child.region_id} would live on other stores than region {known.region_id}")
     if {p.peer_id for p in child.peers} & {p.peer_id for p in known.peers}:
         raise UsageError(f"regions {known.region_id} and {child.region_id} would share a peer id")
@@ -221,7 +215,7 @@ def _split_planned(state: RegionCatalog, event: RegionSplitPlanned) -> bool:
 
 def _merge_planned(state: RegionCatalog, event: RegionMergePlanned) -> bool:
     target, source = event.target, event.source
-    known, neighbour = known_region(state, target.region_id), known_region(state, source.region_id)
+    known, neighbour = _known_region(state, target.region_id), _known_region(state, source.region_id)
     plan = PendingRangeChange(event.transition_id, True, target, source)
     if _range_plan_known(state, plan):
         return ALREADY
@@ -233,7 +227,7 @@ def _merge_planned(state: RegionCatalog, event: RegionMergePlanned) -> bool:
     _check_range_plan(state, plan, known, max(known.epoch.version, neighbour.epoch.version))
     if union(known, neighbour) != (target.start_key, target.end_key):
         raise UsageError(f"regions {known.region_id} and {neighbour.region_id} do not make up the planned range")
-    if {p.store_id for p in neighbour.peers} != {p.store_id for p in known.peers}:
+    if neighbour.stores() != known.stores():
         raise PreconditionFailed(
             f"regions {known.region_id} and {neighbour.region_id} live on different stores",
             hint="move the peers of one of them first",
@@ -255,10 +249,10 @@ def _check_range_plan(state: RegionCatalog, plan: PendingRangeChange, known: Reg
     target, other = plan.target, plan.other
     if target.region_id == other.region_id:
         raise UsageError(f"region {target.region_id} cannot be both sides of a change")
-    check_no_pending(state, target.region_id)
-    check_no_pending(state, other.region_id)
-    check_descriptor(state, target)
-    check_descriptor(state, other)
+    _check_no_pending(state, target.region_id)
+    _check_no_pending(state, other.region_id)
+    _check_descriptor(state, target)
+    _check_descriptor(state, other)
     if target.epoch.version <= version or target.epoch.conf_version != known.epoch.conf_version:
         raise EpochNotMatch(
             f"region {known.region_id} is at {known.epoch}; the plan aims at {target.epoch}", regions=(known,)
@@ -278,23 +272,23 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
     If a newer descriptor of the parent arrived first, the child fills the gap that the parent left.
     """
     parent, child, name = event.parent, event.child, event.transition_id
-    known = known_region(state, parent.region_id)
-    check_descriptor(state, parent)
-    check_descriptor(state, child)
+    known = _known_region(state, parent.region_id)
+    _check_descriptor(state, parent)
+    _check_descriptor(state, child)
     union(parent, child)
     if parent.epoch.version <= known.epoch.version:
         if child.region_id in state.regions:
             return _mark_completed(state, name, parent.region_id, revision)
-        check_free(state, child)
+        _check_free(state, child)
     else:
         if child.region_id in state.regions:
             raise PreconditionFailed(f"region {child.region_id} exists already: a split makes a new one")
-        if not (covers(known, parent) and covers(known, child)):
+        if not (_covers(known, parent) and _covers(known, child)):
             raise EpochNotMatch(
                 f"region {known.region_id} (epoch {known.epoch}) no longer covers the range of this split",
                 regions=(known,),
             )
-        check_newer(state, known, parent)
+        _check_newer(state, known, parent)
         state.put_region(parent)
     state.finish(name, parent.region_id, TransitionPhase.COMPLETED, revision)
     state.put_region(child)
@@ -305,10 +299,10 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
 
 def _merge_committed(state: RegionCatalog, event: RegionMergeCommitted, revision: int) -> bool:
     target, source, name = event.target, event.source, event.transition_id
-    known = known_region(state, target.region_id)
+    known = _known_region(state, target.region_id)
     if source.region_id == target.region_id:
         raise UsageError(f"region {target.region_id} cannot be both sides of a change")
-    check_descriptor(state, target)
+    _check_descriptor(state, target)
     neighbour = state.regions.get(source.region_id)
     gone = neighbour is not None and neighbour.state is RegionState.TOMBSTONE
     if target.epoch.version <= known.epoch.version:
@@ -318,13 +312,13 @@ def _merge_committed(state: RegionCatalog, event: RegionMergeCommitted, revision
                 regions=(known,),
             )
         return _mark_completed(state, name, target.region_id, revision)
-    if not covers(target, source) or (neighbour is not None and not gone and not covers(target, neighbour)):
+    if not _covers(target, source) or (neighbour is not None and not gone and not _covers(target, neighbour)):
         raise UsageError(f"region {target.region_id} does not cover region {source.region_id}, so this is not a merge")
     state.finish(name, target.region_id, TransitionPhase.COMPLETED, revision)
     _abort(state, source.region_id, revision)
     if not gone:
         state.put_region(replace(neighbour or source, state=RegionState.TOMBSTONE))
-    check_newer(state, known, target)
+    _check_newer(state, known, target)
     state.put_region(target)
     _settle(state, target, revision)
     return NEW
@@ -348,10 +342,10 @@ def _settle(state: RegionCatalog, region: Region, revision: int) -> None:
     change = state.pending.get(region.region_id)
     if change is not None:
         aimed = change.target.epoch.conf_version
-        if has_effect(region, change.peer, removal=change.removal):
+        if _has_effect(region, change.peer, removal=change.removal):
             state.finish(change.transition_id, region.region_id, TransitionPhase.COMPLETED, revision)
         elif region.epoch.conf_version >= aimed:
-            phase = overtaken(region.epoch.conf_version, aimed)
+            phase = _overtaken(region.epoch.conf_version, aimed)
             state.finish(change.transition_id, region.region_id, phase, revision)
     planned = state.pending_ranges.get(region.region_id)
     if planned is None:
@@ -363,7 +357,7 @@ def _settle(state: RegionCatalog, region: Region, revision: int) -> None:
     elif version > target.epoch.version or (
         version == target.epoch.version and (region.start_key, region.end_key) != (target.start_key, target.end_key)
     ):
-        phase = overtaken(version, target.epoch.version)
+        phase = _overtaken(version, target.epoch.version)
         state.finish(planned.transition_id, target.region_id, phase, revision)
 
 
@@ -384,3 +378,98 @@ def _abort(state: RegionCatalog, region_id: int, revision: int) -> None:
     for change in (state.pending.get(region_id), state.pending_ranges.get(region_id)):
         if change is not None:
             state.finish(change.transition_id, change.region_id, TransitionPhase.ABORTED, revision)
+
+
+# -- preconditions, each of which raises if it does not hold -----------------------------------------------------------
+def _known_region(state: RegionCatalog, region_id: int) -> Region:
+    """Return the live region `region_id`. Raises NotFound, or PreconditionFailed if it is a tombstone."""
+    region = state.regions.get(region_id)
+    if region is None:
+        raise NotFound(f"no region {region_id}")
+    if region.state is RegionState.TOMBSTONE:
+        raise PreconditionFailed(f"region {region_id} is gone")
+    return region
+
+
+def _check_descriptor(state: RegionCatalog, region: Region) -> None:
+    if region.region_id <= 0:
+        raise UsageError("a region id is a positive number")
+    if region.end_key and region.start_key >= region.end_key:
+        raise UsageError(f"region {region.region_id}: the range is empty or reversed")
+    if region.state is RegionState.TOMBSTONE:
+        raise UsageError(f"region {region.region_id}: tombstones have their own event")
+    if not region.peers:
+        raise UsageError(f"region {region.region_id} has no peers")
+    peers: set[int] = set()
+    homes: set[int] = set()
+    for peer in region.peers:
+        store = state.stores.get(peer.store_id)
+        if store is None or store.state is StoreState.TOMBSTONE:
+            raise PreconditionFailed(
+                f"region {region.region_id}: peer {peer.peer_id} is on store {peer.store_id}, which has not joined",
+                hint="register the store first",
+            )
+        peers.add(peer.peer_id)
+        homes.add(peer.store_id)
+    if len(peers) < len(region.peers):
+        raise UsageError(f"region {region.region_id} names a peer twice")
+    if not peers.issuperset(region.former_voters):
+        raise UsageError(f"region {region.region_id} names a former voter that is not among its peers")
+    if len(homes) < len(region.peers):
+        raise UsageError(f"region {region.region_id} has two peers on one store")
+
+
+def _check_newer(state: RegionCatalog, known: Region, region: Region) -> None:
+    """Check that `region` may replace `known`: the epoch must not go back, and must advance for whatever changed."""
+    old, new = known.epoch, region.epoch
+    if new.conf_version < old.conf_version or new.version < old.version:
+        raise EpochNotMatch(f"region {known.region_id} is at {old}, not at {new}", regions=(known,))
+    if region.peers != known.peers and new.conf_version == old.conf_version:
+        raise EpochNotMatch(f"region {known.region_id}: other peers need a higher conf_version", regions=(known,))
+    if (region.start_key, region.end_key) != (known.start_key, known.end_key):
+        if new.version == old.version:
+            raise EpochNotMatch(f"region {known.region_id}: another range needs a higher version", regions=(known,))
+        _check_free(state, region)
+
+
+def _check_free(state: RegionCatalog, region: Region) -> None:
+    """Check that `region` overlaps no other live region."""
+    for other in state.ranges.overlapping(region.start_key, region.end_key):
+        if other.region_id != region.region_id:
+            raise PreconditionFailed(f"region {region.region_id} would overlap region {other.region_id}")
+
+
+def _check_no_pending(state: RegionCatalog, region_id: int) -> None:
+    current = state.pending.get(region_id) or state.pending_ranges.get(region_id)
+    if current is not None:
+        raise PreconditionFailed(
+            f"region {region_id} already has the pending change {current.transition_id}",
+            hint="wait for it to end, or cancel it",
+        )
+
+
+def _check_effect(region: Region, peer: Peer, *, removal: bool) -> None:
+    if not _has_effect(region, peer, removal=removal):
+        what = "still names" if removal else "does not name"
+        raise UsageError(
+            f"region {region.region_id} {what} peer {peer.peer_id}, so it cannot be the result of this change"
+        )
+
+
+# -- comparing descriptors ---------------------------------------------------------------------------------------------
+def _overtaken(epoch: int, aimed: int) -> TransitionPhase:
+    """Return the final phase of a plan that aimed at epoch `aimed`, when another change has reached `epoch`."""
+    return TransitionPhase.CONFLICTED if epoch == aimed else TransitionPhase.SUPERSEDED
+
+
+def _covers(outer: Region, inner: Region) -> bool:
+    """Return True if the key range of `outer` contains that of `inner`."""
+    return outer.start_key <= inner.start_key and (
+        not outer.end_key or (bool(inner.end_key) and inner.end_key <= outer.end_key)
+    )
+
+
+def _has_effect(region: Region, peer: Peer, *, removal: bool) -> bool:
+    """Return True if `region` already reflects the change: it has `peer` in its role or, for a removal, lacks it."""
+    found = region.peer(peer.peer_id)
+    return found is None if removal else found == peer

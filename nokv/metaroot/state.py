@@ -28,7 +28,6 @@ from nokv.control import FORMAT_V4
 from nokv.errors import EpochNotMatch, InvariantError, MemberRefused, NotFound, PreconditionFailed, UsageError
 from nokv.metaroot import legacy
 from nokv.metaroot.changes import FINISHED_MAX, FinishedTransition, PendingPeerChange, PendingRangeChange
-from nokv.metaroot.checks import ALREADY, NEW
 from nokv.metaroot.events import (
     KINDS_OF_VERSION_1,
     KINDS_OF_VERSION_3,
@@ -61,7 +60,7 @@ from nokv.metaroot.events import (
     TruthRecovered,
 )
 from nokv.metaroot.ranges import RangeIndex
-from nokv.metaroot.region_events import apply_to_regions
+from nokv.metaroot.region_events import ALREADY, NEW, apply_to_regions
 from nokv.region import Region, RegionState, Store, StoreState
 
 __all__ = ["Incarnation", "Lease", "RootState", "SealedEra", "fold"]
@@ -398,9 +397,7 @@ class RootState:
         self.holds = None  # A later announcement may be among the missing events.
         lease, before = self.lease, self.sealed
         if lease is not None:
-            unended = 0 if before is None else before.unended_era or before.era
-            self.sealed = SealedEra(lease.holder, lease.era, event.id_fence, event.tso_fence, unended)
-            self.lease = None
+            self._end_era(lease)
         elif before is not None:
             self.sealed = replace(before, id_frontier=event.id_fence, tso_frontier=event.tso_fence)
         return NEW
@@ -568,11 +565,14 @@ class RootState:
                 f"era {event.era} ends at id {self.id_fence}, tso {self.tso_fence}: the seal says otherwise",
                 hint="read the state again and decide again",
             )
+        self._end_era(lease)
+        return NEW
+
+    def _end_era(self, lease: Lease) -> None:
         before = self.sealed  # set if this era never closed the hand-over into it
         unended = 0 if before is None else before.unended_era or before.era
-        self.sealed = SealedEra(lease.holder, lease.era, event.id_frontier, event.tso_frontier, unended)
+        self.sealed = SealedEra(lease.holder, lease.era, self.id_fence, self.tso_fence, unended)
         self.lease = None
-        return NEW
 
     def _confirmed(self, event: HandoffConfirmed) -> bool:
         lease = self._held(event.holder, event.era)
