@@ -144,7 +144,7 @@ NETWORK_FILES = frozenset(
         "nokv/local/etcd_status.py",
         "nokv/promotion/destination.py",
         "nokv/metaroot/client.py",
-        "nokv/metaroot/membership/node.py",
+        "nokv/metaroot/membership.py",
         "nokv/metaroot/node.py",
         "nokv/metaroot/server.py",
         "nokv/metaroot/service.py",

@@ -22,7 +22,7 @@ from nokv.errors import Corruption, ModeError, NoKVError, PreconditionFailed, Re
 from nokv.metaroot.checkpoints import CheckpointFiles
 from nokv.metaroot.directory import INITIAL_INDEX, INITIAL_TERM, ROOT_GROUP_ID, membership_at_end, restore
 from nokv.metaroot.machine import RootMachine
-from nokv.metaroot.membership.node import MemberNode
+from nokv.metaroot.membership import MemberNode
 from nokv.metaroot.node import RootNode
 from nokv.metaroot.service import RootService
 from nokv.metaroot.wire import Checkpoint, decode_checkpoint, encode_checkpoint
@@ -284,7 +284,7 @@ class RootServer:
             self._db.close()
             self._db = None
 
-    # -- the MemberHost interface (membership/node.py) -----------------------------------------------------------------
+    # -- the MemberHost interface (membership.py) ----------------------------------------------------------------------
     def _refuse(self, error: NoKVError) -> None:
         """Record that this process cannot be the configured member. The server's owner must stop it and
         show `refusal`.

@@ -12,7 +12,7 @@ import grpc
 
 from nokv.control import no_way_back
 from nokv.errors import EpochNotMatch, NoKVError, NotLeader
-from nokv.metaroot.membership.node import MemberNode
+from nokv.metaroot.membership import MemberNode
 from nokv.metaroot.node import RootNode
 from nokv.metaroot.retention import without_newer
 from nokv.metaroot.wire import (

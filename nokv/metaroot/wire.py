@@ -34,6 +34,7 @@ from nokv.metaroot.events import (
 )
 from nokv.metaroot.retention import check_chain
 from nokv.metaroot.state import Incarnation, Lease, RootState, SealedEra
+from nokv.multiraft.membership.decide import Report
 from nokv.pb import meta_pb2, root_pb2
 from nokv.raft.types import ConfState
 from nokv.region import Region, RegionEpoch
@@ -70,6 +71,7 @@ __all__ = [
     "lease_to_pb",
     "record_from_pb",
     "record_to_pb",
+    "report_from_pb",
     "root_peer_from_pb",
     "root_peer_to_pb",
     "state_chunks",
@@ -235,6 +237,26 @@ def root_peer_to_pb(root: RootPeer) -> root_pb2.RootPeer:
 def root_peer_from_pb(message: root_pb2.RootPeer) -> RootPeer:
     address, directory = checked_text(message.address, "address"), checked_text(message.directory, "directory")
     return RootPeer(message.node_id, message.peer_id, address, directory)
+
+
+def report_from_pb(message: root_pb2.RootStatusResponse) -> Report:
+    """Convert the status of a meta-root into the report that a starting member needs."""
+    return Report(
+        message.node_id,
+        empty=message.last_index == 0,
+        leads=message.leader_id == message.node_id,
+        knows_leader=bool(message.leader_id),
+        copied=message.copied,
+        cluster_id=message.cluster_id,
+        last_index=message.last_index,
+        last_term=message.last_term,
+        term=message.term,
+        founders={founder.node_id: founder.directory for founder in message.founders},
+        roots={root.node_id: root_peer_from_pb(root) for root in message.roots},
+        members=sorted(member.node_id for member in message.members),
+        matches={member.peer_id: member.match_index for member in message.members if member.peer_id},
+        incarnations=dict(message.incarnations),
+    )
 
 
 # -- events -----------------------------------------------------------------------------------------------------------

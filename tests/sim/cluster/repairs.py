@@ -79,7 +79,7 @@ class RepairSim(ClusterSim):
         def all_support(name: str, _answers: object) -> bool:
             return self.format_v4 or name != FORMAT_V4
 
-        with patch("nokv.metaroot.membership.node._all_support", all_support), super().founded():
+        with patch("nokv.metaroot.membership._all_support", all_support), super().founded():
             yield
 
     def _draw_options(self) -> None:

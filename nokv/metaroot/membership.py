@@ -5,6 +5,8 @@
 - When a member rejoins, the leader removes its old peer and adds a new one as a learner. The learner receives a
   snapshot, and becomes a voter when it has caught up.
 - As the leader it assigns the cluster id, promotes learners, and serves `Join`, `ChangeMember` and `EnableFormat`.
+
+The rules for an empty, outdated or copied directory are in `nokv/multiraft/membership`, which the etcd server uses too.
 """
 
 from __future__ import annotations
@@ -21,9 +23,8 @@ from nokv.control import FORMAT_V2, FORMAT_V3, FORMAT_V4, FORMATS, no_rolling_up
 from nokv.errors import Busy, MemberRefused, NoKVError, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.client import RootClient
 from nokv.metaroot.events import ClusterNamed, RootEvent, RootJoined, RootLeft, RootPeer
-from nokv.metaroot.membership.wire import report_from_pb
 from nokv.metaroot.node import RootNode
-from nokv.metaroot.wire import FORMAT_VERSION, root_peer_to_pb, token_to_pb
+from nokv.metaroot.wire import FORMAT_VERSION, report_from_pb, root_peer_to_pb, token_to_pb
 from nokv.multiraft.membership.decide import NO_FLOOR, Floor, LocalMember, Report, Verdict, next_peer_id, node_of
 from nokv.multiraft.membership.driver import ANNOUNCE_S, MembershipDriver, random_id
 from nokv.multiraft.membership.leader import needed_changes, promotable, successor
