@@ -50,6 +50,7 @@ __all__ = [
     "digest_of",
     "encode_answer",
     "encode_step",
+    "only_finishes",
 ]
 
 LOCKS_AT_ONCE = 1024
@@ -643,3 +644,8 @@ def _put_if_version(
         collected_ts=collected_ts,
         expires_ms=step.expiries.get(step.first_key(b""), 0),
     )
+
+
+def only_finishes(step: Step) -> bool:
+    """Return True if the step brings no new write. Delaying it would keep locks in the way of other requests."""
+    return not any(isinstance(part, (WriteStep, PutIfVersion, LockRanges)) for part in step.parts)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from nokv.errors import Busy, NoKVError
-from nokv.mvcc.priority import only_finishes
+from nokv.mvcc.requests import only_finishes
 from nokv.raftstore.request import KvRequest, Outlet, Reply
 
 __all__ = ["WriteBacklog"]
