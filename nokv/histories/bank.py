@@ -19,8 +19,6 @@ from nokv.histories.records import Finding, Record, around, is_number, malformed
 
 __all__ = ["check"]
 
-INFINITY = float("inf")
-
 
 def check(records: list[Record]) -> Finding | None:
     opened: Record | None = None
