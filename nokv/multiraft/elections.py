@@ -11,8 +11,8 @@ Repeated attempts have slots of their own, so that groups without a quorum do no
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Generic, Protocol, TypeVar
 
+from nokv._ext.cluster.cycle import Group
 from nokv.raft.rawnode import RawNode
 from nokv.raft.types import NodeRole
 
@@ -22,28 +22,20 @@ SLOTS = 32
 """Maximum number of open first attempts, and of open repeated attempts."""
 
 
-class _Group(Protocol):
-    @property
-    def node(self) -> RawNode: ...
-
-
-G = TypeVar("G", bound=_Group)
-
-
-class _Lane(Generic[G]):
+class _Lane:
     def __init__(self) -> None:
-        self.parked: OrderedDict[int, G] = OrderedDict()
-        self.open: list[tuple[G, int]] = []  # each with the tick at which it loses its slot
+        self.parked: OrderedDict[int, Group] = OrderedDict()
+        self.open: list[tuple[Group, int]] = []  # each with the tick at which it loses its slot
 
 
-class ElectionPacer(Generic[G]):
+class ElectionPacer:
     """Moves groups out of `ticking`, the host's awake groups by id, and back. `timeout_ticks` limits a slot."""
 
-    def __init__(self, ticking: dict[int, G], timeout_ticks: int) -> None:
+    def __init__(self, ticking: dict[int, Group], timeout_ticks: int) -> None:
         self._ticking = ticking
         self._timeout_ticks = timeout_ticks
-        self._first: _Lane[G] = _Lane()
-        self._repeated: _Lane[G] = _Lane()
+        self._first = _Lane()
+        self._repeated = _Lane()
 
     def __len__(self) -> int:
         """Return the number of parked groups."""
