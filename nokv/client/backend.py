@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from nokv.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 
-__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "warn_not_atomic"]
+__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "is_too_old", "too_old", "warn_not_atomic"]
 
 RUN_AGAIN = "run it again: db.run(function) does"
 DELETED_AT_ONCE = 4096
@@ -341,6 +341,18 @@ class Backend(ABC):
 def conflict_on(key: bytes, message: str) -> Conflict:
     """Return the error of a transaction that has lost on one raw key. `message` has {} in place of the key."""
     return Conflict(message.format(repr(key[:64])), first=key, end=key + b"\0", hint=RUN_AGAIN)
+
+
+def too_old(key: bytes) -> Conflict:
+    """Return the error of a commit whose start the region of `key` has refused. No key has changed: its range is empty.
+
+    The region has removed versions since that time, or was written without a coordinator around it.
+    """
+    return Conflict("the transaction began too long ago", first=key, end=key, hint=RUN_AGAIN)
+
+
+def is_too_old(error: Conflict) -> bool:
+    return error.first == error.end
 
 
 def warn_not_atomic(reason: str) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 
 from nokv._ext.cluster.calls import UNSURE
 from nokv.client.arguments import is_small
-from nokv.client.backend import RUN_AGAIN, Commit, Scan, conflict_on
+from nokv.client.backend import RUN_AGAIN, Commit, Scan, conflict_on, is_too_old, too_old
 from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.routing.attempt import Again, Doubt, Overtaking
 from nokv.client.routing.routes import Route
@@ -28,7 +28,7 @@ from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.client.txn.ranges import RangeLocks
 from nokv.client.txn.reads import Reader
-from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
+from nokv.client.txn.steps import Steps, commit_ts_of
 from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
 from nokv.mvcc.requests import (
     CommitAtOnce,
@@ -108,8 +108,8 @@ class Committer:
         with self._doubt:
             try:
                 await self._choose_protocol(first, deadline)
-            except Conflict:
-                may_still_commit = self._values is not None and self._doubt.unsure
+            except Conflict as error:
+                may_still_commit = self._doubt.unsure and (self._values is not None or is_too_old(error))
                 if not may_still_commit or not await self._fence(deadline):
                     raise
             finally:
@@ -148,9 +148,10 @@ class Committer:
             await self._two_phases(deadline)
 
     async def _fence(self, deadline: float) -> bool:
-        """Roll back an unanswered commit by value. Return True if it has committed already.
+        """Roll back an unanswered commit whose repetition was refused. Return True if it has committed already.
 
-        Without the rollback record, a delayed request could still succeed once its keys have their old values again.
+        Without the rollback record, a delayed commit by value could still succeed once its keys have their old values
+        again. A region that refuses a step as too old has not looked for the earlier attempt, but the rollback does.
         """
         answer = await self._steps.roll_back(self._primary, self._start_ts, deadline)
         self._committed_ts = commit_ts_of(answer)
@@ -166,8 +167,6 @@ class Committer:
         """Take in the answer to a step that may commit the transaction. Raise unless it has committed or still can."""
         if answer.outcome in (Outcome.DONE, Outcome.COMMITTED):
             self._committed_ts = answer.ts
-        elif answer.outcome is Outcome.TOO_OLD and self._doubt.unsure:
-            raise forgotten()
         elif answer.outcome is not Outcome.TOO_EARLY:
             raise _lost(answer)
         self._doubt.unsure = False
@@ -521,8 +520,6 @@ class Committer:
             raise
         if answer.outcome is Outcome.COMMITTED:
             self._committed_ts = answer.ts
-        elif answer.outcome is Outcome.TOO_OLD and self._doubt.unsure:
-            raise forgotten()  # an earlier attempt may have committed, in parallel or in one step
         elif answer.outcome is not Outcome.DONE:
             raise _lost(answer)
         return answer.ts
@@ -638,7 +635,7 @@ class Committer:
 def _lost(answer: Answer) -> Conflict:
     """Return the error for an answer which shows that the transaction can no longer commit."""
     if answer.outcome is Outcome.TOO_OLD:
-        return Conflict("the transaction began too long ago", first=answer.key, hint=RUN_AGAIN)
+        return too_old(answer.key)
     return Conflict("the locks of the transaction expired, and it was rolled back", first=answer.key, hint=RUN_AGAIN)
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 
 from nokv._ext.cluster.command import WRITE_KEY_MAX
-from nokv.client.backend import RUN_AGAIN
+from nokv.client.backend import too_old
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.steps import Steps
-from nokv.errors import Conflict, NoKVError, UsageError
+from nokv.errors import NoKVError, UsageError
 from nokv.keyspace import KeyRange, intersection
 from nokv.mvcc.requests import LockRanges, Resolve
 from nokv.mvcc.steps import Outcome
@@ -61,7 +61,7 @@ class RangeLocks:
                 give_way(again.cause)
                 raise
             if answer.outcome is not Outcome.DONE:
-                raise Conflict("the transaction began too long ago", first=answer.key, hint=RUN_AGAIN)
+                raise too_old(answer.key)
             earliest = max(earliest, answer.ts)
 
         await in_each_region(self._sender, self._ranges, act, deadline)

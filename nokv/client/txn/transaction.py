@@ -20,7 +20,7 @@ from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
 from nokv.client.arguments import check_step_sizes, is_small
-from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on
+from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on, is_too_old
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.readset import ReadSet
@@ -33,7 +33,7 @@ from nokv.keyspace import PLAIN_NAME, KeyRange, Keyspace
 __all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
 
 RESTARTS_MAX = 2
-"""How often a transaction that has read something repeats a commit that lost on a key it has not read."""
+"""How often a transaction that has read something repeats a commit that failed although its reads may hold."""
 REREAD_KEYS_MAX, REREAD_BYTES_MAX = 16, 16 << 10
 """A transaction without a timestamp takes one rather than read more than this again."""
 
@@ -436,7 +436,9 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         return await self.backend.commit_id(deadline)
 
     async def _commit_with_restarts(self, commit: Commit, reads: ReadSet | None, deadline: float) -> None:
-        """Commit, and begin later after a conflict on a key that was not read, which a directory would not have."""
+        """Commit, and begin later after a conflict that a directory would not have.
+
+        That is one on a key that was not read, or a region's refusal of the transaction's start."""
         backend, backoff = self.backend, None
         if commit.cleared and not commit.has_read and commit.values is None:
             commit = await self._begun_now(commit, deadline)
@@ -447,7 +449,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                     await backend.commit(sent, deadline)
                 return
             except Conflict as error:
-                if commit.has_read and (reads is None or restarts == RESTARTS_MAX or reads.covers(error.first)):
+                may_be_outdated = reads is None or (reads.covers(error.first) and not is_too_old(error))
+                if commit.has_read and (may_be_outdated or restarts == RESTARTS_MAX):
                     self.lost_on = error.first
                     unwrap_conflict(backend, error)
                     raise

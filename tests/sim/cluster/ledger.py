@@ -29,8 +29,7 @@ from nokv._ext.cluster.mvcc import decode_write, split_versioned_key, versioned_
 from nokv.client import AsyncClusterClient
 from nokv.client.readset import RangeRead
 from nokv.client.routing.attempt import Again, unanswered
-from nokv.client.txn import commit
-from nokv.errors import Conflict, Indeterminate, NoKVError, PreconditionFailed
+from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, steps
 from nokv.raftstore.garbage import GarbageCollector
 from tests.sim.cluster.clients import PADDING, connect
@@ -425,10 +424,7 @@ def _forgetful(original: Any) -> Any:
 
 
 LEDGER_MUTANTS = {
-    "absence_proves_a_rollback": (
-        (steps, "_without_commit", _forgetful),
-        (commit, "forgotten", lambda _: lambda: Conflict("the transaction began too long ago")),
-    ),
+    "absence_proves_a_rollback": ((steps, "_without_commit", _forgetful),),
     "scans_are_checked_without_values": ((RangeRead, "add", lambda add: lambda read, key, _: add(read, key, b"")),),
     "scans_are_not_checked": ((RangeRead, "same_pairs", lambda _: lambda read, other: True),),
 }

@@ -1,16 +1,21 @@
 """Writes whose answer is lost, in a simulated cluster. Missing records never prove that nothing was written."""
 
 import asyncio
+import contextlib
+import itertools
 from functools import partial
 
 import pytest
 
+from nokv._ext.cluster.protowire import RegionReply
 from nokv.errors import Conflict, Indeterminate, NoKVError
 from nokv.mvcc.requests import (
     CommitLocks,
     StepKind,
+    WriteStep,
+    encode_answer,
 )
-from nokv.mvcc.steps import scan_locks
+from nokv.mvcc.steps import Answer, Outcome, scan_locks
 from tests.sim.cluster.stage import A, B, Tap, Z, play
 
 LOST = "the connection broke"
@@ -205,5 +210,41 @@ def test_an_error_that_the_program_keeps_does_not_keep_old_versions(ending):
         ended_ts = db.seen_ts
         await asyncio.sleep(25)
         assert errors and stage.leader().node.store.timestamps.safe_point >= ended_ts
+
+    play(script)
+
+
+@pytest.mark.sample(1)
+def test_a_commit_begins_again_if_its_region_refuses_its_start_without_having_collected_it():
+    """A region does that around writes without a coordinator. An earlier attempt may have been lost, or its answer."""
+
+    async def script(stage):
+        db, other = await stage.client(), await stage.client()
+        tap = Tap(db).apart()
+        for keys, lost, changes in itertools.product(([A, B], [A, Z]), ("", "request", "answer"), (False, True)):
+            if changes and lost == "answer":
+                continue
+            await other.put_many(dict.fromkeys(keys, b"0"))
+            await stage.cleaned_up(other)
+            txn = db.transaction()
+            txn.put_many({key: value + b"1" for key, value in zip(keys, await txn.get_many(keys), strict=True)})
+            start_ts, to_lose = txn._point.known.timestamp, [lost] if lost else []
+            if changes:
+                await other.put(A, b"other")
+
+            async def intercept(steps, send, start_ts=start_ts, to_lose=to_lose):
+                if not any(isinstance(step, WriteStep) and step.start_ts == start_ts for step in steps):
+                    return await send()
+                if to_lose:
+                    if to_lose.pop() == "answer":
+                        await send()
+                    raise Indeterminate(LOST)
+                return RegionReply(), encode_answer(Answer(Outcome.TOO_OLD, key=A))
+
+            tap.intercept, db.backend.steps.divide = intercept, lambda _: None
+            with pytest.raises(Conflict, match="has changed") if changes else contextlib.nullcontext():
+                await txn.commit()
+            await stage.cleaned_up(db)
+            assert await other.get_many(keys) == ([b"other", b"0"] if changes else [b"01", b"01"])
 
     play(script)
