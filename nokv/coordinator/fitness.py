@@ -54,6 +54,8 @@ class Contact:
     """The greatest reach that another coordinator has claimed."""
     knows_all_rivals: bool = False
     """True if every coordinator that the store was started with has answered and has named its reach."""
+    coordinators: int = 1
+    """The number of coordinators that the store calls."""
 
 
 @dataclass(slots=True)
@@ -152,6 +154,11 @@ class Fitness:
     def claimed_reach(self, now_ns: int) -> Reach:
         """Return the reach to tell the other coordinators. One that would serve badly claims none."""
         return _NOWHERE if self._stalls or self.rests(now_ns) else self.reach
+
+    @property
+    def has_rivals(self) -> bool:
+        """True if a store that is still reporting knows of another coordinator, which need not be running."""
+        return any(one.contact.coordinators > 1 for one in self._stores.values())
 
     @property
     def settled_reach(self) -> Reach | None:

@@ -82,6 +82,10 @@ HEAD_START_NS = 350_000_000
 Stores use the time to end their undated writes, so that the first snapshots are not refused as ambiguous. Safety does
 not depend on it.
 """
+HAND_OVER_NS = 600_000_000
+"""A successor that serves this soon after a release gives no head start, because stores wait longer for a timestamp."""
+RELEASE_EARLY_MS = 100
+"""A holder that stops releases the lease this long before its fence, which gives a successor time to take over."""
 RECONNECT_NS = 1_500_000_000
 """Every running store connects to a restarted coordinator within this time. Its head start begins only then."""
 WATCHERS_NS = 6_000_000_000
@@ -202,6 +206,7 @@ class CoordinatorNode:
         self._closed_until_ns = 0  # no client gets a timestamp until then, whatever the stores release
         self._wait_ns = 0  # how long the client of the last `try_tso` has to wait at most
         self._taken = (0, 0)  # the era and the time of the last timestamp
+        self._lease_released_ns = -HAND_OVER_NS  # when the tail last brought the release of a lease
         self._inherited = False  # whether an earlier era has handed out timestamps
         self._ids_wanted = 0
         self._era = 0  # the era that the allocators belong to
@@ -236,7 +241,12 @@ class CoordinatorNode:
         self._tasks.append(asyncio.create_task(self._run(work)))
 
     async def stop(self) -> None:
-        """Stop serving at once, and release the lease in the log so that a successor does not have to wait."""
+        """Stop serving, and release the lease in the log so that a successor does not have to wait."""
+        if self.holds_lease() and self.fitness.has_rivals:
+            # A successor must wait for the time of the fence, so serve until that is near. The stores can meanwhile
+            # connect to a standby that has only just been restarted.
+            self._tso.begin_last_window(self._clock.monotonic_ns())
+            await asyncio.sleep((self._tso.window_ms - RELEASE_EARLY_MS) / 1000)
         step = self.lease.release()
         await self._end_tasks()
         self._notify()
@@ -293,6 +303,8 @@ class CoordinatorNode:
             self.cluster.learn(self.view.truth.cluster_id)
             self.view.heard_of(update.last)
             self._heard_ns = self._clock.monotonic_ns()
+            if any(record.event.kind is EventKind.LEASE_RELEASED for record in update.records):
+                self._lease_released_ns = self._heard_ns
             self.lease.observe(LeaseView.of(self.view.truth), self._heard_ns)
             self._notify()
             self._kick.set()
@@ -590,7 +602,10 @@ class CoordinatorNode:
         first = self._tso.take(count, now_ns)
         if first is not None:
             taken_era, taken_ns = self._taken
-            resumed = now_ns - taken_ns > OUTAGE_NS if taken_era == self._era else self._inherited
+            if taken_era == self._era:
+                resumed = now_ns - taken_ns > OUTAGE_NS
+            else:
+                resumed = self._inherited and now_ns - self._lease_released_ns > HAND_OVER_NS
             if resumed and self.view.stores:
                 self._give_head_start(now_ns)
             self._taken = (self._era, now_ns)

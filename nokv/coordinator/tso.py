@@ -35,6 +35,7 @@ class TsoAllocator:
         self._base_ms = 0
         self._base_ns = 0
         self._opens_ns = 0
+        self._ends_ns: int | None = None
         self._unused = False  # True if no timestamp was requested since `extend`, so no new fence is needed
 
     def closed_for_ns(self, now_ns: int) -> int:
@@ -55,6 +56,10 @@ class TsoAllocator:
     def _physical(self, now_ns: int) -> int:
         return self._base_ms + (now_ns - self._base_ns) // 1_000_000
 
+    def begin_last_window(self, now_ns: int) -> None:
+        """Ask for no fence that is more than one window from now, because this coordinator is going to stop."""
+        self._ends_ns = now_ns + self.window_ms * 1_000_000
+
     def next_fence(self, now_ns: int, now_ms: int, hold_s: int = 0) -> int | None:
         """Return the fence to append now, or None if more than half the window is left or no timestamps are requested.
 
@@ -67,9 +72,10 @@ class TsoAllocator:
         if ahead > 0:
             self._base_ms += min(ahead, FOLLOW_WALL_MS_MAX)
         physical = max(self._physical(now_ns), physical_ms(self.last + 1))
-        if self.fence > compose(physical + self.window_ms // 2) and not urgent:
+        end_ms = physical + self.window_ms if self._ends_ns is None else self._physical(self._ends_ns)
+        if (self.fence > compose(physical + self.window_ms // 2) or self.fence >= compose(end_ms)) and not urgent:
             return None
-        return compose(max(physical + self.window_ms, physical_ms(self.fence)), hold_s)
+        return compose(max(end_ms, physical_ms(self.fence)), hold_s)
 
     def extend(self, fence: int) -> None:
         """Extend the window to `fence`, which the rooted log has recorded for this era."""

@@ -198,6 +198,7 @@ def contact_from_pb(message: coordinator_pb2.StoreHeartbeatRequest, coordinator_
         standbys=message.standbys,
         best_rival=max((reach_from_pb(one.reach) for one in answered if one.id != coordinator_id), default=Reach()),
         knows_all_rivals=len(answered) >= message.reached.configured,
+        coordinators=message.reached.configured,
     )
 
 

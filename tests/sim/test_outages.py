@@ -320,6 +320,25 @@ async def restart(sim: LivenessSim, process: Any) -> None:
     process.start()
 
 
+@pytest.mark.long(ci=True)
+def test_a_planned_hand_over_of_the_lease_hardly_pauses_transactions() -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        async def restart_both() -> None:
+            for process in holder_and_standby(sim):  # The second stop comes as soon as the first one has started.
+                await restart(sim, process)
+                await asyncio.sleep(0.1)
+            await asyncio.sleep(1)
+
+        now, restarts = asyncio.get_running_loop().time, asyncio.create_task(restart_both())
+        while not restarts.done():
+            began = now()
+            await transact(db)
+            assert now() - began < 0.5
+            await asyncio.sleep(0.1)
+
+    in_cluster(script)
+
+
 def test_stores_date_their_writes_again_before_a_new_lease_holder_serves_clients() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         async def write() -> None:
@@ -332,7 +351,7 @@ def test_stores_date_their_writes_again_before_a_new_lease_holder_serves_clients
             store.node.control.coordinators.append("stopped:2379")
         writing = asyncio.create_task(write())
         await asyncio.sleep(0)
-        holder.stop()
+        holder.kill()
         while not standby.serving():
             await asyncio.sleep(0.01)
         snapshot = await db.snapshot()

@@ -99,4 +99,4 @@ def test_a_heartbeat_of_the_previous_release_counts_unless_it_has_missed_the_hol
 def test_a_coordinator_of_the_previous_release_is_a_rival_of_unknown_reach() -> None:
     answered = [{"id": "c1", "reach": {"stores": 3}, "at_advertised": True}]
     heartbeat = StoreHeartbeatRequest(standbys=1, reached={"configured": 2, "answered": answered})
-    assert contact_from_pb(heartbeat, "c1", holder=True) == Contact(standbys=1, knows_all_rivals=False)
+    assert contact_from_pb(heartbeat, "c1", holder=True) == Contact(standbys=1, knows_all_rivals=False, coordinators=2)
