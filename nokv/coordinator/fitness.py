@@ -32,7 +32,7 @@ OFFER_PAUSE_NS = 12_000_000_000
 """The pause after offers that no coordinator has taken.
 
 The first offer is repeated after CONTACT_NS, because the better coordinator may just have been unable to reach the
-leader of the meta-roots. Its attempt then moves that leadership, but too late for this offer.
+leader of the meta-roots. Its attempt then moves that leadership, but perhaps too late for this offer.
 """
 STEP_OF_TTL = 0.3
 """The length of a step, as a share of the lease's duration. Half a step covers the permitted drift of two clocks."""

@@ -43,8 +43,10 @@ CHANGE_S = 5.0
 HEARD_S = 1.5
 ORPHANED_S = 5.0
 """After this many seconds without a leader, a member asks the others whether it has been removed."""
-STRANDED_S = 2.0
-"""A follower asks for the leadership when it has redirected the appends of one coordinator for this long."""
+STRANDED_S = 1.0
+"""A follower asks for the leadership when it has redirected the appends of one coordinator for this long.
+
+It is shorter than an offer of the lease (nokv/coordinator/fitness.py), so that this coordinator can still take it."""
 STRANDED_APPENDS = 3
 _NO_ID_HINT = "it gets one once every meta-root and a coordinator have started with this release"
 
@@ -308,7 +310,7 @@ class MemberNode:
         span_s = STRANDED_S * self._driver.scale
         if self._redirected_to != node.leader_id:
             self._redirected_to, self._redirects = node.leader_id, {}
-        self._redirects = {one: times for one, times in self._redirects.items() if now - times[-1] < span_s}
+        self._redirects = {one: times for one, times in self._redirects.items() if now - times[-1] < 2 * span_s}
         times = self._redirects.setdefault(author, [])
         times[STRANDED_APPENDS - 1 :] = [now]
         if len(times) == STRANDED_APPENDS and now - times[0] >= span_s and not self.waits_for():
