@@ -9,7 +9,7 @@ without an event loop. To offer another method, add one line to the class.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast
 
 from nokv.rpc.blocking import open_blocking_channel  # before grpc, whose import it prepares
@@ -29,7 +29,7 @@ from nokv.rpc.http2.metadata import user_agent
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import short_details
 
-__all__ = ["AdminClient", "CoordinatorAdmin", "RootAdmin", "first_answer", "run_blocking"]
+__all__ = ["AdminClient", "CoordinatorAdmin", "RootAdmin", "ask_coordinators", "first_answer", "run_blocking"]
 
 _OPTIONS = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -200,7 +200,7 @@ class AdminClient(_BlockingClient[StoreCalls]):
     stats = _blocking(StoreCalls.stats)
 
 
-def first_answer(addresses: list[str], ask: Callable[[str], _T]) -> _T:
+def first_answer(addresses: Iterable[str], ask: Callable[[str], _T]) -> _T:
     """Return `ask(address)` for the first address at which it succeeds. If there is none, raise the last error."""
     last: NoKVError | None = None
     for address in addresses:
@@ -211,3 +211,15 @@ def first_answer(addresses: list[str], ask: Callable[[str], _T]) -> _T:
     if last is None:
         raise Unavailable("no address to ask")
     raise last
+
+
+def ask_coordinators(
+    addresses: Iterable[str], ask: Callable[[CoordinatorAdmin], _T], tls: Tls | None, timeout_s: float = 3.0
+) -> _T:
+    """Like `first_answer`, but `ask` receives a client of the coordinator instead of its address."""
+
+    def ask_at(address: str) -> _T:
+        with CoordinatorAdmin(address, timeout_s=timeout_s, tls=tls) as coordinator:
+            return ask(coordinator)
+
+    return first_answer(addresses, ask_at)

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from nokv.admin.blocking import CoordinatorAdmin, RootAdmin, first_answer
+from nokv.admin.blocking import RootAdmin, ask_coordinators, first_answer
 from nokv.backup.bulk import directory_ids
 from nokv.client.hold import HOLD_MS
 from nokv.client.loop_thread import LoopThread
@@ -72,16 +72,13 @@ class ClusterReader:
     def _founded_ms(self) -> int:
         """Return the time of the first rooted event, or EARLIEST_MS if it has been trimmed or cannot be read."""
 
-        def roots(address: str) -> list[str]:
-            with CoordinatorAdmin(address, tls=self._tls) as coordinator:
-                return [root.address for root in coordinator.status().meta_roots]
-
         def first_event(address: str) -> int:
             with RootAdmin(address, tls=self._tls) as root:
                 return max([EARLIEST_MS, *(e.time_ms for e in root.read(1, 1).events if e.token.revision == 1)])
 
         try:
-            return first_answer(first_answer(list(self._store.client.coordinators), roots), first_event)
+            status = ask_coordinators(self._store.client.coordinators, lambda one: one.status(), self._tls)
+            return first_answer([root.address for root in status.meta_roots], first_event)
         except NoKVError:
             return EARLIEST_MS
 
@@ -91,13 +88,9 @@ class ClusterReader:
 
     def _find_regions(self) -> None:
         """Learn where the regions begin. That only divides the work, so it may be stale or unknown."""
-
-        def ask(address: str) -> set[bytes]:
-            with CoordinatorAdmin(address, tls=self._tls) as coordinator:
-                return {route.region.start_key for route in coordinator.all_routes()}
-
         with contextlib.suppress(NoKVError):
-            self._starts = sorted(first_answer(list(self._store.client.coordinators), ask))
+            routes = ask_coordinators(self._store.client.coordinators, lambda one: one.all_routes(), self._tls)
+            self._starts = sorted({route.region.start_key for route in routes})
 
     def pages(self) -> Iterator[tuple[int, Sequence[Row]]]:
         """Yield family ids with some of their rows, in order. A second call starts again, at the same timestamp."""

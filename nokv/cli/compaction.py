@@ -69,13 +69,10 @@ class _Counters:
 
 
 def _store_addresses(target: Target) -> list[str]:
-    from nokv.admin.blocking import CoordinatorAdmin, first_answer
+    from nokv.admin.blocking import ask_coordinators
 
-    def ask(address: str) -> list[str]:
-        with CoordinatorAdmin(address, tls=current_tls(), timeout_s=ASK_S) as coordinator:
-            return [view.store.address for view in coordinator.stores().stores if view.stats.region_count]
-
-    return first_answer(target.coordinators, ask)
+    answer = ask_coordinators(target.coordinators, lambda coordinator: coordinator.stores(), current_tls(), ASK_S)
+    return [view.store.address for view in answer.stores if view.stats.region_count]
 
 
 def _engine_stats(address: str) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import perf_counter_ns
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
+from nokv.admin.blocking import AdminClient, CoordinatorAdmin, ask_coordinators
 from nokv.engine.tools.explain import ExplainedStep
 from nokv.errors import DeadlineExceeded, NotLeader, NotSupported, RetryError, Unavailable
 from nokv.operator.leader import Waiter
@@ -41,17 +41,16 @@ def explain_get(
 
 
 def _route(coordinators: list[str], key: bytes, tls: Tls | None, steps: list[ExplainedStep]) -> Route:
-    def ask(address: str) -> Route:
-        with CoordinatorAdmin(address, tls=tls) as coordinator:
-            routes = coordinator.routes(key, 1).routes
-            if not routes:
-                raise Unavailable("no region serves this key yet")
-            detail = f"region {routes[0].region.region_id}, says {address}"
-            steps.append(ExplainedStep("route", perf_counter_ns() - began, detail))
-            return routes[0]
+    def ask(coordinator: CoordinatorAdmin) -> Route:
+        routes = coordinator.routes(key, 1).routes
+        if not routes:
+            raise Unavailable("no region serves this key yet")
+        detail = f"region {routes[0].region.region_id}, says {coordinator.address}"
+        steps.append(ExplainedStep("route", perf_counter_ns() - began, detail))
+        return routes[0]
 
     began = perf_counter_ns()
-    return first_answer(coordinators, ask)
+    return ask_coordinators(coordinators, ask, tls)
 
 
 def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[ExplainedStep]) -> int | None:

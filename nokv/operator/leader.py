@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
+from nokv.admin.blocking import AdminClient, ask_coordinators, first_answer
 from nokv.admin.store import RegionStatus
 from nokv.errors import Busy, DeadlineExceeded, NotLeader, NotTrusted, PreconditionFailed, Unavailable
 from nokv.region import Region
@@ -72,12 +72,7 @@ class Waiter:
 
 def route_of(coordinators: list[str], key: bytes, tls: Tls | None) -> tuple[Region, str]:
     """Return the region of `key` and the address of its leader, or of another of its stores if that is unknown."""
-
-    def ask(address: str) -> tuple[Region, str]:
-        with CoordinatorAdmin(address, tls=tls) as coordinator:
-            return coordinator.route(key)
-
-    return first_answer(coordinators, ask)
+    return ask_coordinators(coordinators, lambda coordinator: coordinator.route(key), tls)
 
 
 def find_leader(address: str, region_id: int, tls: Tls | None = None) -> tuple[AdminClient, RegionStatus]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Set
 from dataclasses import replace
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
+from nokv.admin.blocking import AdminClient, ask_coordinators
 from nokv.admin.store import RegionStatus
 from nokv.coordinator.disks import Disk
 from nokv.coordinator.moves import (
@@ -57,12 +57,8 @@ def move_region(
     _check_stores(facts, region, stores, tls)
     addresses = {number: store.address for number, store in facts.stores.items()}
 
-    def new_id(coordinator: str) -> int:
-        with CoordinatorAdmin(coordinator, tls=tls) as client:
-            return client.alloc_id()
-
     def new_peer(store_id: int) -> tuple[int, str]:
-        return first_answer(coordinators, new_id), addresses[store_id]
+        return ask_coordinators(coordinators, lambda coordinator: coordinator.alloc_id(), tls), addresses[store_id]
 
     def waits_for() -> str:
         nonlocal region, address

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
+from nokv.admin.blocking import AdminClient, ask_coordinators
 from nokv.errors import NotFound, RetryError, Unavailable
 from nokv.keyspace import KeyRange
 from nokv.pb import admin_pb2
@@ -36,7 +36,7 @@ def cluster_usage(
 
     def attempt() -> list[admin_pb2.PrefixUsage]:
         regions = defaultdict(list)
-        for route in first_answer(coordinators, lambda address: _routes(address, tls)):
+        for route in ask_coordinators(coordinators, lambda coordinator: coordinator.all_routes(), tls):
             regions[_replica(route, avoided)].append(route.region.region_id)
         with ThreadPoolExecutor(max(len(regions), 1)) as threads:
             return [one for answer in threads.map(ask, regions, regions.values()) for one in answer]
@@ -47,11 +47,6 @@ def cluster_usage(
         except (NotFound, RetryError, Unavailable):  # A store is down, or a region has moved.
             continue
     return attempt()
-
-
-def _routes(address: str, tls: Tls | None) -> list[Route]:
-    with CoordinatorAdmin(address, tls=tls) as coordinator:
-        return coordinator.all_routes()
 
 
 def _replica(route: Route, avoided: set[str]) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, first_answer
+from nokv.admin.blocking import AdminClient, ask_coordinators
 from nokv.errors import NoKVError, NotSupported, Unavailable
 
 if TYPE_CHECKING:
@@ -47,12 +47,9 @@ class StoreClocks:
     """
 
     def __init__(self, coordinators: Sequence[str], tls: Tls | None) -> None:
-        def addresses(coordinator: str) -> list[str]:
-            with CoordinatorAdmin(coordinator, tls=tls) as control:
-                return [view.store.address for view in control.stores().stores if view.store.address]
-
+        stores = ask_coordinators(coordinators, lambda coordinator: coordinator.stores(), tls).stores
         self.older: list[str] = []
-        self._addresses = first_answer(list(coordinators), addresses)
+        self._addresses = [view.store.address for view in stores if view.store.address]
         self._tls = tls
         self._begun: list[str] = []
 

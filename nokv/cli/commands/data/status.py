@@ -17,9 +17,8 @@ from nokv.errors import NoKVError, Unavailable
 if TYPE_CHECKING:
     from nokv.local.reports import ClusterStatus
     from nokv.operator.reports import RootRow, StoreRow
-    from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse
 
-__all__ = ["cluster_view", "coordinator_answer", "health_text", "status"]
+__all__ = ["cluster_view", "health_text", "status"]
 
 
 @click.command()
@@ -95,20 +94,11 @@ def cluster_view(target: Target) -> ClusterStatus:
     return as_status(views.cluster(target.coordinators, current_tls()))
 
 
-def coordinator_answer(coordinators: list[str]) -> tuple[str, CoordinatorStatusResponse]:
-    """Return the address and status of the first coordinator that answers."""
-    from nokv.admin.blocking import CoordinatorAdmin, first_answer
-
-    def ask(address: str) -> tuple[str, CoordinatorStatusResponse]:
-        with CoordinatorAdmin(address, tls=current_tls()) as coordinator:
-            return address, coordinator.status()
-
-    return first_answer(coordinators, ask)
-
-
 def _of_coordinator(target: Target) -> dict[str, object]:
+    from nokv.admin.blocking import ask_coordinators
+
     try:
-        address, answer = coordinator_answer(target.coordinators)
+        address, answer = ask_coordinators(target.coordinators, lambda one: (one.address, one.status()), current_tls())
     except Unavailable:  # already listed among the problems
         return {"coordinator": None, "coordinator_id": None, "lease_holder": False, "view": None}
     view = answer.view

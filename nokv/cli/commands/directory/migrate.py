@@ -328,13 +328,9 @@ def expand(
     )
 
     def resolve(store_id: int) -> str:
-        from nokv.admin.blocking import CoordinatorAdmin, first_answer
+        from nokv.admin.blocking import ask_coordinators
 
-        def ask(address: str) -> str:
-            with CoordinatorAdmin(address, tls=current_tls()) as client:
-                return client.store_address(store_id)
-
-        return str(first_answer(coordinators, ask))
+        return ask_coordinators(coordinators, lambda coordinator: coordinator.store_address(store_id), current_tls())
 
     with _resumable(command), ProgressLine() as line:
         result = run_expand(
