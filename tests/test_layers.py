@@ -77,7 +77,6 @@ NETWORK_FILES = frozenset(
         "nokv/cache/memoize.py",
         "nokv/cli/commands/cluster/locks.py",
         "nokv/cli/commands/data/bench_cluster.py",
-        "nokv/cli/commands/data/stages.py",
         "nokv/cli/commands/servers/readiness.py",
         "nokv/cli/commands/servers/redis_transfer.py",
         "nokv/cli/commands/servers/upgrading.py",

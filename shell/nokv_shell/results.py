@@ -17,7 +17,7 @@ from nokv_shell.released import ROW_KINDS, released_document, released_row
 from nokv_shell.sinks import Sink
 from nokv_shell.target import Target
 
-__all__ = ["Results", "readable"]
+__all__ = ["Results"]
 
 Row = dict[str, Any]
 

@@ -1,17 +1,25 @@
-"""Lets Ctrl-C end any command immediately, whatever the command is blocked on.
+"""Runs a command inside the shell's process, so that Ctrl-C ends it immediately, whatever it is blocked on.
 
 Each command runs on its own thread while the main thread waits, because only the main thread receives the interrupt and
 a library call may not check for it. An abandoned command gets KeyboardInterrupt when it next runs Python code.
+
+Until then it may keep running on its thread. Its output must not appear in that of the next command, so standard output
+is redirected per thread.
 """
 
 from __future__ import annotations
 
 import ctypes
+import io
+import sys
 import threading
 from collections.abc import Callable
-from typing import TypeVar
+from types import SimpleNamespace
+from typing import Any, TypeVar
 
-__all__ = ["run_interruptibly"]
+from nokv_shell.sinks import Sink
+
+__all__ = ["routed", "run_interruptibly"]
 
 POLL_S = 0.05
 _T = TypeVar("_T")
@@ -47,3 +55,59 @@ def run_interruptibly(command: Callable[[], _T]) -> _T:
     if errors:
         raise errors[0]
     return answers[0]
+
+
+class _Route(threading.local):
+    sink: Sink | None = None
+
+
+_route = _Route()
+
+
+class _Router(io.TextIOBase):
+    """A replacement for `sys.stdout` that writes to the current thread's sink if it has one."""
+
+    errors = "backslashreplace"
+
+    def __init__(self, plain: Any) -> None:
+        self.plain = plain
+
+    @property
+    def encoding(self) -> str:  # type: ignore[override]
+        return str(self.plain.encoding)
+
+    @property
+    def buffer(self) -> Any:
+        if _route.sink is None:
+            return self.plain.buffer
+        return SimpleNamespace(write=lambda data: self.write(data.decode("utf-8", "surrogateescape")), flush=self.flush)
+
+    def writable(self) -> bool:
+        return True
+
+    def isatty(self) -> bool:
+        return bool(self.plain.isatty() if _route.sink is None else _route.sink.terminal)
+
+    def fileno(self) -> int:
+        return int(self.plain.fileno())
+
+    def write(self, text: str) -> int:
+        if not isinstance(text, str):
+            raise TypeError("text only")
+        (_route.sink or self.plain).write(text)
+        return len(text)
+
+    def flush(self) -> None:
+        if _route.sink is None and not self.plain.closed:
+            self.plain.flush()
+
+
+def routed(sink: Sink, command: Callable[[], _T]) -> _T:
+    """Call `command`, and send what it prints on this thread to `sink`."""
+    if not isinstance(sys.stdout, _Router):
+        sys.stdout = _Router(sys.stdout)
+    _route.sink = sink
+    try:
+        return command()
+    finally:
+        _route.sink = None

@@ -25,9 +25,8 @@ from nokv_shell.grammar import Command, intended_command, parse, takes_bytes
 from nokv_shell.help import help_text
 from nokv_shell.opening import open_target
 from nokv_shell.results import Results
-from nokv_shell.runner import run_interruptibly
+from nokv_shell.runner import routed, run_interruptibly
 from nokv_shell.sinks import Pager, ReaderGone, Sink, onward_sink, pager_command
-from nokv_shell.stdout import routed
 from nokv_shell.target import Target, named_target, names_target
 from nokv_shell.why import Failure, why_text
 
@@ -67,7 +66,7 @@ class Session:
             "begin": self._begin,
             "commit": self._commit,
             "rollback": self._rollback,
-            "help": lambda words: help_text(words),
+            "help": help_text,
             "\\why": lambda: why_text(self.failure, self.target),
             "\\writemode": self._writemode,
             "\\set": self._set,

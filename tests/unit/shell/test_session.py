@@ -24,7 +24,7 @@ import nokv
 from nokv.cli.main import COMMANDS, run
 from nokv.cli.target import parse_bytes
 from nokv.cli.tree import every_command
-from nokv.cli.words import commands_of, is_complete
+from nokv.cli.words import commands_of, is_complete, readable
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv.literal import format_literal
 from nokv_shell.commands import OWN, all_commands
@@ -33,7 +33,6 @@ from nokv_shell.grammar import parse
 from nokv_shell.lexer import NoKVLexer
 from nokv_shell.lookup import Lookup
 from nokv_shell.opening import open_target
-from nokv_shell.results import readable
 from nokv_shell.runner import run_interruptibly
 from nokv_shell.script import run_lines
 from nokv_shell.session import Session
