@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import click
 
@@ -80,20 +80,17 @@ class _Positive(click.IntRange):
 POSITIVE = _Positive(1, (1 << 64) - 1)
 
 
-class Target:
+class Target(NamedTuple):
     """The database that a command works on.
 
     Exactly one of `workdir` and `coordinators` is set. `directory` is set as well for a local cluster. `family` names a
     column family, or is None for the default one.
     """
 
-    def __init__(
-        self, workdir: str | None, coordinators: list[str], family: str | None = None, directory: str | None = None
-    ) -> None:
-        self.directory = directory
-        self.workdir = workdir
-        self.coordinators = coordinators
-        self.family = family
+    workdir: str | None
+    coordinators: list[str]
+    family: str | None = None
+    directory: str | None = None
 
 
 def _tls_option(flag: str, text: str) -> Callable[[_F], _F]:
@@ -109,14 +106,10 @@ def _tls_option(flag: str, text: str) -> Callable[[_F], _F]:
     )
 
 
-def tls_option(function: _F) -> _F:
-    """Add `--tls-dir` to a command that connects to a cluster."""
-    return _tls_option("--tls-dir", "Connect with the certificate in this directory.  [env: NOKV_TLS_DIR]")(function)
-
-
-def cluster_tls_option(function: _F) -> _F:
-    """Add `--cluster-tls-dir` to a gateway, whose `--tls-dir` is for its own clients."""
-    return _tls_option("--cluster-tls-dir", "Connect to the cluster with the certificates in this directory.")(function)
+tls_option = _tls_option("--tls-dir", "Connect with the certificate in this directory.  [env: NOKV_TLS_DIR]")
+"""Adds `--tls-dir` to a command that connects to a cluster."""
+cluster_tls_option = _tls_option("--cluster-tls-dir", "Connect to the cluster with the certificates in this directory.")
+"""Adds `--cluster-tls-dir` to a gateway, whose `--tls-dir` is for its own clients."""
 
 
 def current_tls_dir() -> str | None:

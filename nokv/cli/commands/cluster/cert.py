@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import datetime
 from dataclasses import asdict
+from datetime import UTC, datetime
 from typing import Any
 
 import click
 
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
-from nokv.rpc.certificates import CA_DAYS, IDENTITY_DAYS, Issued
+from nokv.rpc.certificates import CA_DAYS, IDENTITY_DAYS, init_ca
+from nokv.rpc.certificates import issue as issue_certificate
 from nokv.rpc.roles import Role
 
 __all__ = ["cert"]
@@ -32,10 +33,6 @@ def _text(payload: dict[str, Any]) -> str:
     return f"{payload['directory']}: {payload['name']}{hosts}{role}, valid until {payload['not_after']}"
 
 
-def _emit(kind: str, issued: Issued, output: str) -> None:
-    emit(kind, asdict(issued), output, _text)
-
-
 @click.command()
 @click.argument("ca", type=click.Path())
 @click.option("--name", default="NoKV CA", show_default=True, help="The authority's common name.")
@@ -43,9 +40,8 @@ def _emit(kind: str, issued: Issued, output: str) -> None:
 @output_option
 def init(ca: str, name: str, days: int, output: str) -> None:
     """Create a certificate authority in the directory CA. Fails if the directory already has one."""
-    from nokv.rpc.certificates import init_ca
-
-    _emit("cert-init", init_ca(ca, name=name, days=days, now=datetime.datetime.now(datetime.UTC)), output)
+    issued = init_ca(ca, name=name, days=days, now=datetime.now(UTC))
+    emit("cert-init", asdict(issued), output, _text)
 
 
 @click.command()
@@ -69,7 +65,5 @@ def issue(ca: str, name: str, hosts: tuple[str, ...], days: int, role: str | Non
     A server's certificate must list every name and address by which it is reached. Running servers pick up a renewed
     certificate automatically.
     """
-    from nokv.rpc.certificates import issue as make
-
-    now = datetime.datetime.now(datetime.UTC)
-    _emit("cert-issue", make(ca, name, hosts, days=days, renew=renew, role=role, now=now), output)
+    issued = issue_certificate(ca, name, hosts, days=days, renew=renew, role=role, now=datetime.now(UTC))
+    emit("cert-issue", asdict(issued), output, _text)

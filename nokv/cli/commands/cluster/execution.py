@@ -63,10 +63,7 @@ def execution(
         raise UsageError("no store to ask", hint="--addr HOST:PORT for one store, or --db for all stores of a cluster")
     found: list[Mapping[str, object]] = []
     texts = []
-    for address in filter(
-        None,
-        (one["address"] for one in views.stores(coordinators, current_tls(), current_processes("store"))["stores"]),
-    ):
+    for address in _store_addresses(coordinators).values():
         try:
             answer = views.execution(address, current_tls(), **filters)
         except Unavailable as error:
@@ -78,13 +75,17 @@ def execution(
     emit("execution", {"stores": found}, output, lambda _: "\n\n".join(texts))
 
 
-def _address_of(store_id: int, coordinators: list[str]) -> str:
+def _store_addresses(coordinators: list[str]) -> dict[int, str]:
     from nokv.operator import views
 
+    stores = views.stores(coordinators, current_tls(), current_processes("store"))["stores"]
+    return {one["id"]: one["address"] for one in stores if one["address"]}
+
+
+def _address_of(store_id: int, coordinators: list[str]) -> str:
     if not coordinators:
         raise UsageError(f"store-{store_id} needs a cluster", hint="name it with --db, or give the store's HOST:PORT")
-    stores = views.stores(coordinators, current_tls(), current_processes("store"))["stores"]
-    addresses = {one["id"]: one["address"] for one in stores if one["address"]}
+    addresses = _store_addresses(coordinators)
     if store_id not in addresses:
         known = ", ".join(f"store-{number}" for number in addresses) or "none"
         raise NotFound(f"the cluster has no store-{store_id}", hint=f"it has {known}")

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+import nokv
 from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_option, run_repair
 from nokv.cli.confirm import ask_name
 from nokv.cli.main import LazyGroup
@@ -27,7 +28,7 @@ from nokv.errors import NotFound, PreconditionFailed, UsageError
 from nokv.region import Region
 
 if TYPE_CHECKING:
-    from nokv.operator.reports import Check, Merge, RegionRow, Split
+    from nokv.operator.reports import Check, RegionRow
     from nokv.raftstore.offline.recover import RegionLeft
 
 __all__ = ["check", "merge", "move", "recover", "region", "replicate", "show", "split"]
@@ -44,8 +45,14 @@ COMMANDS = {
     "recover": (".cluster.region:recover", "Revive a region that has lost its majority."),
 }
 
-
 family_option = click.option("--family", metavar="NAME", help="The column family of --key.")
+routes_wait_option = click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0),
+    default=30.0,
+    help="Seconds to wait until the coordinator has the new routes; 0 does not wait.",
+)
 
 
 @click.group("region", cls=LazyGroup, lazy=COMMANDS, hidden=("list",))
@@ -62,13 +69,7 @@ def region() -> None:
     type=POSITIVE,
     help="The region to split.  [default: the one that contains --key, or else the largest]",
 )
-@click.option(
-    "--wait",
-    "wait_s",
-    type=click.FloatRange(0),
-    default=30.0,
-    help="Seconds to wait until the coordinator has the new routes; 0 does not wait.",
-)
+@routes_wait_option
 @family_option
 @typed_option
 @output_option
@@ -87,7 +88,7 @@ def split(
     if key is not None and not at:
         raise UsageError("--key is empty: no region begins before it")
     payload = split_region(coordinators, at, region_id or 0, Waiter(wait_s), current_tls())
-    emit("region-split", payload, output, _split_text)
+    emit("region-split", payload, output, lambda p: "\n".join(map(_range_text, (p["region"], p["child"]))))
 
 
 def _raw_key(coordinators: list[str], family: str | None, text: str) -> bytes:
@@ -96,11 +97,8 @@ def _raw_key(coordinators: list[str], family: str | None, text: str) -> bytes:
     return key if family is None else space.wrap(key)
 
 
-def _split_text(payload: Split) -> str:
-    return "\n".join(
-        f"region {one['id']}  [{bound(one['start_key'])}, {bound(one['end_key'])})"
-        for one in (payload["region"], payload["child"])
-    )
+def _range_text(one: RegionRow) -> str:
+    return f"region {one['id']}  [{bound(one['start_key'])}, {bound(one['end_key'])})"
 
 
 @click.command()
@@ -112,13 +110,7 @@ def _split_text(payload: Split) -> str:
     metavar="KEY",
     help="Merge the two regions that meet at this key, instead of naming them. The lower one keeps its id.",
 )
-@click.option(
-    "--wait",
-    "wait_s",
-    type=click.FloatRange(0),
-    default=30.0,
-    help="Seconds to wait until the coordinator has the new routes; 0 does not wait.",
-)
+@routes_wait_option
 @family_option
 @typed_option
 @output_option
@@ -144,12 +136,7 @@ def merge(
     elif key is not None or region_id is None or neighbour_id is None:
         raise UsageError("name two regions, or the key at which they meet", hint="nokv region merge 1 302")
     payload = merge_regions(coordinators, region_id, neighbour_id, Waiter(wait_s), current_tls())
-    emit("region-merge", payload, output, _merge_text)
-
-
-def _merge_text(payload: Merge) -> str:
-    one = payload["region"]
-    return f"region {one['id']}  [{bound(one['start_key'])}, {bound(one['end_key'])})"
+    emit("region-merge", payload, output, lambda p: _range_text(p["region"]))
 
 
 @click.command()
@@ -255,7 +242,7 @@ def _show_text(one: RegionRow) -> str:
     lines = [
         f"region  {one['id']}, {one['state']}",
         f"range   [{bound(one['start_key'])}, {bound(one['end_key'])})",
-        f"size    {size_text(one)}",
+        f"size    about {one['used_bytes'] / 1e6:,.1f} MB, {one['keys']:,} keys",
         f"load    about {one['reads_per_s']:,} reads and {one['writes_per_s']:,} writes a second",
         f"epoch   {epoch['conf_version']}.{epoch['version']}",
         f"leader  {'peer {peer_id} on store {store_id}'.format(**leader) if leader else 'none'}",
@@ -309,7 +296,6 @@ def recover(
     --dry-run prints for each. When you restart the store, the region serves again. `nokv region replicate` then gives
     it new replicas. A coordinator must answer, because its heartbeats show which stores still run.
     """
-    import nokv
     from nokv.engine.directory.contents import require_directory
     from nokv.engine.directory.mode import read_mode
     from nokv.env.files import OsFiles
@@ -391,7 +377,3 @@ def _plan(lost: Region, sources: list[RegionLeft], store_id: int) -> dict[str, A
 
 def _text(item: dict[str, Any]) -> list[str]:
     return [f"region {item['region_id']}", f"keeps: {item['keeps']}", *(f"loses: {text}" for text in item["loses"])]
-
-
-def size_text(one: RegionRow) -> str:
-    return f"about {one['used_bytes'] / 1e6:,.1f} MB, {one['keys']:,} keys"

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+import nokv
 from nokv.cli.output import emit, note, output_option, table
 from nokv.cli.target import coordinators_of, db_option, tls_option
 from nokv.errors import PreconditionFailed, UsageError
@@ -122,8 +123,6 @@ def _database_path(workdir: str | None) -> Iterator[str]:
 
 def _measure(path: str, keys: int, value_bytes: int, durability: Any) -> Iterator[tuple[str, int, float]]:
     """Run each workload, and yield its name, its number of operations and its duration in seconds."""
-    import nokv
-
     rng = random.Random(SEED)
     half = rng.randbytes(value_bytes // 2)
     names = [b"%016d" % n for n in range(keys)]

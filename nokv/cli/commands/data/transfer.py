@@ -30,7 +30,7 @@ from nokv.errors import NotFound, UsageError
 from nokv.literal import format_literal
 from nokv.transfer.bad_rows import MEMORY_HINT, shown
 from nokv.transfer.destination import check_format, promised_format, writing
-from nokv.transfer.directory import is_private
+from nokv.transfer.directory import is_private, require_readable
 from nokv.transfer.foreign import KINDS as FOREIGN
 from nokv.transfer.foreign import foreign_kind, open_foreign
 from nokv.transfer.odd_rows import OddRows
@@ -179,8 +179,6 @@ class _DryRun:
         self.replaced = 0
         self._db: Reader | None = None
         if target.workdir is not None:
-            from nokv.transfer.directory import require_readable
-
             require_readable(target.workdir, write=True)
             if not os.path.exists(target.workdir) or not os.listdir(target.workdir):
                 return

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+import nokv
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
 from nokv.cli.output import emit, output_option
 from nokv.cli.progress import ProgressLine
@@ -23,8 +24,6 @@ __all__ = ["check", "repair"]
 @output_option
 def check(workdir: str, output: str) -> None:
     """Read every byte of a directory and verify it, without changing it. The exit code is 6 if it is damaged."""
-    import nokv
-
     with ProgressLine() as line:
         report = nokv.check(workdir, progress=lambda done, total: line.update("checking", done, total))
 
@@ -56,7 +55,6 @@ def repair(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
 
     --dry-run repairs a temporary view of the directory in TMPDIR, and reports on that.
     """
-    import nokv
     from nokv.engine.tools.dry_run import dry_run_repair
 
     if dry_run or wants_name(confirm):

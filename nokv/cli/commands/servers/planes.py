@@ -13,6 +13,7 @@ import os
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import fields
 from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -593,8 +594,6 @@ def store_options(
     **_: Any,
 ) -> dict[str, Any]:
     """Parse NOKV_STORE_OPTIONS (`name=number,...`), with which tests lower the limits of the store and the engine."""
-    from dataclasses import fields
-
     from nokv.raftstore.options import StoreOptions
 
     known = {field.name for field in fields(StoreOptions)}

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+import nokv
 from nokv.cli.commands.servers.options import certificate_options, log_level_option, metrics_option
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option
@@ -209,7 +210,6 @@ def commands(output: str) -> None:
 
 def open_database(target: Target, *, tls_dir: str | Tls | None = None, cache_mib: int = 128) -> Database:
     """Open the Redis data of a directory or a cluster. It is always stored in the plain family."""
-    import nokv
     from nokv.redis.server.cluster import ClusterDatabase
     from nokv.redis.server.database import DirectoryDatabase
 
