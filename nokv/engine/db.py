@@ -32,6 +32,7 @@ from nokv.api.arguments import as_bytes, check_isolation, check_sequence
 from nokv.api.derived import run_transaction
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
+from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.handles import INTERNALS, DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
@@ -343,7 +344,6 @@ class DB(Core, DirectoryMapping):
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes have left the
         log, which keeps four times `wal_segment_bytes` for open watchers, and NotFound after the family has been
         dropped. Expiry is not a change."""
-        from nokv.engine.directory.contents import WAL_DIRECTORY
         from nokv.engine.watch import Watcher
 
         self._check_open()
@@ -735,22 +735,17 @@ class DB(Core, DirectoryMapping):
             self._access.undisturbed(partial(self._write_checkpoint, target))
 
     def _write_checkpoint(self, target: str) -> None:
-        from nokv.engine.directory.checkpoint import write_checkpoint
-
         self.flush()
         # No table may be dropped between listing and linking.
         with self._access.flush, self._access.compaction:
-            versions = self._versions
-            tables = [meta for level in versions.current.files() for meta in level]
-            write_checkpoint(
-                self._files,
-                self.path,
-                target,
-                tables,
-                dict(versions.families),
-                versions.last_sequence,
-                list(versions.values.metas.values()),
-            )
+            self._write_checkpoint_of(self._versions, target)
+
+    def _write_checkpoint_of(self, versions: VersionSet, target: str) -> None:
+        from nokv.engine.directory.checkpoint import write_checkpoint
+
+        tables = [meta for level in versions.current.files() for meta in level]
+        families, values = dict(versions.families), list(versions.values.metas.values())
+        write_checkpoint(versions.files, self.path, target, tables, families, versions.last_sequence, values)
 
     def __reduce__(self) -> Any:
         """Pickle a read-only handle. A copy sees the directory as it is when the copy is unpickled."""

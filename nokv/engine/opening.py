@@ -20,13 +20,7 @@ from nokv.env.ports import Clock, DirectoryLock, Executor, Files
 from nokv.env.signals import finish_first
 from nokv.errors import NotSupported, UsageError
 
-__all__ = [
-    "LOCK_FILE",
-    "check_interpreter",
-    "directory_name",
-    "open_db",
-    "typed_os_errors",
-]
+__all__ = ["check_interpreter", "open_db"]
 
 
 def open_db(

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator
 from operator import itemgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast, overload
+from typing import Any, NoReturn, Protocol, TypeVar, cast, overload
 
 from nokv._ext.base.batch import (
     KEY_BYTES_LIMIT,
@@ -36,9 +36,6 @@ from nokv.engine.handles import Snapshot, refuse_copy
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.ports import Buffer
 from nokv.errors import Closed, Conflict, UsageError
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["Transaction"]
 

@@ -488,12 +488,8 @@ class SharedDB(SharedCore, DB):
             yield manifest.read()
 
     def _write_checkpoint(self, target: str) -> None:
-        from nokv.engine.directory.checkpoint import write_checkpoint
-
         with self._flushed() as versions:
-            tables = [meta for level in versions.current.files() for meta in level]
-            families, values = dict(versions.families), list(versions.values.metas.values())
-            write_checkpoint(versions.files, self.path, target, tables, families, versions.last_sequence, values)
+            self._write_checkpoint_of(versions, target)
 
     def _link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every table into `directory`. See `DB._link_tables`."""
