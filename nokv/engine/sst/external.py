@@ -240,27 +240,14 @@ def export(
 
 
 def write_external(
-    files: Files,
-    path: str,
-    entries: Sequence[tuple[int, bytes, bytes | None]],
-    options: LsmOptions | None = None,
-    *,
-    families: Mapping[str, int],
-    created_ms: int = 0,
+    files: Files, path: str, entries: Sequence[tuple[int, bytes, bytes | None]], *, families: Mapping[str, int]
 ) -> ExportedFile | None:
     """Write and sync one external table from sorted (family id, user key, value or None for a delete) entries.
 
     The caller syncs the directory. Return None if there are no entries."""
-    options = options or LsmOptions()
+    options, names = LsmOptions(), encode_families(families)
     with write_table(
-        files,
-        0,
-        path,
-        options,
-        compression=options.compression,
-        created_ms=created_ms,
-        external=True,
-        families=encode_families(families),
+        files, 0, path, options, compression=options.compression, created_ms=0, external=True, families=names
     ) as (builder, written):
         for family, key, value in entries:
             builder.add(bytes([family]) + key, value)
