@@ -17,6 +17,8 @@ from nokv.pb import admin_pb2
 
 __all__ = ["ChangeLister", "expiries_of", "first_expiries", "read_expiries"]
 
+SINGLE_REQUESTS_MAX = 32
+"""A store before release 0.8.0 needs a request for each key's expiry time. This many are sent at once."""
 WAITS_S = 2.5
 """A store answers a request for changes within this time, even if there are none."""
 
@@ -47,18 +49,22 @@ async def first_expiries(
 async def expiries_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadline: float) -> dict[bytes, int]:
     """Like `read_expiries` for single keys, with one request to each region."""
     found: dict[bytes, int] = {}
+    ignored: list[bytes] = []
 
     async def ask(route: Route, positions: list[int]) -> None:
-        left = [keys[at] for at in positions]
-        while left:
-            key = left.pop()
-            request = admin_pb2.ExpiriesRequest(start_key=key, end_key=key + b"\0", read_ts=read_ts, more_keys=left)
-            answer = await _expiries_call(sender, deadline, request)(route)
-            found.update((expiry.key, expiry.expires_at_ms) for expiry in answer.found)
-            if answer.covers_more_keys:
-                return
+        key, *more = (keys[at] for at in positions)
+        request = admin_pb2.ExpiriesRequest(start_key=key, end_key=key + b"\0", read_ts=read_ts, more_keys=more)
+        answer = await _expiries_call(sender, deadline, request)(route)
+        found.update((expiry.key, expiry.expires_at_ms) for expiry in answer.found)
+        if not answer.covers_more_keys:
+            ignored.extend(more)
 
     await sender.everywhere([(key, None) for key in keys], ask, deadline, read_ts=read_ts)
+    for at in range(0, len(ignored), SINGLE_REQUESTS_MAX):
+        part = ignored[at : at + SINGLE_REQUESTS_MAX]
+        reads = (read_expiries(sender, key, key + b"\0", read_ts, deadline) for key in part)
+        for expiries in await asyncio.gather(*reads):
+            found |= expiries
     return found
 
 

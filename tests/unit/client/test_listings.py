@@ -89,9 +89,15 @@ async def test_a_listing_of_expiry_times_is_repeated_only_after_an_error_that_ma
 
 @virtual
 async def test_only_a_store_of_an_earlier_release_is_asked_for_each_key():
-    earlier = Sender(expiries(b"b", b"b\0"), expiries(b"a", b"a\0"))
-    assert await expiries_of(earlier, [b"a", b"b"], 9, now() + 4) == {b"a": 5, b"b": 5}
-    assert [call[2] for call in earlier.calls] == [b"b", b"a"]
+    class Earlier(Sender):
+        async def call(self, address, name, request, timeout_s):
+            self.calls += [request.start_key, *request.more_keys]
+            await asyncio.sleep(0.1)  # With one request at a time, the keys would use up their deadline.
+            return expiries(request.start_key, request.end_key)
+
+    earlier, keys = Earlier(), [b"%d" % number for number in range(100)]
+    assert await expiries_of(earlier, keys, 9, now() + 4) == dict.fromkeys(keys, 5)
+    assert len(earlier.calls) < 2 * len(keys)
     answer = expiries(b"a", b"b\0")
     answer.covers_more_keys = True
     assert await expiries_of(Sender(answer), [b"a", b"b"], 9, now() + 4) == {b"a": 5}
