@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
+from nokv._ext.base.batch import KEY_BYTES_LIMIT
 from nokv.aio.db import AsyncDB
 from nokv.api.changes import Change
 from nokv.api.protocols import AsyncStore, AsyncWatcher
@@ -149,6 +150,8 @@ class DataService:
             yield response
 
     async def Watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+        if len(request.prefix) > KEY_BYTES_LIMIT:  # It would match no key, and stay in memory as long as the watch.
+            raise UsageError(f"a prefix has at most {KEY_BYTES_LIMIT:,} bytes, not {len(request.prefix):,}")
         family = await self._families.find(request.family, cached=False)
         after = request.after if request.HasField("after") else None
         async with family.watch(prefix=request.prefix, after=after) as watcher:

@@ -314,6 +314,11 @@ def test_mistakes_get_their_status(served, db, monkeypatch):
         served.Get(keys=[b"repeated"] * 20)
 
 
+def test_a_watch_does_not_keep_a_prefix_that_no_key_can_have(served):
+    with fails("INVALID_ARGUMENT", "at most"):
+        next(served.Watch(prefix=bytes(1 << 17)))
+
+
 @long
 @pytest.mark.parametrize("target", ["cluster"], indirect=True)
 def test_a_cluster_refuses_an_oversized_key_at_once(served, target, family):
