@@ -21,7 +21,7 @@ import socket
 import ssl
 import threading
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from nokv.env.paths import expand_home
@@ -81,6 +81,8 @@ class TlsFiles:
     ca: Path | None
     client_certificates: bool = True
     """Whether a server asks each client for a certificate, and refuses one that has none."""
+    password: str | None = field(default=None, repr=False)
+    """The password of an encrypted key."""
 
     def paths(self) -> list[Path]:
         return [path for path in (self.ca, self.certificate, self.key) if path is not None]
@@ -303,9 +305,10 @@ def _context(tls: Tls, protocol: int) -> ssl.SSLContext:
     except ssl.SSLError as error:
         raise UsageError(f"{ca} is not a certificate: {_reason(error)}") from None
     try:
-        context.load_cert_chain(certificate, key, password=_no_password)
+        context.load_cert_chain(certificate, key, password=tls.files.password or _no_password)
     except ssl.SSLError as error:
-        raise UsageError(f"{certificate} and {key.name} do not fit together: {_reason(error)}") from None
+        hint = "check the password" if tls.files.password else ""
+        raise UsageError(f"{certificate} and {key.name} do not fit together: {_reason(error)}", hint=hint) from None
     return context
 
 

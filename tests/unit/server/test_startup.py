@@ -12,6 +12,12 @@ from urllib.parse import urlsplit
 
 import click
 import pytest
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+)
 
 from nokv.cli.commands.servers import dashboard as dashboard_command
 from nokv.cli.commands.servers import data_service, planes
@@ -191,3 +197,18 @@ async def test_the_dashboard_serves_a_renewed_certificate(tmp_path: Path) -> Non
         writer.close()
     finally:
         await server.stop()
+
+
+def test_the_dashboard_asks_once_for_the_password_of_its_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = datetime.datetime.now(datetime.UTC)
+    init_ca(tmp_path, now=now)
+    path = Path(issue(tmp_path, "one", ["127.0.0.1"], now=now).directory, "tls.key")
+    key, encryption = load_pem_private_key(path.read_bytes(), None), BestAvailableEncryption(b"right")
+    path.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, encryption))
+    answers = ["wrong", "right"]
+    monkeypatch.setattr("getpass.getpass", lambda _prompt: answers.pop(0))
+    with pytest.raises(UsageError, match="password"):
+        dashboard_command._browser_tls(path.parent)
+    tls = dashboard_command._browser_tls(path.parent)
+    tls.material(reread=True)
+    assert not tls.reload_error and "right" not in repr(tls.files)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import getpass
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,7 +15,7 @@ from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluste
 from nokv.dashboard.tokens import links, load_tokens, new_tokens
 from nokv.errors import UsageError
 from nokv.local.dashboard import seed_of
-from nokv.rpc.tls import CERTIFICATE_FILE, KEY_FILE, Tls
+from nokv.rpc.tls import CERTIFICATE_FILE, KEY_FILE, Tls, TlsFiles
 from nokv.server.addresses import is_loopback
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
@@ -124,7 +126,14 @@ def dashboard(
 
 
 def _browser_tls(directory: Path) -> Tls:
-    return Tls.from_files(directory / CERTIFICATE_FILE, directory / KEY_FILE, client_certificates=False)
+    """Load the certificate for browsers. The password of an encrypted key is asked for once, and kept for reloads."""
+    key, password = directory / KEY_FILE, None
+    if key.is_file() and os.access(key, os.R_OK) and b"ENCRYPTED" in key.read_bytes():
+        try:
+            password = getpass.getpass(f"Password of {key}: ")
+        except EOFError:
+            raise UsageError(f"{key} is encrypted", hint="start on a terminal, or remove its password") from None
+    return Tls(TlsFiles(directory / CERTIFICATE_FILE, key, None, client_certificates=False, password=password))
 
 
 async def _serve(config: DashboardConfig, tokens: Path | None, options: DaemonOptions) -> None:
