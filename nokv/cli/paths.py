@@ -19,7 +19,7 @@ from nokv.errors import UsageError
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-__all__ = ["TargetPath", "complete_connections", "interpret_paths"]
+__all__ = ["TargetPath", "complete_connections", "data_directory", "interpret_paths"]
 
 DATA_DIRECTORIES = ("workdir", "directory", "seed")
 
@@ -39,17 +39,24 @@ class TargetPath(click.Path):
         return complete_connections(ctx, param, incomplete) or super().shell_complete(ctx, param, incomplete)
 
 
+def data_directory(text: str) -> str:
+    """Return the directory that `@NAME` stands for, which must exist. Any other text is returned unchanged."""
+    if not is_connection_name(text):
+        return text
+    from nokv.cli.locations import use_target
+
+    location = use_target(text)
+    if location.kind == "coordinator":
+        raise UsageError(f"{text} is an address, and a local path is needed here", hint="--db takes both")
+    return location.address
+
+
 class _DataDirectory(TargetPath):
-    """The directory of a database, a server or a local cluster. `@NAME` must stand for a directory that exists."""
+    """The directory of a database, a server or a local cluster."""
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and is_connection_name(value) and ctx is not None and not ctx.resilient_parsing:
-            from nokv.cli.locations import use_target
-
-            location = use_target(value)
-            if location.kind == "coordinator":
-                raise UsageError(f"{value} is an address, and a local path is needed here", hint="--db takes both")
-            value = location.address
+        if isinstance(value, str) and ctx is not None and not ctx.resilient_parsing:
+            value = data_directory(value)
         return super().convert(local_path(value) if isinstance(value, str) and value else value, param, ctx)
 
 
@@ -57,10 +64,16 @@ class _OtherPath(click.Path):
     """A path that is not a target, such as a file or a backup repository."""
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and re.fullmatch(r"@[\w-]+/*", value) and not os.path.lexists(value):
+        if isinstance(value, str) and _looks_like_a_connection(value) and not os.path.lexists(value):
             hint = f"the target is named with --db; write ./{value} for a file or folder of this name"
             raise UsageError(f"{value} looks like a named connection, and a path is needed here", hint=hint)
         return super().convert(expand_home(value) if isinstance(value, str) else value, param, ctx)
+
+
+def _looks_like_a_connection(text: str) -> bool:
+    """Return True for `@NAME`. A name with other characters, such as `@dump.csv`, counts only if it is defined."""
+    name = text.rstrip("/")
+    return is_connection_name(name) and bool(re.fullmatch(r"@[\w-]+", name) or name in connection_names())
 
 
 def interpret_paths(command: click.Command) -> None:

@@ -74,6 +74,8 @@ def test_every_target_of_every_command_is_resolved_and_completed(monkeypatch):
         words = command_line(path, context, parameter, "@prod")
         if path == ("migrate", "run") and parameter.name == "to":
             words += ["--db", "data"]
+        if path == ("migrate", "collapse") and parameter.name != "workdir":
+            words += ["--workdir", "new"]
         if "resolving @prod" not in (said := call(*words).stderr):
             ignored.append((words, said))
         tried.add(path[0])
@@ -88,6 +90,13 @@ def test_no_other_path_becomes_a_file_or_folder_of_that_name():
             assert "looks like a named connection" in done.stderr, done.args
     ok("export", "@rows.jsonl", "--db", "data")
     ok("copy", "data", "./@prod")
+    connections_path().write_text('["prod.eu"]\naddress = "../data"\n')
+    assert "looks like a named connection" in call("backup", "create", "@prod.eu", "--db", "data").stderr
+
+
+def test_the_data_directory_of_etcd_is_resolved_too(monkeypatch):
+    monkeypatch.setattr("nokv.server.daemon.run_loop", None)  # No server must start.
+    assert "has no connection other" in call("etcd", "--data-dir", "@other").stderr
 
 
 @pytest.mark.parametrize("has_file", [True, False])

@@ -19,6 +19,7 @@ from nokv.cli.commands.servers.options import (
     peer_option,
 )
 from nokv.cli.main import LazyGroup
+from nokv.cli.paths import data_directory
 from nokv.cli.target import POSITIVE, parse_peers
 from nokv.errors import UsageError
 
@@ -164,7 +165,7 @@ def etcd(**options: Any) -> None:
         settings.values["trusted-ca-file"] = options["ca_file"]
     by_id = bool(addr or peers or options["joins"] or options["tls_dir"] or node_id != 1)
     by_url = _uses_urls(settings, flags, by_id=by_id, workdir=workdir)
-    workdir = workdir or settings.text("data-dir")
+    workdir = workdir or data_directory(settings.text("data-dir"))
     if not workdir and not (by_url and settings.values):
         raise UsageError("nokv etcd needs a directory", hint="--workdir DIR")
     workdir = workdir or f"{settings.text('name', 'default')}.etcd"
