@@ -25,6 +25,8 @@ from nokv.keyspace import CATALOG_KEY, PLAIN, PREFIX_BYTES, RESERVED, in_area
 from nokv.literal import format_literal, parse_literal, printable, quote_bytes, quote_text
 
 __all__ = [
+    "CACHE_MARK",
+    "REDIS_MARK",
     "begins_typed",
     "format_key",
     "format_raw_key",

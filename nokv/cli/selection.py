@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import filterfalse, islice
 from typing import Any, TypeVar
@@ -21,7 +21,7 @@ from nokv.cli.shapes import INT, value_shape
 from nokv.cli.target import Target, open_data
 from nokv.errors import Corruption, NoKVError, NotFound, NotSupported, PreconditionFailed, UsageError
 from nokv.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
-from nokv.keytext import format_key, is_text, is_uuid, owner_of, typed_text
+from nokv.keytext import CACHE_MARK, REDIS_MARK, format_key, is_text, is_uuid, owner_of, typed_text
 from nokv.literal import quote_text
 
 __all__ = ["COUNTED_MAX", "Selection", "common_prefix", "every_family", "families_of", "is_pattern", "locate", "select"]
@@ -156,7 +156,7 @@ class Selection:
         return _writable(word, self.meaning(word))
 
     def deleted_bounds(self, prefix: str | None, start: str | None, end: str | None) -> dict[str, bytes]:
-        """Like `bounds`, for a deletion. Raise UsageError if one is empty, or is text that selects typed keys."""
+        """Like `bounds`, for a deletion. Raise an error if they probably select other keys than the user means."""
         if prefix is not None and (start, end) != (None, None):
             raise UsageError("a prefix and --start/--end exclude each other")
         given = {"prefix": prefix, "start": start, "end": end}
@@ -167,8 +167,12 @@ class Selection:
                 raise UsageError(f"--{name} is empty, which could delete every key", hint="give at least one byte")
             key = common_prefix([self], word, deletes=True) if name == "prefix" else self.meaning(word)
             bounds[name] = _writable(word, key)
-        has_text = any(word.is_text or (word.typed and word.plain == bounds[name]) for name, word in words.items())
-        if prefix is None and has_text and typed_choice() is not False:
+        if "end" in bounds and bounds.get("start", b"") > bounds["end"]:
+            raise UsageError("--start is after --end", hint="keys are ordered by their bytes, as `scan` lists them")
+        if prefix is not None or not bounds or typed_choice() is False:
+            return bounds
+        self._check_owners(bounds.get("start", b""), bounds.get("end"))
+        if any(word.is_text or (word.typed and word.plain == bounds[name]) for name, word in words.items()):
             self._check_text_range(bounds)
         return bounds
 
@@ -232,6 +236,16 @@ class Selection:
                 f"the bytes of the prefix {text} also begin typed keys such as {format_key(typed, limit=60)}",
                 hint=f"({text},) means the keys with this first part; --no-typed means these bytes",
             )
+
+    def _check_owners(self, start: bytes, end: bytes | None) -> None:
+        """Raise PreconditionFailed if a range has rows of the Redis server or a cache, which follow most other keys."""
+        for mark in (REDIS_MARK, CACHE_MARK):
+            low, high = max(start, mark), min(filter(None, [end, successor(mark)]))
+            with suppress(Corruption):  # Damaged keys can still be deleted.
+                found = list(self._committed.scan(low, high, limit=1, values=False)) if low < high else []
+                if found and (owner := owner_of(found[0])) is not None:
+                    hint = f"give an earlier --end, or use {owner[1]}; --no-typed deletes them too"
+                    raise PreconditionFailed(f"this range includes rows of {owner[0]}", hint=hint)
 
     def _check_text_range(self, bounds: dict[str, bytes]) -> None:
         """Raise UsageError if a range with a text bound has typed keys, as every int key follows the text 100."""

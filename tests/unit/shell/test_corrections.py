@@ -309,3 +309,18 @@ def test_families_are_created_and_dropped():
     assert "1 key:\n  a" in ok("family", "drop", "g", "--dry-run", *AT)
     attempts = ["plain"], ["g", "--confirm", "f"], ["g"], ["g"]
     assert [call("family", "drop", *words, *AT).returncode for words in attempts] == [2, 4, 0, 3]
+
+
+@pytest.mark.parametrize("key", ['redis(0, "k")', 'cache("ns", "k")'])
+def test_a_range_does_not_take_the_rows_of_redis_or_a_cache_along(script, key):
+    family, other = family_of(script), parse_typed(key)
+    family.put_many(dict.fromkeys([*map(parse_typed, ["int(1)", "int(2)", "int(3)"]), other], b""))
+    script("use f")
+    with pytest.raises(PreconditionFailed, match="includes rows of"):
+        script("del --start int(2)")
+    with pytest.raises(UsageError, match="--start is after --end"):
+        script("del --start int(2) --end int(1)")
+    script("del --start int(2) --end int(9)")
+    assert list(family_of(script).scan(values=False)) == [parse_typed("int(1)"), other]
+    script("del --start hex:90 --no-typed")
+    assert family_of(script).count() == 1
