@@ -1,6 +1,7 @@
 """A local cluster: real processes on loopback, or this machine's part of a cluster, described by DIR/cluster.json.
 
     DIR/cluster.json   each process's name, role, ports, arguments, pid and identity (replaced atomically)
+    DIR/started.json   a copy of it, in a machine's folder from `nokv cluster init`, which may be copied there again
     DIR/cluster.lock   locked with flock while a command changes the cluster
     DIR/NAME/          the data directory of a process
     DIR/NAME.log       its stdout and stderr
@@ -25,7 +26,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Container, Iterator
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, astuple, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -56,6 +57,7 @@ __all__ = [
 
 SITE_FILE = "site.json"
 """Marks the folder that `nokv cluster init` has filled."""
+STARTED_FILE = "started.json"
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]
 """Maps a role to further options for `nokv meta-root`, `nokv coordinator` or `nokv serve`."""
@@ -170,6 +172,10 @@ class Machine:
     """The file from which its processes are planned at every start. A relative path starts at the folder."""
     number: int = 0
     """The id of all its processes, if `nokv cluster init` has made the folder."""
+
+    def __post_init__(self) -> None:
+        if [type(value) for value in astuple(self)] != [str, str, str, str, int]:
+            raise TypeError("the number of a machine is an integer, and its other fields are strings")
 
 
 @dataclass(slots=True, frozen=True)
@@ -387,7 +393,8 @@ class LocalCluster:
     def redescribe(self, records: list[ProcessRecord]) -> list[str]:
         """Replace the records. Stop the processes that are left out or get another command line, and name them.
 
-        The description is saved only at the end, so that it never has a command line that is not in effect.
+        The description is saved only at the end, so that it never has a command line that is not in effect. The
+        stopped processes keep their pids and count as dead, so that a supervisor restarts them instead of ending.
         """
         wanted = {record.name: record.arguments for record in records}
         outdated = [record for record in self.records if record.arguments != wanted.get(record.name)]
@@ -428,8 +435,11 @@ class LocalCluster:
         file = path / "cluster.json"
         try:
             document = read_description(str(path))
+            if "machine" in document and not document["processes"] and (path / STARTED_FILE).exists():
+                started = json.loads((path / STARTED_FILE).read_bytes())
+                document |= {name: started[name] for name in ("processes", "options")}
             records = [ProcessRecord(**record) for record in document["processes"]]
-            options = document.get("options", {})
+            options = {role: list(words) for role, words in dict(document.get("options", {})).items()}
             cluster = cls(path, records, tls_dir=str(document.get("tls_dir", "")), options=options)
             cluster.outside = Outside(**document["outside"]) if "outside" in document else None
             cluster.machine = Machine(**document["machine"]) if "machine" in document else None
@@ -447,6 +457,8 @@ class LocalCluster:
 
     def save(self) -> None:
         text = json.dumps(self._document(), indent=2) + "\n"
+        if self.machine is not None and self.machine.number and self.records:
+            replace_file(str(self.directory / STARTED_FILE), text.encode(), OsFiles())
         replace_file(str(self.directory / "cluster.json"), text.encode(), OsFiles())
 
     def _document(self) -> dict[str, object]:
@@ -546,9 +558,7 @@ class LocalCluster:
             self.wait_ready([name])
         return record
 
-    def start_all(self, *, wait: bool = True) -> list[str]:
-        """Start the processes that do not run, and return their names."""
-        started = []
+    def start_all(self, *, wait: bool = True) -> None:
         for record in self.records:  # a drill that was killed may have left one paused
             processes.send_signal(record.pid, record.identity, signal.SIGCONT)
         for role in (*START_ORDER, DASHBOARD):
@@ -557,8 +567,6 @@ class LocalCluster:
                 self.start(name, wait=False)
             if wait:
                 self.wait_ready(names)
-            started += names
-        return started
 
     def is_run_by_others(self, record: ProcessRecord) -> bool:
         """Return True for the store of a joined directory that a service manager, for example, has taken over."""
@@ -607,7 +615,9 @@ class LocalCluster:
 
     def stop(self, name: str) -> bool:
         """Send SIGTERM, and SIGKILL if the process does not exit in time. Return False if it had to be killed."""
-        orderly = _terminate(self.get(name))
+        record = self.get(name)
+        orderly = _terminate(record)
+        record.pid, record.identity = 0, ""
         self.save()
         return orderly
 
@@ -645,7 +655,6 @@ def _terminate(record: ProcessRecord) -> bool:
         orderly = False
         processes.send_signal(record.pid, record.identity, signal.SIGKILL)
         processes.wait_gone(record.pid, record.identity, STOP_TIMEOUT_S)
-    record.pid, record.identity = 0, ""
     return orderly
 
 

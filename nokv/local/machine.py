@@ -6,8 +6,10 @@ that is left out keeps its last value.
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
+import socket
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -22,7 +24,7 @@ from nokv.local.topology import load_topology, process_specs
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import check_listen, is_loopback_host, is_wildcard, loopback_behind, loopback_warning
 
-__all__ = ["join_address", "listen_host", "machine_of", "plan_machine"]
+__all__ = ["check_own_address", "join_address", "listen_host", "machine_of", "plan_machine"]
 
 METRICS_PORTS = {"meta-root": 9380, "coordinator": 9379, "store": 9160}
 
@@ -66,11 +68,14 @@ def _plan(found: LocalCluster, given: Mapping[str, Any], say: Callable[[str], No
     if machine.host not in hosts:
         raise UsageError(f"{topology} has no process on {machine.host}", hint=f"one of: {', '.join(hosts)}")
     specs = [spec for spec in everywhere if split_address(spec.address)[0] == machine.host]
-    _check_same_machine(found, specs)
+    _check_same_machine(found, machine, specs)
 
     tls_dir = found.outside.tls_dir if found.outside is not None else ""
     insecure = "--insecure-listen" in found.options.get("store", [])
     if "tls_dir" in given or "insecure_listen" in given:  # One replaces the other.
+        if tls_dir and "tls_dir" not in given:
+            again = shlex.join(["--tls-dir", str(found.client_tls_dir)])
+            say(f"warning  --insecure-listen turns TLS off on this machine, until it is started with {again}")
         tls_dir = os.path.abspath(local_path(given["tls_dir"])) if "tls_dir" in given else ""
         insecure = "insecure_listen" in given
     found.outside = Outside([spec.address for spec in everywhere if spec.role == "coordinator"], tls_dir)
@@ -107,9 +112,37 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _check_same_machine(found: LocalCluster, specs: list[ProcessSpec]) -> None:
-    had = {record.name for record in found.records if record.role != "coordinator"}
-    if had and had.isdisjoint(f"{spec.role}-{spec.id}" for spec in specs):
+def check_own_address(found: LocalCluster) -> None:
+    """Raise PreconditionFailed if the processes are to listen on an address of another machine.
+
+    Starting them would not show that, because the servers of that machine answer the readiness probe.
+    """
+    for record in found.records[:1]:
+        host = split_address(dict(pairwise(record.arguments))["--addr"])[0]
+        try:
+            socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+        except OSError as error:  # The server itself reports any other reason.
+            if error.errno == errno.EADDRNOTAVAIL:
+                raise PreconditionFailed(
+                    f"{found.directory} is the folder of {host}, which is not an address of this machine",
+                    hint="use this machine's own folder or --host. Behind NAT, give `nokv cluster init` both "
+                    f"addresses: --host OWN_ADDRESS,advertise={host}",
+                ) from None
+
+
+def _check_same_machine(found: LocalCluster, machine: Machine, specs: list[ProcessSpec]) -> None:
+    names = {f"{spec.role}-{spec.id}" for spec in specs if spec.role != "coordinator"}
+    if machine.number and names and not any(name.endswith(f"-{machine.number}") for name in names):
+        raise UsageError(
+            f"{found.directory} is the folder of machine {machine.number}, and {machine.host} is another machine",
+            hint="leave out --host, and copy each folder to its own machine",
+        )
+    had = {
+        record.name
+        for record in found.records
+        if record.role != "coordinator" and any(map(_has_files, (Path(record.workdir), found.directory / record.name)))
+    }
+    if had and had.isdisjoint(names):
         raise UsageError(
             f"{found.directory} has the data of {' and '.join(sorted(had))}, and the topology gives this host neither",
             hint="check --host and --config, or name a new directory with --db",

@@ -165,7 +165,7 @@ class MachineSupervisor:
             time.sleep(POLL_S)
             try:
                 self.check()
-            except OSError as error:  # The disk may be full, and the other processes still need their supervisor.
+            except (OSError, NoKVError) as error:  # The disk may be full, or cluster.json may be half edited.
                 self._say(f"cannot restart a process: {error}")
                 time.sleep(PAUSE_S_MAX)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import shlex
@@ -158,6 +159,7 @@ def test_a_second_start_follows_its_options_and_the_edited_topology(is_of_0_7: b
     assert second["store-1"]["--auto-split"] == "64" and "--read-lease" not in second["store-1"]
     assert second["store-1"]["--coordinator-addr"] == "10.0.0.1:2379,10.0.0.2:2379,10.0.0.4:2379"
     assert second["coordinator-1"]["--replicas"] == "2"
+    Path("m/store-1/wal").mkdir(parents=True)
     for wrong in ({"host": "10.0.0.2"}, {"host": "10.0.0.7"}, {"tls_dir": "missing"}):
         with pytest.raises(UsageError):
             planned("m", **wrong)
@@ -172,10 +174,45 @@ def test_only_the_processes_that_an_option_concerns_are_stopped() -> None:
         for name, process in (("meta-root-1", root), ("store-1", store)):
             found.get(name).pid, found.get(name).identity = process.pid, processes.identify(process.pid)
         found.save()
-        for given, state in (({}, "running"), ({"auto_split": 64}, "stopped")):
+        for given, state in (({}, "running"), ({"auto_split": 64}, "dead")):
             states = [record.state for record in plan_machine("site/node-1", given, print).records]
             assert states == ["running", "stopped", state]
         assert not processes.identify(store.pid)
+
+
+def test_a_folder_that_is_copied_again_keeps_its_processes_and_options() -> None:
+    ok(*INIT)
+    shutil.copytree("site/node-1", "m")
+    found = plan_machine("m", {"auto_split": 64}, print)
+    found.get("store-1").pid = 1 << 30
+    found.save()
+    ok(*INIT, "--host=10.0.0.4")
+    shutil.copytree("site/node-1", "m", dirs_exist_ok=True)
+    assert LocalCluster.load("m").records == found.records
+    store = planned("m")["store-1"]
+    assert store["--auto-split"] == "64" and "10.0.0.4:2379" in store["--coordinator-addr"]
+
+
+def test_the_folder_of_another_machine_starts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
+
+    ok(*INIT)
+    monkeypatch.setattr(socket, "create_server", refuse)
+    monkeypatch.setattr(LocalCluster, "start", lambda *_, **__: pytest.fail("a process was started"))
+    assert "is another machine" in call("cluster", "up", "--db=site/node-1", "--host=10.0.0.2").stderr
+    assert "10.0.0.1, which is not an address of this" in call("cluster", "up", "--db=site/node-1", "--detach").stderr
+    planned("m", **OWN_FILE, insecure_listen=True)
+    assert "store-2" in planned("m", host="10.0.0.2")
+
+
+@pytest.mark.parametrize("part", [{"machine": {"host": "10.0.0.1", "topology": 3}}, {"options": [1]}])
+def test_a_wrong_edit_of_a_folder_is_named(part: dict[str, object]) -> None:
+    ok(*INIT)
+    file = Path("site/node-1/cluster.json")
+    file.write_text(json.dumps(json.loads(file.read_text()) | part))
+    with pytest.raises(UsageError, match="is not a cluster description"):
+        planned("site/node-1")
 
 
 def test_a_new_data_directory_is_refused_until_the_data_is_there() -> None:

@@ -217,11 +217,13 @@ def _flag(parameter: str) -> str:
 
 def _run_machine(found: LocalCluster, output: str, *, detach: bool) -> None:
     """Start the processes without waiting for other machines. Unless `detach`, keep them running until a signal."""
+    from nokv.local.machine import check_own_address
     from nokv.local.supervisor import MachineSupervisor
     from nokv.local.units import refresh_unit
 
+    check_own_address(found)
     try:
-        with found.locked():
+        with found.locked(wait=True):  # A supervisor may be restarting the processes that got new options.
             failures = _start_each(found)
         if failures and (detach or all(record.state != "running" for record in found.records)):
             raise failures[0]
@@ -244,7 +246,8 @@ def _run_machine(found: LocalCluster, output: str, *, detach: bool) -> None:
 def _start_each(found: LocalCluster) -> list[Unavailable]:
     """Start all stopped processes even if some fail, and return the errors of those."""
     failures = []
-    for name in found.start_all(wait=False):
+    found.start_all(wait=False)
+    for name in [record.name for record in found.records if not found.is_run_by_others(record)]:
         try:
             found.wait_ready([name])
         except Unavailable as error:
