@@ -25,6 +25,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from dataclasses import asdict, astuple, dataclass, field, replace
 from functools import partial
@@ -226,6 +227,8 @@ class LocalCluster:
         self.outside: Outside | None = None
         self.machine: Machine | None = None
         self.promotion: Promotion | None = None
+        self.first_counts: dict[str, int] = {}
+        """The number of processes of each role with which the cluster was created, unless release 0.7.0 did that."""
         self.monotonic: Callable[[], float] = time.monotonic
         """The clock for the timeout of `wait_ready`."""
         self._probe = probe
@@ -296,6 +299,7 @@ class LocalCluster:
         ca = str(_whole(tls_dir)) if tls_dir is not None else ""
         cluster = cls(path, [], tls_dir=ca, options=options)
         cluster.outside, cluster.promotion = outside, promotion
+        cluster.first_counts = dict(Counter(spec.role for spec in plan))
         for spec in plan:
             name = f"{spec.role}-{spec.id}"
             free, metrics = (f"127.0.0.1:{next(ports)}" for _ in range(2))
@@ -444,6 +448,7 @@ class LocalCluster:
             cluster.outside = Outside(**document["outside"]) if "outside" in document else None
             cluster.machine = Machine(**document["machine"]) if "machine" in document else None
             cluster.promotion = Promotion(**document["promotion"]) if "promotion" in document else None
+            cluster.first_counts = {role: int(n) for role, n in dict(document.get("first_counts", {})).items()}
             return cluster
         except FileNotFoundError:
             quoted = shlex.quote(str(path))
@@ -466,6 +471,7 @@ class LocalCluster:
             "format": FORMAT,
             "tls_dir": self.tls_dir,
             "options": self.options,
+            "first_counts": self.first_counts,
             "processes": [asdict(record) for record in self.records],
         }
         for name, part in (("outside", self.outside), ("machine", self.machine), ("promotion", self.promotion)):

@@ -19,7 +19,7 @@ from typing import Any
 from nokv.env.paths import local_path
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster, Machine, Outside, ProcessRecord, ProcessSpec, free_ports
-from nokv.local.plan import REPLICAS, with_flag, with_server_options
+from nokv.local.plan import REPLICAS, is_same_workdir, with_flag, with_server_options
 from nokv.local.topology import load_topology, process_specs
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import check_listen, is_loopback_host, is_wildcard, loopback_behind, loopback_warning
@@ -179,8 +179,8 @@ def _workdir(listed: str, default: Path, before: ProcessRecord | None) -> str:
     wanted = Path(local_path(listed)) if listed else default
     if before is None:
         return str(wanted.absolute())
-    if Path(before.workdir).parts[-len(wanted.parts) :] == wanted.parts:
-        return before.workdir  # A relative path starts at the current directory of the first start.
+    if is_same_workdir(wanted, before.workdir):
+        return before.workdir
     if _has_files(Path(before.workdir)) and not _has_files(wanted):
         raise PreconditionFailed(
             f"{before.name} is to use {wanted}, and its data is in {before.workdir}",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,15 @@ from nokv.local.topology import first_region, load_topology, process_specs
 from nokv.migrate.status import status as migrate_status
 from nokv.rpc.tls import load_tls
 
-__all__ = ["REPLICAS", "check_unchanged", "plan_cluster", "replan_cluster", "with_flag", "with_server_options"]
+__all__ = [
+    "REPLICAS",
+    "check_unchanged",
+    "is_same_workdir",
+    "plan_cluster",
+    "replan_cluster",
+    "with_flag",
+    "with_server_options",
+]
 
 SERVER_OPTIONS = {"replicas": "coordinator", "auto_split": "store", "auto_split_busy": "store", "read_lease": "store"}
 """The options of `up` that are passed on to the servers, and the role that gets each."""
@@ -76,8 +84,11 @@ def plan_cluster(
     return found, [(number, number * 100 + 1) for number in range(1, min(size, stores) + 1)]
 
 
-def check_unchanged(found: LocalCluster, given: Mapping[str, Any]) -> None:
-    """Raise UsageError if an option that the user has given asks for a change that an existing cluster cannot make."""
+def check_unchanged(found: LocalCluster, given: Mapping[str, Any], say: Callable[[str], None]) -> None:
+    """Raise UsageError if an option that the user has given asks for a change that an existing cluster cannot make.
+
+    The command that has created a cluster still starts it after processes were added.
+    """
 
     def refuse(fact: str, option: str) -> UsageError:
         hint = f"leave out {option}, or name a new directory with --db"
@@ -85,8 +96,14 @@ def check_unchanged(found: LocalCluster, given: Mapping[str, Any]) -> None:
 
     for name, role in (("meta_roots", "meta-root"), ("coordinators", "coordinator"), ("stores", "store")):
         has = len(found.role(role))
-        if (wanted := given.get(name, has)) < has or (wanted > has and role == "meta-root"):
-            raise refuse(f"has {has} {role}{'s' * (has != 1)}", f"--{role}s {wanted}")
+        wanted, fact = given.get(name, has), f"has {has} {role}{'s' * (has != 1)}"
+        if wanted < found.first_counts.get(role, 0) or (wanted != has and role == "meta-root"):
+            raise refuse(fact, f"--{role}s {wanted}")
+        if wanted < has:
+            say(f"warning  the cluster {fact} by now, and --{role}s {wanted} removes none")
+    for name, role in SERVER_OPTIONS.items():
+        if name in given and not found.role("coordinator"):
+            raise refuse(f"has no {role}", f"--{name.replace('_', '-')}")
     if (members := len(found.role("etcd"))) and int(given.get("etcd", members)) != members:
         raise refuse(f"has {members} etcd member{'s' * (members != 1)}", f"--etcd {given['etcd']}")
     served = [os.path.realpath(record.workdir) for record in found.role("store")]
@@ -102,8 +119,13 @@ def check_unchanged(found: LocalCluster, given: Mapping[str, Any]) -> None:
                 raise refuse(f"has no {spec.role}-{spec.id}", "--config")
         elif record.address != spec.address:
             raise refuse(f"runs {record.name} at {record.address}", "--config")
-        elif os.path.isabs(spec.workdir) and os.path.realpath(spec.workdir) != os.path.realpath(record.workdir):
+        elif spec.workdir and not is_same_workdir(Path(local_path(spec.workdir)), record.workdir):
             raise refuse(f"keeps {record.name} in {record.workdir}", "--config")
+
+
+def is_same_workdir(listed: Path, recorded: str) -> bool:
+    """Return True if a topology file names the recorded directory. A relative path is that of the first start."""
+    return Path(recorded).parts[-len(listed.parts) :] == listed.parts or listed.resolve() == Path(recorded).resolve()
 
 
 def replan_cluster(found: LocalCluster, given: Mapping[str, Any]) -> list[str]:

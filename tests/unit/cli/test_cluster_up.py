@@ -7,8 +7,11 @@ import sys
 
 import pytest
 
+from nokv.errors import UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports
+from nokv.local.plan import check_unchanged
+from nokv.local.topology import load_topology, process_specs
 from tests.e2e.commands import ROOT, call, ok
 from tests.support.waiting import until
 
@@ -55,6 +58,32 @@ def test_a_change_that_an_existing_cluster_cannot_make_is_refused(tmp_path, opti
     refused = call("cluster", "up", "--db", cluster.directory, "--detach", "--read-lease", *options)
     assert refused.returncode == 2 and options[0] in refused.stderr
     assert LocalCluster.load(cluster.directory).records == cluster.records
+
+
+@pytest.mark.parametrize("is_of_0_7", [False, True])
+def test_the_first_command_still_starts_a_cluster_that_has_grown(tmp_path, is_of_0_7):
+    cluster, lines = LocalCluster.create(tmp_path / "c", meta_roots=1, stores=2), []
+    if is_of_0_7:
+        cluster.first_counts = {}
+    cluster.add_store()
+    check_unchanged(LocalCluster.load(cluster.directory), {"meta_roots": 1, "stores": 2}, lines.append)
+    assert lines == ["warning  the cluster has 3 stores by now, and --stores 2 removes none"]
+
+
+def test_options_that_would_have_no_effect_are_refused(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(UsageError, match="has no store, and --auto-split"):
+        check_unchanged(LocalCluster.describe_new(tmp_path / "etcd", []), {"auto_split": 64}, print)
+    file = tmp_path / "t.json"
+    file.write_text((ROOT / "raft_config.example.json").read_text())
+    cluster = LocalCluster.describe_new(tmp_path / "c", process_specs(load_topology(file)))
+    monkeypatch.chdir(cluster.directory)
+    check_unchanged(cluster, {"topology": file}, print)
+    topology = json.loads(file.read_text())
+    topology["stores"][0]["work_dir"] = "other/disk"
+    file.write_text(json.dumps(topology))
+    with pytest.raises(UsageError, match="keeps store-1 in"):
+        check_unchanged(cluster, {"topology": file}, print)
 
 
 @pytest.mark.e2e

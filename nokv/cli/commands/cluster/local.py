@@ -140,7 +140,7 @@ def up(
         found = LocalCluster.load(directory)
         if dashboard or drills:
             found.check_has_coordinator()
-        check_unchanged(found, given)
+        check_unchanged(found, given, note)
     else:
         # The dashboard shows the three planes, so they must run even beside etcd members.
         names = set(given) - {"etcd"} if dashboard or drills else set(given)
