@@ -58,6 +58,8 @@ __all__ = [
 
 SITE_FILE = "site.json"
 """Marks the folder that `nokv cluster init` has filled."""
+OWN_FOLDER = "."
+"""The `tls_dir` of the folders that `nokv cluster init` writes."""
 STARTED_FILE = "started.json"
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]

@@ -7,15 +7,18 @@
     SITE/source/, app/, admin/   a certificate and cluster.json
 
 site.json is written first, and each later step adds only what is missing or outdated, so a repeated call continues.
+docs/internals/formats/site.md describes it.
 """
 
 from __future__ import annotations
 
 import datetime
+import ipaddress
 import os
+import re
 import shlex
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,7 +27,7 @@ import msgspec
 from nokv.env.files import OsFiles
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.local.cluster import SITE_FILE, LocalCluster, Machine, Outside
+from nokv.local.cluster import OWN_FOLDER, SITE_FILE, LocalCluster, Machine, Outside
 from nokv.local.machine import join_address
 from nokv.local.topology import CoordinatorSection, MetaRootSection, RootPeer, StoreSection, Topology
 from nokv.local.units import refresh_unit
@@ -32,12 +35,14 @@ from nokv.rpc.certificates import CA_KEY_FILE, check_host, hosts_in, init_ca, is
 from nokv.rpc.roles import Role
 from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE
 
-__all__ = ["Node", "Site", "init_site", "parse_machine"]
+__all__ = ["META_ROOTS", "Node", "Site", "decode_site", "init_site", "parse_machine"]
 
 TOPOLOGY_FILE = "topology.json"
 FORMAT = 1
 ROOT_PORT, COORDINATOR_PORT, STORE_PORT = 2380, 2379, 20160
 META_ROOTS = 3
+NODES_MAX = 1000
+SITE_BYTES_MAX = 2 << 20
 WILDCARDS = ("0.0.0.0", "::")
 
 
@@ -53,6 +58,10 @@ class Node(msgspec.Struct, forbid_unknown_fields=True):
         return join_address(self.machine.host, ROOT_PORT)
 
 
+class _Version(msgspec.Struct):
+    format: int
+
+
 class Site(msgspec.Struct, forbid_unknown_fields=True):
     format: int
     nodes: list[Node]
@@ -65,10 +74,14 @@ class Site(msgspec.Struct, forbid_unknown_fields=True):
     def find(self, host: str) -> Node:
         """Return the latest machine with this name or address, even if it was replaced."""
         for node in reversed(self.nodes):
-            if check_host(host) in _hosts(node.machine):
+            if _host(host) in _hosts(node.machine):
                 return node
         hosts = ", ".join(node.machine.host for node in self.active)
         raise UsageError(f"the site has no machine {host}", hint=f"one of: {hosts}")
+
+    @property
+    def meta_roots_missing(self) -> int:
+        return (META_ROOTS if len(self.active) >= META_ROOTS else 1) - sum(node.has_meta_root for node in self.active)
 
     @property
     def folders(self) -> dict[str, tuple[Role, Machine | None]]:
@@ -87,16 +100,35 @@ def parse_machine(text: str, option: str) -> Machine:
     if len(fields) < len(others) or not fields.keys() <= known or not all(fields.values()):
         form = f"HOST{'[,zone=NAME]' * ('zone' in known)}[,advertise=HOST]"
         raise UsageError(f"{option} {text!r} is not {form}", hint="give each machine a --host of its own")
-    listen, host, zone = check_host(first), check_host(fields.get("advertise", first)), fields.get("zone", "")
-    if host in WILDCARDS or "*" in host + listen:
-        raise UsageError(f"no other machine can call {option} {text}", hint="add ,advertise=HOST with its real name")
+    return _machine(first, fields.get("advertise", first), fields.get("zone", ""))
+
+
+def _machine(listen: str, host: str, zone: str) -> Machine:
+    listen, host = _host(listen), _host(host)
+    if host in WILDCARDS:
+        raise UsageError(f"no other machine can call {host}", hint="add ,advertise=HOST with its real name")
     if len(zone) > 64 or not zone.isprintable():
-        raise UsageError(f"{option} {text!r}: a zone has up to 64 printable characters")
+        raise UsageError(f"{zone!r} is no zone, which has up to 64 printable characters")
     return Machine(host, "" if listen == host else listen, zone)
 
 
+def _host(text: str) -> str:
+    """Return the usual spelling of a host. Refuse patterns, scoped addresses, and mistyped ones such as 10.0.0.256."""
+    host = check_host(text).lower()
+    if "%" not in host:
+        with suppress(ValueError):
+            return str(ipaddress.ip_address(host))
+    if not re.fullmatch(r"([a-z0-9-]{1,63}\.)*(?!\d+$)[a-z0-9-]{1,63}", host):
+        raise UsageError(f"{text!r} is neither the name nor the address of a machine")
+    return host
+
+
 def init_site(
-    directory: Path, machines: Sequence[Machine], source: Machine | None, replaced: str | None
+    directory: Path,
+    machines: Sequence[Machine],
+    source: Machine | None,
+    replaced: str | None,
+    say: Callable[[str], None],
 ) -> tuple[Site, Site]:
     """Create or extend a site, and return it as it was and as it is now. No key is overwritten.
 
@@ -104,8 +136,15 @@ def init_site(
     """
     before, site = _load(directory), _load(directory)
     site.source = source or site.source
-    _add(site, machines, None if replaced is None else check_host(replaced))
+    named = _add(site, machines, None if replaced is None else _host(replaced))
+    if len(site.nodes) > NODES_MAX:
+        raise UsageError(f"a site has at most {NODES_MAX} machines, including the replaced ones")
     _check_certificates(directory, site)
+
+    left_out = ", ".join(node.machine.host for node in site.active if node not in named)
+    is_new = {node.machine.number > len(before.nodes) for node in named}
+    if left_out and is_new == {False, True}:  # The list was repeated with another host, perhaps to correct a typo.
+        say(f"warning  the site also keeps {left_out}. If that was a mistake and nothing runs yet, use a new SITE")
 
     make_private_directory(directory)
     _write(directory / SITE_FILE, site)
@@ -113,14 +152,22 @@ def init_site(
     if not (directory / CA_FILE).exists():
         init_ca(directory, resume=True, now=now)
     topology = _topology(site.active)
-    _write(directory / TOPOLOGY_FILE, topology)
-    outside = Outside([topology.coordinator.addr, *topology.coordinator.standbys], tls_dir=".")
+    expected = {_encode(_topology(one.active)) for one in (before, site) if one.active}
+
+    def write_topology(path: Path) -> None:
+        if path.exists() and path.read_bytes() not in expected:
+            kept = path.rename(f"{path}.{now:%Y%m%dT%H%M%S}")
+            say(f"warning  {path} was edited or outdated, and is written again. The previous one is {kept}")
+        _write(path, topology)
+
+    write_topology(directory / TOPOLOGY_FILE)
+    outside = Outside([topology.coordinator.addr, *topology.coordinator.standbys], tls_dir=OWN_FOLDER)
     for name, (role, machine) in site.folders.items():
         folder = directory / name
         if not (folder / CERTIFICATE_FILE).exists():
             issue(directory, name, _hosts(machine), role=role, now=now)
         if machine is not None and machine.topology:
-            _write(folder / TOPOLOGY_FILE, topology)
+            write_topology(folder / TOPOLOGY_FILE)
         _describe(folder, outside, machine)
     return before, site
 
@@ -132,19 +179,41 @@ def _load(directory: Path) -> Site:
         if others := sorted(names - {CA_FILE, CA_KEY_FILE, f"{SITE_FILE}.tmp"}):
             raise PreconditionFailed(f"{directory} holds something else: {others[0]}", hint="name a new directory")
         return Site(FORMAT, [])
+    with path.open("rb") as file:
+        return decode_site(file.read(SITE_BYTES_MAX + 1), str(path))
+
+
+def decode_site(data: bytes, path: str) -> Site:
+    """Parse site.json, which a user may have edited. Raise UsageError unless `init_site` could have written it."""
     try:
-        site = msgspec.json.decode(path.read_bytes(), type=Site)
-    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise UsageError(f"{path} is not the description of a site: {error}") from None
-    if [node.machine.number for node in site.nodes] != list(range(1, len(site.nodes) + 1)):
-        raise UsageError(f"{path} does not number its machines from 1", hint="use --replace, and do not edit the file")
-    if site.format != FORMAT:
-        raise UsageError(f"{path}: format {site.format} is not {FORMAT}", hint="use the matching nokv")
+        if len(data) > SITE_BYTES_MAX:
+            raise UsageError(f"it is larger than {SITE_BYTES_MAX} bytes")
+        if (version := msgspec.json.decode(data, type=_Version).format) == FORMAT:
+            return _checked(msgspec.json.decode(data, type=Site))
+    except (UsageError, msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        hint = "undo the edit. The options of `nokv cluster init` add, change and replace machines"
+        raise UsageError(f"{path} is not the description of a site: {error}", hint=hint) from None
+    raise UsageError(f"{path}: format {version} is not {FORMAT}", hint="use the matching nokv")
+
+
+def _checked(site: Site) -> Site:
+    numbered = [(node.machine, TOPOLOGY_FILE, number) for number, node in enumerate(site.nodes, 1)]
+    for machine, topology, number in numbered + ([(site.source, "", 0)] if site.source else []):
+        parsed = _machine(machine.listen or machine.host, machine.host, machine.zone)
+        if machine != (wanted := replace(parsed, topology=topology, number=number)):
+            raise UsageError(f"{machine.host} should be {msgspec.json.encode(wanted).decode()}")
+    if not all(0 <= node.replaced_by <= len(site.nodes) for node in site.nodes):
+        raise UsageError("a replaced_by is not the number of a machine")
+    hosts = [host for node in site.active for host in _hosts(node.machine)]
+    if len(set(hosts)) < len(hosts):
+        raise UsageError("two machines have the same host")
+    if site.meta_roots_missing:
+        raise UsageError(f"{META_ROOTS} machines must have a meta-root, or one if there are fewer")
     return site
 
 
-def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> None:
-    """Add the new machines to `site`, update the known ones, and decide which have a meta-root."""
+def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> list[Node]:
+    """Add the new machines to `site`, update the known ones, and decide which have a meta-root. Return both kinds."""
     named: list[Node] = []
     for machine in machines:
         if replaced in _hosts(machine):
@@ -163,14 +232,18 @@ def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> None:
         _replace(site, replaced, named)
     if not site.active:
         raise UsageError("a cluster needs a machine", hint="--host HOST, once for each")
-    missing = (META_ROOTS if len(site.active) >= META_ROOTS else 1) - sum(node.has_meta_root for node in site.active)
-    for node in [node for node in site.active if not node.has_meta_root][:missing]:
+    for node in [node for node in site.active if not node.has_meta_root][: site.meta_roots_missing]:
         node.has_meta_root = True
+    _checked(site)
+    return named
 
 
 def _replace(site: Site, host: str, named: list[Node]) -> None:
     old = site.find(host)
     if old.replaced_by:
+        successor = site.nodes[old.replaced_by - 1]
+        if named and successor not in named:
+            raise UsageError(f"{successor.machine.host} has replaced {host} already", hint="leave out --replace")
         return
     if not named or named[-1].has_meta_root:
         hint = "name it with the last --host. A machine that has only lost its disk just needs its folder again"
@@ -218,7 +291,11 @@ def _describe(folder: Path, outside: Outside, machine: Machine | None) -> None:
     refresh_unit(found)
 
 
+def _encode(value: msgspec.Struct) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n"
+
+
 def _write(path: Path, value: msgspec.Struct) -> None:
-    data = msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n"
+    data = _encode(value)
     if not path.exists() or path.read_bytes() != data:
         replace_file(str(path), data, OsFiles())

@@ -5,9 +5,9 @@ from __future__ import annotations
 import shlex
 import time
 
-from nokv.local.cluster import LocalCluster
+from nokv.local.cluster import OWN_FOLDER, LocalCluster
 from nokv.local.reports import ClusterStatus
-from nokv.operator.health import START_IT, disruptions
+from nokv.operator.health import IF_LOST, NEW_STORE, START_IT, disruptions
 from nokv.operator.views import cluster
 from nokv.rpc.tls import load_tls
 
@@ -38,7 +38,8 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         overview = cluster(found.coordinator_addresses, load_tls(tls_dir), target=f"--db {directory}{option}")
         payload = {**payload, **overview, "coordinators": found.coordinator_addresses}
         if found.promotion is None:  # The source of a move does not know how the other machines are run.
-            payload["next"] = list(dict.fromkeys(map(_for_machines, payload["next"])))
+            is_site = found.outside.tls_dir == OWN_FOLDER
+            payload["next"] = list(dict.fromkeys(_for_machines(one, is_site=is_site) for one in payload["next"]))
     elif found.role("coordinator"):
         overview = cluster(
             found.coordinator_addresses,
@@ -67,8 +68,12 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
     return payload
 
 
-def _for_machines(command: str) -> str:
-    """Replace the advice to start a single server, on machines that `nokv cluster up` runs."""
+def _for_machines(command: str, *, is_site: bool) -> str:
+    """Replace advice about single servers, if `nokv cluster up` runs the machines, or `init` has prepared them."""
+    if is_site and command == NEW_STORE:
+        return "nokv cluster init SITE --host NEW_HOST  # add a machine"
+    if is_site and command.endswith(IF_LOST):
+        return f"nokv cluster init SITE --host NEW_HOST --replace HOST{IF_LOST}"
     if command.endswith(START_IT):
         return "nokv cluster up --db FOLDER  # on the machine that does not answer; if it runs, read the logs there"
     return command

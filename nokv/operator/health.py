@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from nokv.operator.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict
 
 __all__ = [
+    "IF_LOST",
+    "NEW_STORE",
+    "START_IT",
     "Finding",
     "Severity",
     "cluster_findings",
@@ -62,7 +65,8 @@ _BASES = {
 }
 START_IT = "...  # start it on its machine"
 """The end of each command that starts a server which does not answer."""
-_NEW_STORE = "nokv serve --store-id NEW_ID ...  # start another store"
+IF_LOST = "  # if it is lost for good"
+NEW_STORE = "nokv serve --store-id NEW_ID ...  # start another store"
 _READVERTISE = "nokv coordinator --advertise-addr HOST:PORT ...  # restart it with an address that all can reach"
 
 
@@ -302,7 +306,7 @@ def _judge_stores(facts: Facts, target: str) -> Iterator[Finding]:
             free, needed = store.disk.free_bytes >> 20, store.disk.reserve_bytes >> 20
             text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
             move = f"nokv store replace {store.store_id} --with NEW_ID {target}  # if its disk cannot grow"
-            yield Finding(Severity.WARNS, text, [_NEW_STORE, move])
+            yield Finding(Severity.WARNS, text, [NEW_STORE, move])
 
 
 def _show_load(target: str) -> str:
@@ -350,7 +354,7 @@ def _judge_silence(store: StoreFacts, now_ms: int, target: str) -> Finding:
     else:
         text = f"{name} is silent{since}"
         start = f"nokv serve --store-id {store.store_id} {START_IT}"
-        commands = [start, f"{rebuild}  # if it is lost for good"]
+        commands = [start, rebuild + IF_LOST]
     return Finding(Severity.WEAKENS, text, commands, is_cause=True)
 
 
@@ -416,7 +420,7 @@ def _judge_replicas(facts: Facts, voters: Mapping[int, Sequence[int]], target: s
         if count < wanted:
             commands = [f"nokv region replicate --replicas {wanted} {target}"]
             if sum(not store.drains for store in _members(facts)) < wanted:
-                commands.insert(0, _NEW_STORE)
+                commands.insert(0, NEW_STORE)
             yield Finding(Severity.WARNS, f"{_have(region_ids)} only {_replicas(count)} {reason}", commands)
         elif count > wanted and not moving.issuperset(region_ids):
             move = f"nokv region move {region_ids[0]} STORE... {target}"

@@ -19,7 +19,9 @@ from nokv.errors import PreconditionFailed, UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster
 from nokv.local.machine import plan_machine
+from nokv.local.status import cluster_status
 from nokv.local.units import refresh_unit
+from nokv.operator.health import IF_LOST, NEW_STORE, START_IT
 from nokv.rpc import certificates
 from nokv.rpc.tls import Tls
 from nokv.server.options import DaemonOptions
@@ -111,6 +113,9 @@ def test_machines_are_added_and_replaced_under_new_numbers() -> None:
         "--host a:2379",
         "--host a,b",
         "--host a --host a",
+        "--host a --host A",
+        "--host 10.0.0.256",
+        "--host fe80::1%eth0",
         "--host 0.0.0.0",
         "--host a,zone=",
         "--host a --source b,zone=c",
@@ -120,6 +125,50 @@ def test_machines_are_added_and_replaced_under_new_numbers() -> None:
 def test_a_refused_init_writes_nothing(options: str) -> None:
     assert call("cluster", "init", "site", *options.split()).returncode == 2
     assert not Path("site").exists()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ('"format": 1', '"format": 2, "more": 0', "format 2 is not 1"),
+        ('"replaced_by": 0', '"replaced_by": 9', "replaced_by"),
+        ('"has_meta_root": true', '"has_meta_root": false', "must have a meta-root"),
+        ('"10.0.0.1"', '"10.0.0.2"', "the same host"),
+        ('"10.0.0.1"', '"10.0.0.7"', "does not name 10.0.0.7"),
+        ('"topology.json"', '""', "should be"),
+    ],
+)
+def test_a_wrong_edit_of_the_site_changes_nothing(old: str, new: str, error: str) -> None:
+    ok(*INIT)
+    file = Path("site/site.json")
+    file.write_text(file.read_text().replace(old, new, 1))
+    assert error in call("cluster", "init", "site", "--host=10.0.0.4").stderr
+    assert not Path("site/node-4").exists()
+
+
+def test_a_repeated_init_says_what_it_keeps() -> None:
+    ok(*INIT)
+    Path("site/node-1/topology.json").write_text("mine")
+    warnings = call(*INIT[:5], "--host=10.0.0.33").stderr
+    assert "also keeps 10.0.0.3." in warnings and "node-1/topology.json was edited" in warnings
+    assert [path.read_text() for path in Path("site").rglob("topology.json.*")] == ["mine"]
+    assert not call("cluster", "init", "site", "--host=10.0.0.5", "--replace=10.0.0.1").stderr
+    assert "already" in call("cluster", "init", "site", "--host=10.0.0.6", "--replace=10.0.0.1").stderr
+
+
+def test_the_first_machine_is_updated_when_regions_get_more_replicas() -> None:
+    ok(*INIT[:4])
+    assert planned("site/node-1")["coordinator-1"]["--replicas"] == "1"
+    assert "cluster up --db node-1" in ok(*INIT)
+    assert planned("site/node-1")["coordinator-1"]["--replicas"] == "3"
+
+
+def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    ok(*INIT)
+    advice = {"next": [f"nokv serve {START_IT}", f"nokv store replace 3{IF_LOST}", NEW_STORE]}
+    monkeypatch.setattr("nokv.local.status.cluster", lambda *_, **__: advice)
+    commands = cluster_status(LocalCluster.load("site/admin"))["next"]
+    assert [command.split()[2] for command in commands] == ["up", "init", "init"]
 
 
 def test_init_leaves_a_folder_with_other_files_alone() -> None:

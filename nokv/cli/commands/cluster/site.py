@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from nokv.cli.output import emit, output_option, quoted, table
+from nokv.cli.output import emit, note, output_option, quoted, table
 from nokv.env.paths import local_path
-from nokv.local.site import Node, Site, init_site, parse_machine
+from nokv.local.site import META_ROOTS, Node, Site, init_site, parse_machine
 from nokv.rpc.roles import Role
 
 __all__ = ["init"]
@@ -36,7 +36,8 @@ def init(directory: str, hosts: tuple[str, ...], source: str | None, replaced: s
     private. Repeat the command with another --host to add a machine. It never overwrites a key.
     """
     path, machines = Path(local_path(directory)), [parse_machine(text, "--host") for text in hosts]
-    before, site = init_site(path, machines, None if source is None else parse_machine(source, "--source"), replaced)
+    origin = None if source is None else parse_machine(source, "--source")
+    before, site = init_site(path, machines, origin, replaced, note)
     folders = [
         {
             "path": str(path / name),
@@ -56,6 +57,8 @@ def _start_steps(before: Site, site: Site) -> list[str]:
     if before.nodes and (changed := [node for node in site.active if node not in before.nodes]):
         roots = {node.machine.number for node in before.nodes if node.has_meta_root}
         new_roots = [node for node in changed if node.has_meta_root and node.machine.number not in roots]
+        if len(before.active) < META_ROOTS:  # The first machines must learn that regions get more replicas now.
+            changed += [node for node in site.active if node not in changed]
         return [step for node in changed for step in _node_steps(node, joins=node in new_roots)]
     steps = [step for node in site.active for step in _node_steps(node, joins=False)]
     if site.source is None:
