@@ -113,10 +113,11 @@ Endpoint = DirectoryEndpoint | ServerEndpoint
 class ResumeMarker:
     """The timestamp of an unfinished copy, as the name of an empty file. If it is lost, the copy starts again."""
 
-    def __init__(self, source: Endpoint, target: Endpoint, prefix: bytes | None) -> None:
+    def __init__(self, source: Endpoint, target: Endpoint, prefix: bytes | None, family: str | None) -> None:
         state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         self._folder = Path(state, "nokv", "copy")
-        self._stem = hashlib.sha256(repr((source.name, target.name, prefix)).encode()).hexdigest()[:32]
+        copy = (source.name, target.name, prefix, *([] if family is None else [family]))
+        self._stem = hashlib.sha256(repr(copy).encode()).hexdigest()[:32]
 
     def _files(self) -> list[Path]:
         found = self._folder.glob(f"{self._stem}.*") if os.path.isdir(self._folder) else ()

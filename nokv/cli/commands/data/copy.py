@@ -136,7 +136,7 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
     from nokv.backup.endpoints import ResumeMarker, ServerEndpoint
 
     prefix, timestamp = options.prefix, None
-    marker = ResumeMarker(source, target, prefix)
+    marker = ResumeMarker(source, target, prefix, options.family)
     with source.read() as reading, ExitStack() as opened:
         if isinstance(source, ServerEndpoint):
             timestamp = source.pin(options.at or 0, prefix)  # fail before the target is created
