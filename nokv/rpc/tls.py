@@ -20,7 +20,6 @@ import re
 import socket
 import ssl
 import threading
-import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -52,11 +51,8 @@ RENEW_DAYS = 30
 """A certificate with fewer days left produces a warning."""
 URGENT_DAYS = 7
 """A certificate with fewer days left is reported as a problem of the cluster."""
-EXPIRY_WARNING_S = 3600.0
-"""The minimum interval between a process's warnings about the expiry of one certificate."""
 
 logger = logging.getLogger("nokv.tls")
-_quiet_until_s: dict[Path, float] = {}  # by certificate, because a process may load one several times
 
 
 def split_address(address: str, what: str = "address", *, port_min: int = 0) -> tuple[str, int]:
@@ -143,10 +139,7 @@ class Tls:
         self._lock = threading.Lock()
 
     def material(self, *, reread: bool = False) -> TlsMaterial:
-        """Return the current contents of the files, or the last valid contents while they are inconsistent.
-
-        Every new connection calls this, so it is also where each process warns that its certificate will expire.
-        """
+        """Return the current contents of the files, or the last valid contents while they are inconsistent."""
         with self._lock:
             problem, before = "", self._material
             try:
@@ -159,19 +152,11 @@ class Tls:
             elif self._material.certificate != before.certificate:
                 logger.info("the certificate was reloaded from %s", self.files.certificate)
             self.reload_error = problem
-            warning = self._expiry_warning(time.time(), RENEW_DAYS)
-            if warning and time.monotonic() >= _quiet_until_s.get(self.files.certificate, 0.0):
-                _quiet_until_s[self.files.certificate] = time.monotonic() + EXPIRY_WARNING_S
-                logger.warning("%s", warning)
             return self._material
 
     def expiry_warning(self, now_s: float, days: int = RENEW_DAYS) -> str:
         """Return a warning if the certificate in use or its authority expires within `days`, and otherwise ""."""
-        self.material()
-        return self._expiry_warning(now_s, days)
-
-    def _expiry_warning(self, now_s: float, days: int) -> str:
-        material = self._material
+        material = self.material()
         for path, end_s in ((self.files.certificate, material.expires_at_s), (self.files.ca, material.ca_expires_at_s)):
             if end_s and end_s - now_s < days * 86400:
                 return f"the certificate {path} {expiry_text(end_s - now_s)}"

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import signal
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 __all__ = ["Daemon", "run_daemon", "run_loop"]
 
 CERTIFICATE_CHECK_S = 10.0
+EXPIRY_WARNING_S = 3600.0
+"""The interval at which the warning about an expiring certificate is repeated."""
 T = TypeVar("T")
 logger = logging.getLogger("nokv.server")
 
@@ -159,9 +162,15 @@ def _reload(identities: Sequence[Tls]) -> None:
 
 
 async def _watch_certificate(tls: Tls) -> None:
-    """Check the certificate files even without new connections, so that an expiry or a failed renewal is logged."""
+    """Check the certificate files even if no client connects, so that a failed renewal is logged before it matters."""
+    quiet_until_s = 0.0
     while True:
-        tls.material()
+        warning = tls.expiry_warning(time.time())
+        if not warning:
+            quiet_until_s = 0.0
+        elif time.monotonic() >= quiet_until_s:
+            quiet_until_s = time.monotonic() + EXPIRY_WARNING_S
+            logger.warning("%s", warning)
         await asyncio.sleep(CERTIFICATE_CHECK_S)
 
 

@@ -31,6 +31,7 @@ from nokv.rpc.tls import Tls
 from nokv.server.addresses import advertised_address
 from nokv.server.catalog import reference
 from nokv.server.config import configurable
+from nokv.server.daemon import _watch_certificate
 from nokv.server.directory import private_directory
 from nokv.server.options import DaemonOptions
 from nokv.server.vitals import vitals
@@ -151,6 +152,9 @@ def test_a_server_reports_the_expiry_of_each_of_its_certificates(
         metrics = {metric.name: metric for metric in vitals(options)}
         samples = metrics["nokv_tls_certificate_expiry_timestamp_seconds"].samples
         ends.update((sample.labels["certificate"], sample.value) for sample in samples)
+        for tls in options.identities:
+            with pytest.raises(TimeoutError):  # It checks once, and then waits.
+                await asyncio.wait_for(_watch_certificate(tls), 0.001)
 
     ends: dict[str, float] = {}
     now = datetime.datetime.now(datetime.UTC)
@@ -164,14 +168,11 @@ def test_a_server_reports_the_expiry_of_each_of_its_certificates(
     assert caplog.text.count("expires in 3 days") == 1
 
 
-def test_a_client_warns_once_of_a_certificate_that_expires(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_client_with_a_short_lived_certificate_is_quiet(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     now = datetime.datetime.now(datetime.UTC)
     init_ca(tmp_path, now=now)
-    for name, days in (("lasting", 90), ("ending", 3)):
-        directory = issue(tmp_path, name, days=days, now=now).directory
-        for _ in range(2):
-            Tls(directory).client_context()
-    assert caplog.messages == [f"the certificate {tmp_path}/ending/tls.crt expires in 3 days"]
+    Tls(issue(tmp_path, "renewed-daily", days=1, now=now).directory).client_context()
+    assert not caplog.messages
 
 
 async def test_the_dashboard_serves_a_renewed_certificate(tmp_path: Path) -> None:
