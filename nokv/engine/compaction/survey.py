@@ -20,7 +20,7 @@ from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
 from nokv._ext.sst.sample import referenced_size, sample_ranges, sample_references, seek_each
 from nokv._ext.sst.table import Table
-from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
+from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES, WASTE_BYTES_MIN
 from nokv.errors import Corruption
 
 __all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by", "hides_more"]
@@ -177,10 +177,10 @@ def hides_more(version: Version, mem: MemTable, after: int, *, is_flushed: bool 
     if len(mem) > FEW_KEYS_MAX:
         return True
     step = max(version.stored_bytes(), 1) * (HIDDEN_FLUSHED_MIN if is_flushed else HIDDEN_STEP)
-    if not mem.ranges() and len(mem) * _largest_entry_bytes(version) < step:
-        return False
     keys = {key: sequence for key, sequence, _, _ in mem.walk()}  # The oldest version comes last.
     ranges = {(start, end): hiding[0] for part in mem.ranges() for start, end, hiding in part.fragments()}
+    if not ranges and _hidden_bytes_max(version, list(keys)) < (step if is_flushed else max(step, WASTE_BYTES_MIN)):
+        return False
 
     def hidden_bytes(first: int, last: int, enough: float) -> float:
         """Return how much the writes with first < sequence <= last hide, or infinity if that is `enough` or more."""
@@ -206,12 +206,15 @@ def hides_more(version: Version, mem: MemTable, after: int, *, is_flushed: bool 
     return True
 
 
-def _largest_entry_bytes(version: Version) -> float:
-    """Estimate an upper bound of the size of an entry, without reading a file."""
-    sizes: list[float] = [INLINE_BYTES]
+def _hidden_bytes_max(version: Version, keys: list[bytes]) -> float:
+    """Estimate an upper bound of what writes of these sorted keys hide, without reading a file."""
+    inline, referenced = float(INLINE_BYTES), 0
     for table in (table for level in version.levels for table in level):
-        sizes += [table.meta.size / max(table.meta.entries, 1), *table.properties["value_files"].values()]
-    return max(sizes)
+        meta = table.meta
+        if count := bisect_right(keys, meta.largest) - bisect_left(keys, meta.smallest):
+            inline = max(inline, meta.size / max(meta.entries, 1))
+            referenced += sum(sorted(table.properties["value_files"].values())[-count:])
+    return len(keys) * inline + referenced
 
 
 def _entries_in(version: Version, ranges: list[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int, bytes]]:
