@@ -35,7 +35,7 @@ def _warn(ttl: int) -> None:
     global _has_warned
     _has_warned = True
     frame, level = sys._getframe(), 1
-    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("nokv.", "asyncio.")):
+    while frame.f_back and str(frame.f_globals.get("__name__")).startswith(("nokv.", "asyncio.")):
         frame, level = frame.f_back, level + 1
     warnings.warn(
         f"ttl={ttl} means {ttl} milliseconds, not seconds. Write ttl=timedelta(seconds=...), or ttl_ms={ttl}",

@@ -630,7 +630,8 @@ class SharedDB(SharedCore, DB):
         member, page = self._member, self._page
         if member is None or page is None or page[Word.SEQUENCE] == self._joined_sequence:
             return
-        with contextlib.suppress(NoKVError, OSError, ImportError):  # the garbage then stays for a later program
+        # If no holder can start, for example while Python shuts down, the garbage stays for a later program.
+        with contextlib.suppress(NoKVError, OSError, ImportError, RuntimeError):
             if page.descriptor.sees_members() or page.has_holder():
                 return
             if self._tails.manifest.read().current.stored_bytes() < CLEANED_BYTES_MIN:
