@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -94,3 +96,10 @@ def test_a_membership_command(
         if verb == "remove-peer":
             break  # its store no longer hosts the region
     assert len(picture.region.peers) == (2 if verb == "remove-peer" else 3)
+
+
+def test_the_status_of_a_directory_needs_no_server_packages(tmp_path: Path) -> None:
+    nokv.open(tmp_path).close()
+    program = "import sys; sys.modules.update(grpc=None, google=None); from nokv.cli.main import run; "
+    program += "sys.exit(run(['migrate', 'report', '--db', sys.argv[1]]))"
+    subprocess.run([sys.executable, "-c", program, tmp_path], check=True)

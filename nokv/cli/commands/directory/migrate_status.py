@@ -91,12 +91,12 @@ def _find_status(
         return status_of_cluster(coordinators, addr, region_id, current_tls())
 
     now = directory_status(workdir)
-    stage = now.rollout["stage"] if now.rollout else ""
-    name = ",".join(coordinators) if cluster is not None else recorded_coordinators(workdir if addr else None)
     is_live = cluster is not None and now.mode == "cluster"
     running = [] if cluster is None or not is_live else [one for one in cluster.records if one.state == "running"]
     addr = addr or next((one.address for one in running if (one.role, one.id) == ("store", now.store_id)), None)
     if addr is not None:
+        stage = now.rollout["stage"] if now.rollout else ""
+        name = recorded_coordinators(workdir) if cluster is None else ",".join(coordinators)
         return with_view(now, view_at(addr, region_id or now.region_id or 1, stage, name, current_tls()))
     if running or (is_live and directory is not None):
         return with_view(now, view_through(coordinators, region_id, current_tls()))
