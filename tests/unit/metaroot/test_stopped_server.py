@@ -61,6 +61,7 @@ class Three:
 
 def test_calls_of_one_attempt_come_round_to_a_server_that_answers() -> None:
     three = Three()
+    three.run(three.client.status)  # The client now prefers the first server.
     three.lives[0].pause()
 
     async def work() -> list[int]:
@@ -76,7 +77,7 @@ def test_calls_of_one_attempt_come_round_to_a_server_that_answers() -> None:
     assert found[0] == 0 and 0 not in found[1:]
 
 
-def test_nobody_is_followed_to_a_server_that_has_just_been_silent() -> None:
+def test_a_silent_server_that_is_named_as_the_leader_does_not_hide_its_successor() -> None:
     three = Three()
     three.lives[0].pause()
     three.services[1].leader = ADDRESSES[0]
@@ -88,11 +89,12 @@ def test_nobody_is_followed_to_a_server_that_has_just_been_silent() -> None:
         return (await three.client.status(timeout_s=10.0)).node_id
 
     assert three.run(work) == 3
-    assert three.loop.time() - began < 1.5  # after one failed attempt, only responsive servers are asked
+    assert three.loop.time() - began < 1.5
 
 
 def test_an_attempt_that_its_caller_gives_up_counts_as_silence() -> None:
     three = Three()
+    three.run(three.client.status)  # The client now prefers the first server.
     three.lives[0].pause()
 
     async def work() -> int:
