@@ -9,4 +9,10 @@ CASES: dict[str, str] = {
 
 TESTS: dict[str, str] = {
     # A test of the previous release that demands a wrong result.
+    "unit/shell/test_corrections.py::test_a_wrong_shape_is_refused_at_the_prompt_and_warned_of_in_a_script": (
+        "A single row of another shape made the prompt refuse a put."
+    ),
+    "unit/shell/test_corrections.py::test_other_prefixes_of_the_plain_family_are_no_model": (
+        "A script warned of a put's shape, and the warning's hint changed how the key was read."
+    ),
 }

@@ -47,6 +47,7 @@ PUBLIC = {
 
 # Tests in those files whose subject is not a public interface, and what they depend on instead.
 NOT_PUBLIC: dict[str, str] = {
+    "unit/shell/test_corrections.py::test_a_long_script_checks_some_puts_and_still_parses_all": "two constants",
     "unit/engine/test_contract.py::test_handles_describe_themselves": "that put has no further keyword",
     "redis_gateway/test_server.py::test_the_manual_and_the_printed_list_name_every_command": "the text of the manual",
     "grpc_api/test_data_service.py::test_watches_are_limited_and_scans_wait_for_their_turn": "a connection's limit",
