@@ -222,9 +222,11 @@ class DB(Core, DirectoryMapping):
         self._access.undisturbed(self._flush_now, finish=False)
 
     def _flush_now(self) -> None:
-        writer = self._writable().writer
+        background = self._writable()
+        with self._access.write:
+            background.cleaner.prepare_flush(self)
         try:
-            writer.flush(self)
+            background.writer.flush(self)
         except OSError as error:
             raise self._access.failed(self, "flush", error) from error
 

@@ -92,7 +92,7 @@ class Cleaner:
         self.hurried = False  # all waste counts as old, until none is due
         self._opened_bytes = versions.current.stored_bytes()
         self._opened_sequence = store.sequence
-        self._opened_flushed = versions.last_sequence
+        self._examined_sequence = versions.last_sequence  # A flush of later writes makes the close measure.
         self.measures_at_close = False
 
     def advance(self, store: WritableStore, seconds: float) -> bool:
@@ -134,10 +134,17 @@ class Cleaner:
         versions, mem = self._versions, store._view.mem
         if self.measures_at_close or (store.sequence == self._opened_sequence and not flushes):
             return
-        if versions.last_sequence != self._opened_flushed or mem.used_bytes >= cleanup.WASTE_BYTES_MIN:
+        if versions.last_sequence > self._examined_sequence or mem.used_bytes >= cleanup.WASTE_BYTES_MIN:
             self.measures_at_close = True
         elif self.may_have_waste():
             self.measures_at_close = hides_more(versions.current, mem, self._opened_sequence, is_flushed=flushes)
+
+    def prepare_flush(self, store: WritableStore) -> None:
+        """Examine the memtable before a program's first flush, so that the flush alone costs the close no survey."""
+        if self._examined_sequence <= self._opened_sequence and not store._view.immutables:
+            sequence = store.sequence
+            self.prepare_close(store, flushes=True)
+            self._examined_sequence = sequence
 
     def begin_last_round(self, store: WritableStore) -> bool:
         """Begin a round for a close, and return True, if the garbage is too much to leave to a later program."""

@@ -123,6 +123,20 @@ def test_jobs_do_not_measure_the_garbage_of_an_earlier_one_again(memory_path, mo
     assert not surveys
 
 
+def test_a_flush_makes_the_close_measure_only_if_it_hides_much(memory_path, monkeypatch):
+    keys, surveys = fill(memory_path, 40), []
+    with monkeypatch.context() as patch:
+        patch.setattr(Survey, "measure", lambda *arguments: surveys.append(arguments))
+        with nokv.open(memory_path) as db:
+            db.put(b"job", b"done")
+            db.flush()
+    assert not surveys
+    with nokv.open(memory_path) as db:
+        db.put_many(dict.fromkeys(keys, b"done"))
+        db.flush()
+    assert stored_bytes(memory_path) < 1.3 * MB
+
+
 def test_a_close_after_small_changes_does_not_measure(memory_path, monkeypatch):
     keys, surveys = fill(memory_path), []
     with nokv.open(memory_path) as db:
