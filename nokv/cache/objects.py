@@ -128,7 +128,7 @@ def _parts(value: Any, family: str, use: Use) -> Parts:
 
 def _record_parts(value: Any, use: Use) -> Parts:
     """Return the JSON of a struct or a model, and the state beyond it that matters for `use`."""
-    from nokv.cache.record_state import argument_parts, supplement
+    from nokv.cache.record_state import argument_parts, key_json, supplement
 
     kind = type(value)
     try:
@@ -137,7 +137,9 @@ def _record_parts(value: Any, use: Use) -> Parts:
         raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint='use serializer="pickle"') from error
     if use is Use.ARGUMENT:
         return argument_parts(value, json)
-    if use is Use.VALUE and (state := supplement(value)):
+    if use is Use.KEY:
+        return [key_json(value, json, _record_codec(kind)[1]).decode()]
+    if state := supplement(value):
         return [json.decode(), state]
     return [json.decode()]
 

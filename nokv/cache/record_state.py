@@ -9,22 +9,26 @@ of one class are taken apart together. Annotations are not consulted, because a 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import enum
 import functools
+import json
 import marshal
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, time, tzinfo
+from decimal import Decimal
 from itertools import chain
 from operator import attrgetter
 from typing import Any
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from nokv.api.equality import COLLECTIONS, attributes, is_record
 from nokv.cache.classes import argument_name, class_name
 
-__all__ = ["argument_parts", "supplement", "with_supplement"]
+__all__ = ["argument_parts", "key_json", "supplement", "with_supplement"]
 
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
@@ -86,19 +90,63 @@ def with_supplement(value: Any, stored: Any) -> Any:
     return _with_items(value, list((parts | replaced).values()))
 
 
-def argument_parts(value: Any, json: bytes) -> list[Any]:
+def key_json(value: Any, data: bytes, decode: Callable[[bytes], Any]) -> bytes:
+    """Return the record's JSON `data` in a form that is the same in every process, because its sets are sorted."""
+    if b"[" not in data or not (sizes := set(_sizes_of_shuffled_sets([value]))):
+        return data
+    tree = json.loads(data)
+
+    def encode_if_equal() -> bytes | None:
+        text = json.dumps(tree, separators=(",", ":")).encode()
+        with contextlib.suppress(Exception):  # A validator may raise anything for a list in another order.
+            if decode(text) == value:
+                return text
+        return None
+
+    def sort_sets(node: Any) -> None:
+        for child in node.values() if isinstance(node, dict) else node:
+            if isinstance(child, (dict, list)):
+                sort_sets(child)
+        if isinstance(node, list) and len(node) in sizes:
+            given = node.copy()
+            node.sort(key=repr)
+            if encode_if_equal() is None:  # Only a set stays equal in another order.
+                node[:] = given
+
+    sort_sets(tree)
+    return encode_if_equal() or data
+
+
+def _sizes_of_shuffled_sets(values: list[Any]) -> Iterator[int]:
+    for kind, group in _by_class(values).items():
+        if issubclass(kind, _SETS):
+            yield from map(len, filter(_is_shuffled, group))
+        for column in _columns(kind, group):
+            yield from _sizes_of_shuffled_sets(column)
+
+
+def _is_shuffled(items: Any) -> bool:
+    """Return True if the order of a set may differ between processes. Other sets keep the keys of earlier releases."""
+    return len(items) > 1 and not all(map(_has_fixed_hash, items))
+
+
+def _has_fixed_hash(item: Any) -> bool:
+    return all(map(_has_fixed_hash, item)) if isinstance(item, tuple) else isinstance(item, (int, float, Decimal, UUID))
+
+
+def argument_parts(value: Any, data: bytes) -> list[Any]:
     """Return values that differ for two records that a function can tell apart.
 
-    The caller has checked that `json` is decoded to an equal record."""
+    The caller has checked that the JSON `data` is decoded to an equal record."""
     import hashlib
 
     outline = _Outline()
     outline.add([value], _Known.IN_JSON)
-    if outline.has_sets:  # The JSON has a set's items in an order that differs between processes.
-        json, outline = b"", _Outline()
+    if outline.has_shuffled_sets:  # The JSON then differs between processes.
+        data, outline = b"", _Outline()
         outline.add([value], _Known.DERIVED)
     # Later versions of this format depend on which objects are shared or interned.
-    return [hashlib.sha256(marshal.dumps([json, outline.plain], 2)).hexdigest(), *outline.others]
+    return [hashlib.sha256(marshal.dumps([data, outline.plain], 2)).hexdigest(), *outline.others]
 
 
 class _Known(enum.Enum):
@@ -117,7 +165,7 @@ class _Outline:
     def __init__(self) -> None:
         self.plain: list[Any] = []
         self.others: list[Any] = []  # the objects that neither the JSON nor `==` covers
-        self.has_sets = False
+        self.has_shuffled_sets = False
 
     def add(self, values: list[Any], known: _Known) -> None:
         groups = _by_class(values)
@@ -138,7 +186,7 @@ class _Outline:
                 self.plain.append([each.isoformat() for each in group])
         elif issubclass(kind, _CONTAINERS):
             self.plain.append(list(map(len, group)))
-            self.has_sets |= issubclass(kind, _SETS) and max(map(len, group)) > 1
+            self.has_shuffled_sets |= issubclass(kind, _SETS) and any(map(_is_shuffled, group))
             if issubclass(kind, dict):
                 self.add(list(chain.from_iterable(group)), known)
         elif is_record(group[0]):
@@ -268,6 +316,8 @@ def _parts(value: Any) -> dict[str, Any]:
 def _field_names(kind: Any) -> tuple[str, ...]:
     if hasattr(kind, "__dataclass_fields__"):
         return tuple(field.name for field in dataclasses.fields(kind))
+    if hasattr(kind, "__attrs_attrs__"):
+        return tuple(field.name for field in kind.__attrs_attrs__)
     return tuple(kind.model_fields if _is_model(kind) else getattr(kind, "__struct_fields__", ()))
 
 

@@ -15,6 +15,7 @@ import threading
 from collections import defaultdict
 from contextlib import closing
 from datetime import date, datetime, timedelta, tzinfo
+from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
 from zoneinfo import ZoneInfo
 
@@ -24,6 +25,7 @@ import pytest
 
 import nokv
 from nokv.cache import codec
+from nokv.cache.record_state import argument_parts
 from nokv.compat import diskcache
 
 T = TypeVar("T")
@@ -255,8 +257,44 @@ def test_records_with_sets_are_told_apart_by_their_other_parts(tmp_path):
         assert len(set(map(key_of, records))) == len(records)
 
 
+def test_a_key_with_a_set_keeps_the_order_of_its_lists(tmp_path):
+    days = [date(2026, 1, 1), date(2026, 1, 2)]
+    keys = [Tagged(days=days), Tagged(days=days[::-1])]
+    with nokv.Cache(tmp_path) as cache:
+        for number, key in enumerate(keys):
+            cache[key] = number
+        assert [keys[cache[key]] == key for key in cache] == [True, True]
+
+
+class Slotted:
+    """Has what msgspec and the cache look for in a class of attrs."""
+
+    __slots__ = ("number",)
+    __attrs_attrs__ = (SimpleNamespace(name="number"),)
+
+    def __init__(self, number):
+        self.number = number
+
+
+class Labelled(msgspec.Struct):
+    labels: set[Any]
+    item: Any = None
+
+
+def test_a_struct_with_a_set_is_told_apart_by_an_object_of_attrs():
+    first, second = (Labelled({"a", "b"}, Slotted(number)) for number in (1, 2))
+    assert argument_parts(first, msgspec.json.encode(first)) != argument_parts(second, msgspec.json.encode(second))
+
+
+def test_a_set_of_numbers_keeps_the_key_that_release_0_7_0_gave_it():
+    record = Labelled({1, 2, 300})
+    assert argument_parts(record, msgspec.json.encode(record)) != argument_parts(record, b"")  # The JSON counts.
+    assert b'{"labels":[1,2,300],"item":null}' in codec.encode_key(record)
+
+
 KEYS_OF_SETS = """
-import enum, sys, msgspec, pydantic, nokv
+import datetime, enum, sys, msgspec, pydantic, nokv
+from nokv.cache.codec import encode_key
 WORDS = frozenset("tea ink pen nib wax map".split())
 Word = enum.Enum("Word", sorted(WORDS))
 class Inner(pydantic.BaseModel, frozen=True):
@@ -266,13 +304,17 @@ class Model(pydantic.BaseModel):
     inner: dict[str, Inner]
 class Nested(pydantic.BaseModel):
     groups: set[Inner]
+class Mixed(pydantic.BaseModel):
+    days: set[datetime.date | None] = {None, *map(datetime.date.fromordinal, range(1, 7))}
+    pairs: set[tuple[str, int]] = {(word, 1) for word in WORDS}
 class Struct(msgspec.Struct):
     tags: frozenset[str]
-records = [Model(words=set(Word), inner={"a": Inner(tags=WORDS)}), Struct(WORDS)]
+records = [Model(words=set(Word), inner={"a": Inner(tags=WORDS)}), Struct(WORDS), Mixed()]
 nested = Nested(groups={Inner(tags=WORDS - {word}) for word in WORDS})
 for serializer, arguments in (("json", [*records, nested]), ("pickle", records)):
     with nokv.Cache(sys.argv[1], serializer=serializer) as cache:
         print(*map(cache.memoize(name="function")(repr).__cache_key__, arguments), sep="\\n")
+print(*map(encode_key, [*records, nested]), sep="\\n")
 """
 
 
