@@ -299,7 +299,7 @@ def rate_and_range(results: list[Result]) -> str:
 
 
 def measure_shapes(pool: Pool, options: argparse.Namespace) -> str:
-    """Return tables of the rates, the costs and the calculated limits. The shapes take turns."""
+    """Return tables of the rates and the costs. The shapes take turns."""
     runs = [{shape: measure_shape(pool, shape, options) for shape in options.shapes} for _ in range(options.runs)]
     works = [work for work in options.works if work != "idle"]
     rates, costs = [], []
@@ -310,23 +310,7 @@ def measure_shapes(pool: Pool, options: argparse.Namespace) -> str:
         rates.append([label, *(rate_and_range(results[work]) for work in works)])
         costs += [[label, work, *medians[work].cells()] for work in options.works]
     header = ["shape", "work", "per second", "failed", "stores, us", "busiest store", "coordinator"]
-    tables = [markdown(["stores : regions", *works], rates), markdown(header, costs)]
-    if "idle" in medians:
-        tables.append(ceilings(medians, int(shape.partition(":")[0]), options.core))
-    return "\n\n".join(tables)
-
-
-def ceilings(results: dict[str, Result], stores: int, core: float) -> str:
-    """Return a table that scales the results of one shape to whole cores, and to 100 stores."""
-    rows, idle = [], results["idle"].coordinator
-    for work, result in results.items():
-        if work != "idle":
-            per_store = result.per_s / stores / core
-            # Faster stores make more calls to the coordinator, but they send no more heartbeats.
-            served = stores / (max(0.0, result.coordinator - idle) + idle * core)
-            one, hundred = (f"{float(f'{per_store * count:.2g}'):,.0f}" for count in (1, min(100, served)))
-            rows.append([work, one, f"{served:.0f}" if served <= 100 else "over 100", hundred])
-    return markdown(["by calculation", "a store, per second", "stores for a coordinator", "ceiling, per second"], rows)
+    return "\n\n".join([markdown(["stores : regions", *works], rates), markdown(header, costs)])
 
 
 def measure_growth(pool: Pool, options: argparse.Namespace) -> str:

@@ -35,13 +35,11 @@ Rows = list[list[str]]
 
 @dataclass(frozen=True)
 class Excerpt:
-    """Some rows and columns of the first table of a part whose header matches `table`. All three are patterns."""
+    """Some rows and columns of the first table of a part. Both are given as patterns."""
 
     part: str
     rows: str = ""  # matched against the start of the row, with " | " between its cells
     columns: str = ".*"  # the first column is always kept
-    table: str = ""
-    calculated: bool = False  # the figures follow from measurements, but were not measured themselves
 
 
 @dataclass(frozen=True)
@@ -65,7 +63,6 @@ EXCERPTS = {
         r"work|callers|per second|nokv / etcd",
     ),
     "scale-out": Excerpt("scale-out"),
-    "ceiling": Excerpt("scale-out", table="by calculation", calculated=True),
     "growth": Excerpt("growth", columns=r"regions|stores with replicas|puts per second|ratio"),
     "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
     "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis"),
@@ -75,9 +72,9 @@ HEADLINES = {
     "the library's gets, beside RocksDB with all data in its cache": Excerpt("real", "geo", "gets / RocksDB, 128 MiB"),
     "the library's gets, beside LMDB": Excerpt("real", "geo", "gets / LMDB"),
     "the library's loads, beside RocksDB": Excerpt("real", "geo", "load / RocksDB"),
-    "a cluster's gets from 32 tasks, beside etcd": Excerpt("cluster", r"1 \| get \| 32", "nokv / etcd"),
-    "a cluster's puts from 32 tasks, beside etcd": Excerpt("cluster", r"1 \| put \| 32", "nokv / etcd"),
-    "the same puts over 64 regions instead of one": Excerpt("cluster", r"64 \| put \| 32", "nokv / etcd"),
+    "a cluster's gets from 32 tasks in one region, beside etcd": Excerpt("cluster", r"1 \| get \| 32", "nokv / etcd"),
+    "a cluster's puts from 32 tasks in one region, beside etcd": Excerpt("cluster", r"1 \| put \| 32", "nokv / etcd"),
+    "a cluster's puts from 32 tasks over 64 regions, beside etcd": Excerpt("cluster", r"64 \| put \| 32", "nokv / etcd"),
 }
 """The rows of the excerpt `headlines`, by their labels. Each selects one ratio."""
 CHARTS = {
@@ -141,21 +138,20 @@ def _replaced(page: str, kind: str, name: str, text: str) -> str:
 def select(appendix: str, excerpt: Excerpt) -> Rows:
     """Return the rows of an excerpt, or none if its part has not been measured."""
     part = _block("bench", excerpt.part).search(appendix)
-    for header, *rows in tables_in(part[2] if part else ""):
-        if re.match(excerpt.table, header[0]):
-            kept = [0, *(n for n in range(1, len(header)) if re.fullmatch(excerpt.columns, header[n]))]
-            rows = [row for row in rows if re.match(excerpt.rows, " | ".join(row))]
-            if not rows:
-                raise ValueError(f"no row of the part {excerpt.part!r} matches {excerpt.rows!r}: see EXCERPTS")
-            return [[row[n] for n in kept] for row in (header, *rows)]
-    return []
+    if not (tables := tables_in(part[2] if part else "")):
+        return []
+    header, *rows = tables[0]
+    kept = [0, *(n for n in range(1, len(header)) if re.fullmatch(excerpt.columns, header[n]))]
+    rows = [row for row in rows if re.match(excerpt.rows, " | ".join(row))]
+    if not rows:
+        raise ValueError(f"no row of the part {excerpt.part!r} matches {excerpt.rows!r}: see EXCERPTS")
+    return [[row[n] for n in kept] for row in (header, *rows)]
 
 
 def _captions(appendix: str, excerpt: Excerpt) -> list[str]:
     """Return the lines of an excerpt's part that name the machine."""
     part = _block("bench", excerpt.part).search(appendix)
-    origin = "Calculated from a run" if excerpt.calculated else "Measured"
-    return [f"{origin} {rest}" for rest in re.findall(r"(?m)^Measured (.*)", part[2] if part else "")]
+    return re.findall(r"(?m)^Measured .*", part[2] if part else "")
 
 
 def quote(appendix: str, excerpt: Excerpt) -> str:

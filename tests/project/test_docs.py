@@ -89,11 +89,6 @@ def test_the_excerpts_and_charts_are_those_of_the_appendix() -> None:
         assert (ROOT / path).read_text() == content, "run: python -m bench.harness.manual"
 
 
-def test_calculated_figures_are_not_called_measured() -> None:
-    caption = manual.quote((ROOT / manual.APPENDIX).read_text(), manual.EXCERPTS["ceiling"]).splitlines()[-1]
-    assert caption.startswith("Calculated ")
-
-
 def _unrounded(figure: str) -> tuple[float, float]:
     """Return the smallest and the largest number that a figure such as "1,287", "1.12M" or "2.4x" may stand for."""
     digits = figure.replace(",", "").rstrip("kMx")
