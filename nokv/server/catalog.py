@@ -73,8 +73,8 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Coordinators": {
         "nokv_lease_holder": (GAUGE, "1 if this coordinator holds the lease."),
         "nokv_era": (GAUGE, "The era of the coordinators' lease."),
-        "nokv_served_revision": (GAUGE, "The revision of the meta-root that this coordinator's view reflects."),
-        "nokv_root_lag": (GAUGE, "Revisions by which this coordinator's view is behind the meta-root."),
+        "nokv_served_revision": (GAUGE, "The revision of the meta-root that this coordinator's metadata reflects."),
+        "nokv_root_lag": (GAUGE, "Revisions by which this coordinator's metadata is behind the meta-root."),
         "nokv_regions": (GAUGE, "Regions of the cluster."),
         "nokv_stores": (GAUGE, "Stores that the cluster knows."),
         "nokv_stores_down": (GAUGE, "Stores in service whose heartbeats do not reach this coordinator."),

@@ -15,9 +15,10 @@ README = (ROOT / "README.md").read_text()
 
 
 def block(language: str) -> str:
+    """Return the README's blocks in `language` as one program."""
     found = re.findall(rf"^```{language}\n(.*?)^```$", README, re.DOTALL | re.MULTILINE)
-    assert len(found) == 1, f"the README has {len(found)} {language} blocks"
-    return found[0]
+    assert found, f"the README has no {language} block"
+    return "\n".join(found)
 
 
 def program(folder: Path, name: str, module: str) -> None:

@@ -227,7 +227,7 @@ class Holder:
             raise ConnectionAbortedError  # the open has failed: the member asks the next holder, or becomes it
         method: Callable[..., object] | None = getattr(self, f"on_{operation}", None)
         if method is None:
-            raise NotSupported(f"the holder of {self._setup.path} does not know the request {operation!r}")
+            raise NotSupported(f"the helper of {self._setup.path} does not know the request {operation!r}")
         try:
             with self._admit(operation), typed_os_errors(self._setup.path, "written"):
                 return method(*arguments)

@@ -69,12 +69,12 @@ def outcome(answer: list[Any]) -> Any:
             return value
         case ["error", str(name), str(message), dict(attributes)] if name in errors.__all__:
             raise errors._restored(getattr(errors, name), (message,), attributes)
-    raise Corruption("an answer of the holder is damaged")
+    raise Corruption("an answer of the helper is damaged")
 
 
 def encode_error(error: Exception) -> bytes:
     if not isinstance(error, NoKVError):
-        error = InvariantError(f"the holder (process {os.getpid()}) failed: {error!r}")
+        error = InvariantError(f"the helper (process {os.getpid()}) failed: {error!r}")
     return encode("error", type(error).__name__, str(error), json.loads(json.dumps(vars(error), default=repr)))
 
 
