@@ -35,7 +35,7 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
     try:
         import msgspec
     except ModuleNotFoundError:
-        raise UsageError(f"values of {kind!r} need msgspec", hint="pip install 'nokv[typed]'") from None
+        raise UsageError(f"values of {kind!r} need msgspec", hint="pip install msgspec") from None
     try:
         if isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType):
             return None

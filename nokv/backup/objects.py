@@ -73,7 +73,7 @@ class ObjectStorage:
         try:
             import obstore.store
         except ImportError:
-            raise UsageError(f"{self.name} needs the package obstore", hint="pip install 'nokv[s3]'") from None
+            raise UsageError(f"{self.name} needs the package obstore", hint="pip install obstore") from None
         given |= options or {}
         if self.name.startswith("s3:"):
             settings = s3_settings(given, os.environ)

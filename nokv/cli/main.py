@@ -386,7 +386,8 @@ def explained(error: BaseException, words: list[str]) -> tuple[NoKVError, str]:
         if (error.name or "").partition(".")[0] == "nokv":
             what, hint = f"this build of nokv has no module {error.name}", "reinstall nokv, or build its extensions"
         else:
-            what, hint = f"this command needs the package {error.name}", f"pip install 'nokv[{_extra(error.name)}]'"
+            what = f"this command needs the package {error.name}"
+            hint = f"in a clone of NoKV, run: pip install '.[{_extra(error.name)}]'"
         return UsageError(what, hint=hint), ""
     if isinstance(error, OSError):
         where = f"{error.filename}: " if error.filename else ""

@@ -12,9 +12,9 @@ __all__ = ["exit_without_extra"]
 
 HELP = """Usage: {program} [--version] [--help]
 
-The library `nokv` is installed, but this command needs its `{extra}` extra:
+The library `nokv` is installed, but this command needs its `{extra}` extra. In a clone of NoKV, run:
 
-  pip install 'nokv[{extra}]'
+  pip install '.[{extra}]'
 
 Extras: server (the `nokv` command, clusters and etcd), redis, shell, dashboard, s3, tls, all."""
 
@@ -26,12 +26,13 @@ def exit_without_extra(program: str, extra: str, package: str) -> NoReturn:
         program, extra = started_as, started_as.removeprefix("nokv-")
     elif program == "nokv" and words[:1] in (["etcd"], ["redis"], ["shell"], ["dashboard"]):
         extra = words[0]
+    hint = f"in a clone of NoKV, run: pip install '.[{extra}]'"
     if words == ["--version"]:
         print(f"nokv {__version__}")
-        sys.stderr.write(f"{program} needs the {extra} extra for everything else: pip install 'nokv[{extra}]'\n")
+        sys.stderr.write(f"{program} needs the {extra} extra for everything else; {hint}\n")
         raise SystemExit(0)
     if words == ["help"] or {"-h", "--help"} & set(words):
         print(HELP.format(program=program, extra=extra))
         raise SystemExit(0)
-    sys.stderr.write(f"{program}: error: it needs the package {package}\n  next: pip install 'nokv[{extra}]'\n")
+    sys.stderr.write(f"{program}: error: it needs the package {package}\n  next: {hint}\n")
     raise SystemExit(2)

@@ -63,7 +63,8 @@ def connect(
     except ModuleNotFoundError as error:
         from nokv.errors import UsageError
 
-        raise UsageError(f"a cluster client needs {error.name}", hint="pip install 'nokv[server]'") from None
+        hint = "in a clone of NoKV, run: pip install '.[server]'"
+        raise UsageError(f"a cluster client needs {error.name}", hint=hint) from None
     tls_dir = address.tls_dir if tls_dir is None else tls_dir
     return ClusterClient(address.url, timeout_s=timeout_s, tls_dir=tls_dir, read=read, versions=versions)
 

@@ -21,7 +21,7 @@ class WebTokens:
         try:
             import jwt
         except ModuleNotFoundError:
-            raise UsageError("JWT tokens need the package PyJWT", hint="pip install 'nokv[jwt]'") from None
+            raise UsageError("JWT tokens need the package PyJWT", hint="pip install 'PyJWT[crypto]'") from None
         self._jwt, self._method, self._ttl_s = jwt, method, ttl_s
         self._claims = lru_cache(CACHED_TOKENS_MAX)(self._verified_claims)
         algorithm: Any = jwt.algorithms.get_default_algorithms().get(method)

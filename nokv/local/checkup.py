@@ -58,7 +58,7 @@ def versions() -> Iterator[Finding]:
             if _numbers(found := metadata.version(name)) < _numbers(least):
                 yield Finding(PROBLEM, f"{name} {found} is too old", f"pip install '{name}>={least}'")
         except metadata.PackageNotFoundError:
-            yield Finding(WARNING, f"{name} is missing", "pip install 'nokv[server]'")
+            yield Finding(WARNING, f"{name} is missing", f"pip install '{name}>={least}'")
 
 
 def _numbers(version: str) -> list[int]:

@@ -187,7 +187,7 @@ def _require_cryptography() -> None:
     try:
         import cryptography  # noqa: F401
     except ModuleNotFoundError:
-        raise UsageError("certificates need the package cryptography", hint="pip install 'nokv[tls]'") from None
+        raise UsageError("certificates need the package cryptography", hint="pip install cryptography") from None
 
 
 def _days(days: int) -> int:

@@ -95,7 +95,7 @@ def _binding(kind: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name != package:
             raise
-        hint = f"pip install 'nokv[{kind}]'"
+        hint = f"pip install {package}"
         raise UsageError(f"reading {KINDS[kind]} needs the package {package}", hint=hint) from None
 
 

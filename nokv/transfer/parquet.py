@@ -28,7 +28,7 @@ try:
     import pyarrow
     import pyarrow.parquet
 except ModuleNotFoundError:
-    raise UsageError("Parquet needs pyarrow", hint="pip install 'nokv[parquet]'") from None
+    raise UsageError("Parquet needs pyarrow", hint="pip install pyarrow") from None
 
 from nokv.transfer.arrow_json import NULL, json_cells, json_object, quote
 from nokv.transfer.parquet_sizes import rows_per_read, small_slices

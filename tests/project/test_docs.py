@@ -71,6 +71,13 @@ def test_named_sources_exist(page: Path) -> None:
     assert not missing, f"{page.relative_to(ROOT)} names {missing}"
 
 
+def test_no_page_or_hint_installs_the_name_nokv_from_an_index() -> None:
+    """Another project's package has the same name."""
+    patterns = ("nokv/**/*.py", "nokv/**/*.pyx", "shell/**/*.py", "examples/**/*.py", "examples/**/*.md")
+    files = [*PAGES, *(file for pattern in patterns for file in ROOT.glob(pattern))]
+    assert [file for file in files if re.search(r"nokv\[|pip install ['\"]?nokv", file.read_text())] == []
+
+
 def test_the_picture_of_the_layers_is_that_of_the_layer_test() -> None:
     text = (ROOT / "docs/internals/architecture.md").read_text().split("\n## Layers\n")[1]
     drawn = [set(line.partition("#")[0].split()) for line in text.split("```\n")[1].splitlines()]

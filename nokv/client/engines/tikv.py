@@ -78,7 +78,7 @@ class TikvBackend(EngineBackend):
         try:
             from tikv_client.asynchronous import TransactionClient
         except ModuleNotFoundError:
-            raise UsageError("tikv:// needs the package tikv-client", hint="pip install 'nokv[tikv]'") from None
+            raise UsageError("tikv:// needs the package tikv-client", hint="pip install tikv-client") from None
         self._connect = TransactionClient.connect
         self._connecting = asyncio.Lock()
         self._tikv: Any = None

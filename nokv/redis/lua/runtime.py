@@ -31,7 +31,8 @@ class Interpreter(LuaState):
         try:
             from lupa import lua51
         except ModuleNotFoundError as error:
-            raise CommandError(f"ERR scripts need the package {error.name}: pip install 'nokv[redis]'") from None
+            hint = "in a clone of NoKV, run: pip install '.[redis]'"
+            raise CommandError(f"ERR scripts need the package {error.name}; {hint}") from None
         super().__init__(lua51.__file__, files(__package__).joinpath("sandbox.lua").read_bytes(), MEMORY_BYTES_MAX)
 
     def check_time(self) -> None:

@@ -128,7 +128,7 @@ def test_missing_extra_prints_the_pip_line(monkeypatch: pytest.MonkeyPatch, caps
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "grpc", None)
     assert run(["root", "status", "--addr", "127.0.0.1:1"]) == 2
-    assert "pip install 'nokv[server]'" in capsys.readouterr().err
+    assert "pip install '.[server]'" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("arguments", [[], ["migrate"], ["config"]])
@@ -144,10 +144,10 @@ def test_without_its_extra_a_program_says_what_to_install(program: str) -> None:
     script = f"import sys; sys.modules['click'] = None; from {program} import main; main()"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert "pip install 'nokv[server]'" in done.stderr and "Traceback" not in done.stderr
+    assert "pip install '.[server]'" in done.stderr and "Traceback" not in done.stderr
     for flag, shown in (("--version", f"nokv {nokv.__version__}\n"), ("--help", "Usage: nokv")):
         done = subprocess.run([sys.executable, "-c", script, flag], capture_output=True, text=True, check=True)
-        assert done.stdout.startswith(shown) and "pip install 'nokv[server]'" in done.stdout + done.stderr
+        assert done.stdout.startswith(shown) and "pip install '.[server]'" in done.stdout + done.stderr
 
 
 @pytest.mark.sample(1)

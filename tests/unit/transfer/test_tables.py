@@ -230,11 +230,11 @@ def test_a_damaged_parquet_file_is_refused():
     assert not stored(path="copy")
 
 
-def test_parquet_without_pyarrow_names_the_extra(monkeypatch):
+def test_parquet_without_pyarrow_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     monkeypatch.delitem(sys.modules, "nokv.transfer.parquet")
     nokv.open("db").close()
-    assert "nokv[parquet]" in call("export", "f.parquet", "--db", "db").stderr and not Path("f.parquet").exists()
+    assert "install pyarrow" in call("export", "f.parquet", "--db", "db").stderr and not Path("f.parquet").exists()
 
 
 def test_a_key_column_matches_in_another_case_unless_that_is_ambiguous():
