@@ -97,3 +97,5 @@ nav:
           - docs/internals/formats/README.md
           - docs/internals/formats/*.md
       - CONTRIBUTING.md
+      - docs/internals/testing.md
+      - docs/internals/releases.md
