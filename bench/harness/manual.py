@@ -74,7 +74,9 @@ HEADLINES = {
     "the library's loads, beside RocksDB": Excerpt("real", "geo", "load / RocksDB"),
     "a cluster's gets from 32 tasks in one region, beside etcd": Excerpt("cluster", r"1 \| get \| 32", "nokv / etcd"),
     "a cluster's puts from 32 tasks in one region, beside etcd": Excerpt("cluster", r"1 \| put \| 32", "nokv / etcd"),
-    "a cluster's puts from 32 tasks over 64 regions, beside etcd": Excerpt("cluster", r"64 \| put \| 32", "nokv / etcd"),
+    "a cluster's puts from 32 tasks over 64 regions, beside etcd": Excerpt(
+        "cluster", r"64 \| put \| 32", "nokv / etcd"
+    ),
 }
 """The rows of the excerpt `headlines`, by their labels. Each selects one ratio."""
 CHARTS = {

@@ -119,6 +119,12 @@ def test_bad_input(arguments: list[str], code: int, says: str, capsys: pytest.Ca
     assert "hint:" not in found.err
 
 
+@pytest.mark.parametrize("command", ["backup create", "redis import", "redis export", "status", "top", "digest"])
+def test_help_offers_a_family_only_where_it_has_an_effect(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run([*command.split(), "--help"]) == 0
+    assert ("--family NAME" in capsys.readouterr().out) == (command == "digest")
+
+
 def test_missing_extra_prints_the_pip_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     for name in [
         name

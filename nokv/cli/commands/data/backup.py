@@ -13,7 +13,15 @@ import click
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, note, output_option, quoted, size_text, table
 from nokv.cli.progress import ProgressLine
-from nokv.cli.target import Target, at_option, cluster_options, current_tls_dir, open_target, target_options
+from nokv.cli.target import (
+    Target,
+    at_option,
+    cluster_options,
+    current_tls_dir,
+    familyless_options,
+    open_target,
+    target_options,
+)
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -59,7 +67,7 @@ def _reporting(line: ProgressLine, label: str) -> dict[str, Any]:
 
 @click.command()
 @repository_argument
-@target_options
+@familyless_options
 @at_option
 @click.option(
     "--scratch", type=click.Path(), help="Directory for the temporary copy of an etcd member's data.  [default: TMPDIR]"

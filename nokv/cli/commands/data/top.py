@@ -13,7 +13,7 @@ import click
 from nokv.cli.commands.data.status import cluster_view, health_text
 from nokv.cli.live import interval_option, show_live, times_option
 from nokv.cli.output import bound, duration_text, fitted, json_text, output_option, size_text, table
-from nokv.cli.target import Target, current_tls, target_options
+from nokv.cli.target import Target, current_tls, familyless_options
 from nokv.errors import NoKVError
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ EVENTS_MAX = 4
 
 
 @click.command()
-@target_options
+@familyless_options
 @interval_option
 @times_option
 @output_option

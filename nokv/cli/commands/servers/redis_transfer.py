@@ -22,7 +22,7 @@ from nokv.cli.commands.servers.redis import open_database
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of
 from nokv.cli.output import counted, emit, note, output_option
 from nokv.cli.progress import ProgressLine
-from nokv.cli.target import Target, target_options
+from nokv.cli.target import Target, familyless_options
 from nokv.errors import Corruption, Locked, NotSupported, PreconditionFailed, UsageError
 from nokv.redis.core.call import Call
 from nokv.redis.rdb import loading
@@ -58,7 +58,7 @@ ETCD_STEP_BYTES = 16 << 10
 @dry_run_option
 @confirm_option
 @output_option
-@target_options
+@familyless_options
 def import_(
     target: Target,
     file: str | None,
@@ -108,7 +108,7 @@ def import_(
 @click.option("--to", "url", metavar="redis://HOST:PORT", help="Send to a running Redis.  [password: REDISCLI_AUTH]")
 @click.option("--force", is_flag=True, help="Overwrite the file, or keys of the same name in a Redis that has keys.")
 @output_option
-@target_options
+@familyless_options
 def export(target: Target, file: str | None, url: str | None, force: bool, output: str) -> None:
     """Write a snapshot of the Redis data as an RDB file, or send it to a running Redis.
 
