@@ -413,7 +413,7 @@ class RaftLog:
         self._rewrite_lag_segments = rewrite_lag_segments
         self._maintained_segment = -1
         self._retained: int | None = 0
-        self._durable = False  # True if all appended records, including a previous process's, are synced
+        self._synced_records = -1  # `records` when a completed sync began; those of a previous process need one too
         self.saves = 0
         self.syncs = 0
         self.records = 0
@@ -466,7 +466,6 @@ class RaftLog:
         """
         records_before = self.records
         items, position = list(items), 0
-        self._durable = self._durable and not items
         while position < len(items):
             position, records, size = append_plain(
                 items, position, self._groups, CODEC.encode_entries, self._wal.append
@@ -511,19 +510,19 @@ class RaftLog:
 
     def _append(self, record_type: int, payload: bytes) -> int:
         """Append one record, and return the number of its segment."""
-        self._durable = False
+        segment = self._wal.append(record_type, payload).segment
         self.records += 1
         self.appended_bytes += len(payload)
-        return self._wal.append(record_type, payload).segment
+        return segment
 
     def sync(self) -> None:
-        """Make all saved records survive a power loss."""
+        """Make all saved records survive a power loss. Unlike the other methods, this may run on another thread."""
+        records = self.records  # A record is counted only after its append, so the sync covers all of these.
         self._wal.sync()
-        self._durable = True
+        self._synced_records = records
         self.syncs += 1
 
     def write_mark(self, group: GroupLog, op: int, metadata: SnapshotMetadata) -> None:
-        self._durable = False
         position = self._wal.append(*CODEC.encode_mark(op, group.group_id, metadata))
         self.records += 1
         group.set_mark(op, metadata)
@@ -536,7 +535,6 @@ class RaftLog:
         """Remove the group, even if it is damaged, and write a tombstone so that recovery does not restore it."""
         group = self._groups.pop(group_id, None)
         if group is not None and (group.stored or group.damaged is not None):
-            self._durable = False
             self._wal.append(*CODEC.encode_removed(group_id))
             self.records += 1
             if sync:
@@ -576,7 +574,7 @@ class RaftLog:
         oldest = self.oldest_needed()
         if any(group.damaged for group in self._groups.values()):
             oldest = 0  # Keep all segments for diagnosis until `remove` is called.
-        if not self._durable and oldest != self._retained:
+        if self._synced_records < self.records and oldest != self._retained:
             self.sync()  # A mark or rewrite must be durable before it frees any segment.
         self._retained = oldest
         self.retain(RETAINER, oldest)
@@ -585,7 +583,6 @@ class RaftLog:
         metadata, hard_state, entries = group.live()
         records = [CODEC.encode_mark(OP_CHECKPOINT, group.group_id, metadata, hard_state)]
         records.extend(CODEC.encode_entries(group.group_id, None, entries))
-        self._durable = False
         positions = self._wal.append_many(records)
         self.records += len(records)
         self.rewrites += 1
