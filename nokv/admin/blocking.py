@@ -150,7 +150,6 @@ class CoordinatorAdmin(_BlockingClient[CoordinatorCalls]):
     routes = _blocking(CoordinatorCalls.routes_message)
     all_routes = _blocking(CoordinatorCalls.all_routes)
     stores = _blocking(CoordinatorCalls.stores_message)
-    publish = _blocking(CoordinatorCalls.publish)
     alloc_id = _blocking(CoordinatorCalls.alloc_id)
     tso = _blocking(CoordinatorCalls.tso)
 
@@ -181,7 +180,6 @@ class AdminClient(_BlockingClient[StoreCalls]):
     region_status = _blocking(StoreCalls.region_status)
     execution_status = _blocking(StoreCalls.execution_status)
     hosted_regions = _blocking(StoreCalls.hosted_regions)
-    drain = _blocking(StoreCalls.drain)
     add_learner = _blocking(StoreCalls.add_learner)
     promote = _blocking(StoreCalls.promote)
     swap_voters = _blocking(StoreCalls.swap_voters)
@@ -190,7 +188,6 @@ class AdminClient(_BlockingClient[StoreCalls]):
     merge_regions = _blocking(StoreCalls.merge_regions)
     transfer_leader = _blocking(StoreCalls.transfer_leader)
     usage = _blocking(StoreCalls.usage)
-    expiries = _blocking(StoreCalls.expiries)
     explain_get = _blocking(StoreCalls.explain_get)
     measure = _blocking(StoreCalls.measure)
     measured = _blocking(StoreCalls.measured)

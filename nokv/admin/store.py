@@ -200,14 +200,6 @@ class StoreCalls:
         request = admin_pb2.TransferLeaderRequest(region_id=region_id, peer_id=peer_id, reason=reason)
         return await self._change("TransferLeader", request, timeout_s)
 
-    async def expiries(self, region_id: int, start: bytes, end: bytes, read_ts: int) -> tuple[dict[bytes, int], bytes]:
-        """Return the expiry times of keys in [start, end), and the key at which to continue, which is empty
-        at the end.
-        """
-        request = admin_pb2.ExpiriesRequest(region_id=region_id, start_key=start, end_key=end, read_ts=read_ts)
-        answer: admin_pb2.ExpiriesResponse = await self._call("Expiries", request, 30.0)
-        return {found.key: found.expires_at_ms for found in answer.found}, answer.next_key
-
     async def read_at(self, region_id: int, key: bytes, read_ts: int) -> None:
         """Make the leader read `key` at a timestamp, as a transaction does. Raises the errors of that read."""
         request = admin_pb2.ExpiriesRequest(region_id=region_id, start_key=key, end_key=key + b"\0", read_ts=read_ts)

@@ -68,7 +68,6 @@ async def run_daemon(
     *,
     collectors: Sequence[Collector] = (),
     pages: Mapping[str, Callable[[str], Awaitable[Page]]] | None = None,
-    prompt: bool = False,
 ) -> None:
     """Start `server`, report that it is ready, and stop it on SIGTERM or SIGINT. `stop` runs in every case.
 
@@ -78,8 +77,6 @@ async def run_daemon(
 
     `collectors` add metrics. `pages` add or replace paths on the metrics port, where `page(query)` returns the status,
     content type and body. Both run on the event loop, and only while the server is started.
-
-    `prompt` is accepted for older callers, and has no effect.
     """
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()

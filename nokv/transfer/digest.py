@@ -63,11 +63,6 @@ class ContentDigest:
             self.add([entry])
             yield entry
 
-    def add_all(self, entries: Iterable[tuple[bytes, bytes]], family: str = "plain") -> ContentDigest:
-        for entry in entries:
-            self.add([entry], family)
-        return self
-
     @property
     def digest(self) -> str:
         state = self._state.copy()

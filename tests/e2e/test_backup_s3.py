@@ -115,7 +115,10 @@ def proxy(port, fault):
 
 
 def digest(db):
-    return ContentDigest().add_all(db.scan()).digest
+    content = ContentDigest()
+    for pair in db.scan():
+        content.add([pair])
+    return content.digest
 
 
 @pytest.mark.long(ci=True)

@@ -460,13 +460,6 @@ class VersionSet:
                     self.remove_error = f"{path}: {error}"
                     self._unwanted[path] = None
 
-    def add_family(self, name: str) -> int:
-        """Return the family's id, after creating the family durably if it does not exist."""
-        with self.lock:
-            if name not in self.families:
-                self.apply(VersionEdit(families=self.free_family_ids([name])))
-            return self.families[name]
-
     def family_id(self, name: str) -> int:
         number = self.families.get(name)
         if number is None:

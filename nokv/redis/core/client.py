@@ -68,9 +68,6 @@ class Server(Protocol):
     def other_gateways(self) -> dict[bytes, tuple[str, int]]:
         """Return the addresses at which the other gateways serve clients, by their names."""
 
-    def adopt_users(self, users: dict[bytes, User]) -> None:
-        """Apply the stored users to the clients that are logged in."""
-
     async def spread_users(self) -> None:
         """Have this gateway and all others read the stored users again."""
 

@@ -91,15 +91,7 @@ class Channel:
 
         return call
 
-    def unary_stream(
-        self, path: str, request_serializer: Any = None, response_deserializer: Any = None, **_: Any
-    ) -> Any:
-        def call(request: Any, *, timeout: float | None = None, metadata: Any = None) -> _Call:
-            made = _Call(self, path, request_serializer, response_deserializer, timeout, metadata)
-            made.send(request, last=True)
-            return made
-
-        return call
+    unary_stream = unary_unary  # A `_Call` can be awaited for one response, or iterated for many.
 
     def stream_stream(
         self, path: str, request_serializer: Any = None, response_deserializer: Any = None, **_: Any

@@ -30,7 +30,9 @@ def copy(*arguments: object) -> dict[str, Any]:
 
 
 def digest(pairs: Any) -> str:
-    return ContentDigest().add_all(sorted(pairs.items())).digest
+    content = ContentDigest()
+    content.add(sorted(pairs.items()))
+    return content.digest
 
 
 def content(address: object) -> dict[bytes, bytes]:

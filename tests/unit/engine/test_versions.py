@@ -147,9 +147,14 @@ def test_opening_needs_a_database() -> None:
     assert files.listdir("db") == []
 
 
+def add_family(versions: VersionSet, name: str) -> int:
+    versions.apply(VersionEdit(families=versions.free_family_ids([name])))
+    return versions.family_id(name)
+
+
 def test_families_keep_their_ids() -> None:
     versions = fresh()
-    assert [versions.add_family(n) for n in ("plain", "lock", "mine", "write", "yours", "mine")] == [
+    assert [add_family(versions, n) for n in ("plain", "lock", "mine", "write", "yours", "mine")] == [
         0,
         2,
         16,
@@ -160,7 +165,7 @@ def test_families_keep_their_ids() -> None:
     again = reopen(versions)
     assert again.families == {"plain": 0, "lock": 2, "mine": 16, "write": 3, "yours": 17}
     with pytest.raises(UsageError):
-        again.add_family("")
+        add_family(again, "")
 
 
 def test_compaction_keeps_what_snapshots_see() -> None:
@@ -315,7 +320,7 @@ def test_a_lost_current_is_told_from_an_unfinished_creation() -> None:
     versions.files.remove("db/CURRENT")
     assert VersionSet("db", versions.files, SMALL).recover() is True  # nothing was ever written under it
     versions = fresh()
-    versions.add_family("mine")
+    add_family(versions, "mine")
     versions.files.remove("db/CURRENT")
     with pytest.raises(Corruption, match="CURRENT is missing"):
         VersionSet("db", versions.files, SMALL).recover()
@@ -495,7 +500,7 @@ def test_readers_while_tables_come_and_go() -> None:
 @pytest.fixture
 def donor() -> Iterator[VersionSet]:
     versions = fresh()
-    versions.add_family("write")
+    add_family(versions, "write")
     flush(versions, [(key(i), i + 1, b"v%d" % i) for i in range(100)])
     flush(versions, [(key(i), 200 + i, None) for i in range(10)])
     flush(versions, [(b"\3w%d" % i, 300 + i, b"w" * 40) for i in range(50)])

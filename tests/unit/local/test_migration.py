@@ -37,7 +37,8 @@ def test_summary(tmp_path: Path) -> None:
 def test_the_content_digest_is_that_of_the_format_page() -> None:
     pairs = [(b"a", b"1"), (b"bb", b"")]
     expected = hashlib.sha256(b"\0\0\0\1a\0\0\0\0011\0\0\0\2bb\0\0\0\0").hexdigest()
-    seen = ContentDigest().add_all(pairs)
+    seen = ContentDigest()
+    seen.add(pairs)
     assert seen.digest == f"sha256:{expected}"
     assert (seen.keys, seen.bytes) == (2, 4)
     assert list(ContentDigest().through(pairs)) == pairs

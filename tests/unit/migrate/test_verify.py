@@ -50,7 +50,9 @@ def test_the_original_has_the_directorys_digest_until_a_rollback(tmp_path: Path,
     init(str(tmp_path))
     keep_original(str(tmp_path))
     keep_original(str(tmp_path))
-    found, expected = ContentDigest(), ContentDigest().add_all(pairs).add_all(pairs[:5], "orders")
+    found, expected = ContentDigest(), ContentDigest()
+    expected.add(pairs)
+    expected.add(pairs[:5], "orders")
     with open_original(str(tmp_path)) as db:
         assert list(found.add_directory(db, ["plain", "orders", "empty"], 0))[-1] == 55
     assert (found.digest, found.bytes) == (expected.digest, expected.bytes)
