@@ -103,17 +103,23 @@ def key_json(value: Any, data: bytes, decode: Callable[[bytes], Any]) -> bytes:
                 return text
         return None
 
-    def sort_sets(node: Any) -> None:
-        for child in node.values() if isinstance(node, dict) else node:
-            if isinstance(child, (dict, list)):
-                sort_sets(child)
-        if isinstance(node, list) and len(node) in sizes:
-            given = node.copy()
-            node.sort(key=repr)
-            if encode_if_equal() is None:  # Only a set stays equal in another order.
-                node[:] = given
+    def sort_sets(lists: list[list[Any]]) -> None:
+        """Sort the lists that stand for sets. They are tried together, because each trial decodes the whole record."""
+        given = [each.copy() for each in lists]
+        for each in lists:
+            each.sort(key=repr)
+        if lists and encode_if_equal() is None:  # Only a set stays equal in another order.
+            for each, items in zip(lists, given, strict=True):
+                each[:] = items
+            if half := len(lists) // 2:
+                sort_sets(lists[:half])
+                sort_sets(lists[half:])
 
-    sort_sets(tree)
+    levels = [[tree]]
+    while inner := [item for node in levels[-1] for item in _items(node) if isinstance(item, (dict, list))]:
+        levels.append(inner)
+    for level in reversed(levels):  # The order of a set's items depends on that of the sets inside them.
+        sort_sets([node for node in level if isinstance(node, list) and len(node) in sizes])
     return encode_if_equal() or data
 
 

@@ -25,7 +25,7 @@ import pytest
 
 import nokv
 from nokv.cache import codec
-from nokv.cache.record_state import argument_parts
+from nokv.cache.record_state import argument_parts, key_json
 from nokv.compat import diskcache
 
 T = TypeVar("T")
@@ -264,6 +264,18 @@ def test_a_key_with_a_set_keeps_the_order_of_its_lists(tmp_path):
         for number, key in enumerate(keys):
             cache[key] = number
         assert [keys[cache[key]] == key for key in cache] == [True, True]
+
+
+def test_a_key_is_not_decoded_once_for_each_of_its_sets():
+    sets, decoded = [{"a", f"b{number}"} for number in range(100)], []
+
+    def decode(data):
+        decoded.append(data)
+        return msgspec.json.decode(data, type=list[set[str]])
+
+    data = msgspec.json.encode([sorted(each, reverse=True) for each in sets])
+    assert key_json(sets, data, decode) == msgspec.json.encode(list(map(sorted, sets)))
+    assert len(decoded) <= 2
 
 
 class Slotted:
