@@ -702,7 +702,9 @@ def _default_probe(tls_dir: str | None, *, needs_quorum: bool) -> Probe:
 def last_error(path: str, size: int = 600) -> str:
     """Return the last error near the end of a log, or else its last line."""
     try:
-        text = Path(path).read_bytes()[-size:].decode("utf-8", "replace")
+        with open(path, "rb") as log:
+            log.seek(max(os.fstat(log.fileno()).st_size - size, 0))
+            text = log.read(size).decode("utf-8", "replace")
     except FileNotFoundError:
         return "no log"
     lines = [line for line in text.splitlines() if line.strip()]

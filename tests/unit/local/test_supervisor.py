@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from itertools import pairwise
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.local import processes
-from nokv.local.cluster import LocalCluster
+from nokv.local.cluster import LocalCluster, last_error
 from nokv.local.supervisor import PAUSE_S_MAX, RESTARTS_MAX, STEADY_S, Disturbed, MachineSupervisor, Supervisor
 
 
@@ -108,3 +109,15 @@ def test_a_machine_pauses_only_for_the_process_that_keeps_dying(tmp_path: Path) 
         supervisor.check()
         now += 0.5
     assert cluster.started == ["coordinator-1", "store-1", "store-1"]
+
+
+def test_the_reason_of_a_death_is_found_without_reading_the_whole_log(tmp_path: Path) -> None:
+    with open(tmp_path / "log", "wb") as log:
+        log.seek(16 << 20)
+        log.write(b"\nerror: no space\nstopped\n")
+    tracemalloc.start()
+    try:
+        assert last_error(log.name) == "error: no space"
+        assert tracemalloc.get_traced_memory()[1] < 8 << 20
+    finally:
+        tracemalloc.stop()
