@@ -78,7 +78,7 @@ class _GrpcioDispatcher:
             untrusted = refusal(address, self._tls, details)
             if untrusted is not None:
                 return untrusted
-            hint = f"check that the {role} runs and the address"
+            hint = f"check that the {role} runs at that address"
             return Unavailable(f"no {role} answers at {address}: {short_details(details) or 'unavailable'}", hint=hint)
         if not is_reported(error) and status is grpc.StatusCode.DEADLINE_EXCEEDED:
             hint = f"read the {role}'s log"

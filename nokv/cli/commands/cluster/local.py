@@ -439,7 +439,8 @@ def down(directory: str) -> None:
     found.check_has_processes()
     with found.locked():
         _say_killed(found.stop_all())
-    click.echo(f"stopped the cluster in {found.directory}")
+    stopped = "the cluster" if found.outside is None else "this machine's processes"
+    click.echo(f"stopped {stopped} in {found.directory}")
 
 
 def _say_killed(names: list[str]) -> None:
