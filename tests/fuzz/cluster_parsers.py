@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 from nokv._ext.base.batch import WriteBatch, decode_batch
@@ -470,25 +471,13 @@ def streams() -> list[bytes]:
     return [bytes(whole)]
 
 
-class Received:
-    """Receives the notice that a snapshot was staged."""
-
-    def __init__(self) -> None:
-        self.took = 0
-
-    def staged(self, directory: str, manifest: SnapshotManifest, tables: list[Any]) -> None:
-        self.took += 1
-
-    def discard(self, directory: str) -> None: ...
-
-
 NAMES = [*CONTENT, "../out.sst", "000009.sst"]
 
 
 def parse_stream(data: memoryview) -> bool:
-    files, received = CrashFiles(), Received()
+    files, ends = CrashFiles(), []
     files.makedirs("s")
-    staging = Staging(received, MANIFEST, "s", files)  # type: ignore[arg-type]
+    staging = Staging(MANIFEST, "s", SimpleNamespace(db=None, files=files), None, ends.append)  # type: ignore[arg-type]
     at = 0
     try:
         while at + 2 <= len(data):
@@ -496,11 +485,11 @@ def parse_stream(data: memoryview) -> bool:
             at += 2 + data[at + 1]
         staging.finish()
     except Corruption:
-        assert received.took == 0
+        assert not ends
         staging.abort()
         raise
     assert {name: files.read_file(f"s/{name}") for name in files.listdir("s")} == CONTENT
-    return received.took == 1
+    return len(ends) == 1 and ends[0] is not None
 
 
 def reference_stream(data: bytes) -> bool:

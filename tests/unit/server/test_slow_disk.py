@@ -336,7 +336,10 @@ def test_an_etcd_command_that_is_interrupted_at_any_read_leaves_the_same_rows(tm
             raise NotInMemory
         return cold.directory.db.get(row)
 
-    with closing(test_core.Store(tmp_path / "a")) as warm, closing(test_core.Store(tmp_path / "b")) as cold:
+    with (
+        closing(test_core.MemberStorage(tmp_path / "a")) as warm,
+        closing(test_core.MemberStorage(tmp_path / "b")) as cold,
+    ):
         cold.machine.rows.source, misses = SimpleNamespace(get=get, scan=cold.directory.db.scan), []
         for _ in range(20):
             commands = [command() for _ in range(3)]
