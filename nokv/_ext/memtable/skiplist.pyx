@@ -4,7 +4,7 @@ memtable.pyx owns the nodes' memory and the hash index, and states the thread ru
 need no lock, because a node is complete before the store that links it.
 """
 
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memset
 
@@ -23,6 +23,7 @@ from nokv._ext.threads.scheduling cimport nokv_pass
 cdef enum:
     PASS_ITEMS = 1024               # a sort yields the processor after this many items
     AHEAD = 6                       # a flush prefetches this many nodes ahead
+    LANES = 16                      # searches that take turns, so that their cache misses overlap
 
 cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
 cdef Py_ssize_t ORDER_STEPS_MAX = 8
@@ -46,31 +47,48 @@ cdef inline uint64_t _head(const uint8_t* key, size_t size, size_t start) noexce
         head = (head << 8) | (key[i] if i < size else 0)
     return head
 
+cdef inline bint _is_below(Node* node, const uint8_t* key, size_t size) noexcept nogil:
+    """Return True if the node's key is smaller. memcmp would read 32 bytes at once, which often costs another cache miss."""
+    cdef const uint8_t* own = node_key(node)
+    cdef size_t at = 0, shorter = min(node_key_size(node), size)
+    cdef uint64_t a, b
+    while at < shorter:
+        a, b = _head(own, shorter, at), _head(key, shorter, at)
+        if a != b:
+            return a < b
+        at += 8
+    return node_key_size(node) < size
+
+cdef inline void _prefetch_node(Node* node) noexcept nogil:
+    """Prefetch what a search reads: the lowest links, and the start of the key."""
+    nokv_prefetch(<void*>(<size_t>node - 16))
+    nokv_prefetch(<void*>(<size_t>node + sizeof(Node) + 15))
+
+cdef inline uint64_t _heads_below(const Order* order, uint64_t head) noexcept nogil:
+    """Count the smaller heads. This binary search has no branch that depends on them."""
+    cdef uint64_t low = 0, left = order.count, half
+    while left > 1:
+        half = left // 2
+        nokv_prefetch(&order.heads[low + half // 2])
+        nokv_prefetch(&order.heads[low + half + half // 2])
+        low += half * (order.heads[low + half - 1] < head)
+        left -= half
+    return low + (order.heads[low] < head)
+
 cdef uint64_t _count_below(const Order* order, const uint8_t* key, size_t size) noexcept nogil:
     """Return the number of the Order's nodes that are smaller than the key."""
-    cdef uint64_t low = 0, high = order.count, middle, head
+    cdef uint64_t low, high, middle, head
     cdef int difference = memcmp(key, order.prefix, min(size, order.common))
     if difference != 0 or size < order.common:
         return order.count if difference > 0 else 0
     head = _head(key, size, order.common)
-    while low < high:
-        middle = low + (high - low) // 2
-        if order.heads[middle] < head:
-            low = middle + 1
-        else:
-            high = middle
+    low = _heads_below(order, head)
     if low == order.count or order.heads[low] != head:
         return low
-    high = order.count
-    middle = low
-    while middle < high:            # up to the first greater head
-        if order.heads[middle + (high - middle) // 2] <= head:
-            middle += (high - middle) // 2 + 1
-        else:
-            high = middle + (high - middle) // 2
+    high = order.count if head == UINT64_MAX else _heads_below(order, head + 1)
     while low < high:
         middle = low + (high - low) // 2
-        if compare_bytes(node_key(order.nodes[middle]), node_key_size(order.nodes[middle]), key, size) < 0:
+        if _is_below(order.nodes[middle], key, size):
             low = middle + 1
         else:
             high = middle
@@ -81,6 +99,7 @@ cdef inline void _begin_in_order(Table* t, Search* s, const Order* order, const 
     s.node = order.nodes[below - 1] if below else t.head
     s.known = order.nodes[below] if below < order.count else NULL
     s.after = NULL
+    _prefetch_node(s.node)
 
 cdef inline bint _walk_order(Search* s, const uint8_t* key, size_t size) noexcept nogil:
     """Walk the top level of a search that began in the Order. Return False if too many nodes were linked here since it was
@@ -90,8 +109,9 @@ cdef inline bint _walk_order(Search* s, const uint8_t* key, size_t size) noexcep
     for steps in range(ORDER_STEPS_MAX):
         if s.after == NULL or s.after == s.known:
             return True
-        nokv_prefetch(<uint8_t*>node_next(s.node, ORDER_LEVEL - 1) + sizeof(Node))
-        if compare_bytes(node_key(s.after), node_key_size(s.after), key, size) >= 0:
+        _prefetch_node(s.after)
+        _prefetch_node(node_next(s.node, ORDER_LEVEL - 1))
+        if not _is_below(s.after, key, size):
             s.known = s.after
             return True
         s.node = s.after
@@ -101,9 +121,10 @@ cdef inline bint _walk_order(Search* s, const uint8_t* key, size_t size) noexcep
 cdef inline void _walk_level(Search* s, const uint8_t* key, size_t size, int level) noexcept nogil:
     s.after = node_next(s.node, level)
     while s.after != NULL and s.after != s.known:
+        _prefetch_node(s.after)
         if level > 0:               # prefetch the next level too, so that two cache misses overlap
-            nokv_prefetch(<uint8_t*>node_next(s.node, level - 1) + sizeof(Node))
-        if compare_bytes(node_key(s.after), node_key_size(s.after), key, size) >= 0:
+            _prefetch_node(node_next(s.node, level - 1))
+        if not _is_below(s.after, key, size):
             s.known = s.after
             break
         s.node = s.after
@@ -160,7 +181,7 @@ cdef void renew_order(Table* t, uint64_t linked) noexcept nogil:
 # -- order ------------------------------------------------------------------------------------------------------------
 cdef inline bint _precedes(Node* node, Node* other) noexcept nogil:
     """Return True if `node` sorts before `other`. NULL sorts after every node."""
-    return node != NULL and compare_bytes(node_key(node), node_key_size(node), node_key(other), node_key_size(other)) < 0
+    return node != NULL and _is_below(node, node_key(other), node_key_size(other))
 
 cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil:
     """Link sorted nodes. Each search starts where the previous one ended, climbs as far as needed, and descends."""
@@ -202,6 +223,57 @@ cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil
                 after = node_next(after, level)
                 moved = True
         link_node(t, node, before)
+
+cdef struct Lane:                   # the search for the place of one new node
+    Search search                   # `after` has been prefetched and is compared next, unless it is NULL
+    Node* node
+    int level
+    Node* before[HEIGHT_MAX]
+
+cdef inline bint _step(Lane* lane) noexcept nogil:
+    """Make one comparison, and prefetch the node for the next one. Return False if the search has ended."""
+    cdef Search* s = &lane.search
+    if _precedes(s.after, lane.node):
+        s.node = s.after
+    elif s.after != NULL:
+        s.known = s.after
+    while lane.level >= 0:
+        s.after = node_next(s.node, lane.level)
+        if s.after != NULL and s.after != s.known:
+            _prefetch_node(s.after)
+            return True
+        lane.before[lane.level] = s.node
+        lane.level -= 1
+    return False
+
+cdef bint _link_scattered(Table* t, SortItem* items, int count) noexcept nogil:
+    """Link up to LANES sorted nodes, whose searches begin in the Order and take turns.
+
+    Return False, and link nothing, if a search passes too many nodes that are newer than the Order."""
+    cdef Lane[LANES] lanes
+    cdef Lane* running[LANES]
+    cdef Lane* lane
+    cdef int i, kept, left = count, rounds = 0
+    for i in range(count):
+        lane = running[i] = &lanes[i]
+        lane.node = items[i].node
+        if node_height(lane.node) > ORDER_LEVEL + 1:    # it needs predecessors on levels that the Order skips
+            lane.search, lane.level = Search(t.head, NULL, NULL), HEIGHT_MAX - 1
+        else:
+            _begin_in_order(t, &lane.search, t.order, node_key(lane.node), node_key_size(lane.node))
+            lane.level = ORDER_LEVEL
+    while left:
+        kept = 0
+        for i in range(left):
+            lane = running[kept] = running[i]
+            if rounds > ORDER_STEPS_MAX and lane.level == ORDER_LEVEL and node_height(lane.node) <= ORDER_LEVEL + 1:
+                return False
+            kept += _step(lane)
+        left = kept
+        rounds += 1
+    for i in reversed(range(count)):                    # a greater node does not change the predecessors of a smaller one
+        link_node(t, lanes[i].node, lanes[i].before)
+    return True
 
 cdef inline bint _sorts_before(SortItem* a, SortItem* b) noexcept nogil:
     if a.head != b.head:
@@ -334,7 +406,16 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
 
 cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) noexcept nogil:
     """Sort the `count` pending nodes from `latest` on and link them. `items` has room for twice as many."""
-    _link_sorted(t, sort_nodes(latest, count, items), count)
+    cdef int group
+    items = sort_nodes(latest, count, items)
+    if t.order != NULL and count <= t.order.count:      # more nodes are so close that each search had better continue the last
+        while count:
+            group = <int>min(count, <uint64_t>LANES)
+            if not _link_scattered(t, items, group):
+                break
+            items += group
+            count -= group
+    _link_sorted(t, items, count)
 
 
 # -- cursors ----------------------------------------------------------------------------------------------------------
@@ -377,6 +458,12 @@ cdef Cursor* new_flush_cursor(Table* t, Node** nodes, uint64_t count) noexcept n
     (<Walk*>c.impl).count = count
     return c
 
+cdef inline void _prefetch_entry(Node* node) noexcept nogil:
+    """Prefetch a node from its lowest link to the end of a short value."""
+    cdef size_t line
+    for line in range(4):
+        nokv_prefetch(<void*>(<size_t>node - 8 + 64 * line))
+
 cdef void _stand(Cursor* c, Node* node, Entry* entry) noexcept nogil:
     """Set the cursor's position to (node, entry). NULL makes the cursor invalid."""
     cdef Walk* w = <Walk*>c.impl
@@ -397,8 +484,7 @@ cdef void _stand(Cursor* c, Node* node, Entry* entry) noexcept nogil:
         w.capacity = size * 2
     if node != w.node or c.key.size != size or not c.valid:
         memcpy(w.key, node_key(node), key_size)
-        nokv_prefetch(node_next(node, 0))           # for the next move
-        nokv_prefetch(<uint8_t*>node_next(node, 0) + 64)
+        _prefetch_entry(node_next(node, 0))         # for the next move
     w.node = node
     w.entry = entry
     w.packed = entry.packed
@@ -437,6 +523,7 @@ cdef void _seek(Cursor* c, Slice target) noexcept nogil:
     cdef Node* node = w.search.after if w.asked == 0 else _find(w.table, target.data, size)
     cdef Entry* entry
     w.asked = -1
+    _prefetch_entry(node)
     if node != NULL and node_key_size(node) == size and memcmp(node_key(node), target.data, size) == 0:
         entry = <Entry*>nokv_load_acquire(<void**>&node.newest)
         while entry != NULL and entry.packed > packed:
@@ -461,7 +548,6 @@ cdef void _ask(Cursor* c, Slice target, int step) noexcept nogil:
             w.asked = level
             _begin_in_order(w.table, s, order, target.data, size)
             nokv_prefetch(<uint8_t*>s.node - 8 * level)
-            nokv_prefetch(<uint8_t*>s.node + sizeof(Node))
         return
     if w.asked != level + 1:
         return

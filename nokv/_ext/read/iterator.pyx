@@ -56,7 +56,7 @@ cdef enum:
     FORWARD = 0
     BACKWARD = 1
 
-NEWEST = b"\0" * TRAILER_SIZE       # sorts before every real trailer of the same key
+cdef bytes NEWEST = b"\0" * TRAILER_SIZE       # sorts before every real trailer of the same key
 
 
 cdef struct Bytes:
@@ -78,6 +78,14 @@ cdef int store(Bytes* target, const uint8_t* data, size_t size) except -1:
         check_read(data, size)          # the value may be in a mapped file
     target.size = size
     return 0
+
+
+cdef inline bytes joined(bytes first, bytes second):
+    """Return first + second. The operator takes the slow way through the buffer protocol."""
+    cdef bytes both = PyBytes_FromStringAndSize(NULL, len(first) + len(second))
+    memcpy(PyBytes_AS_STRING(both), PyBytes_AS_STRING(first), len(first))
+    memcpy(PyBytes_AS_STRING(both) + len(first), PyBytes_AS_STRING(second), len(second))
+    return both
 
 
 cdef object bounds(int family, start, end, prefix):
@@ -221,7 +229,7 @@ cdef class Iterator:
 
     cdef int seek_cursor(self, bytes prefix) except -1:
         """Move the merge cursor to the first entry, visible or not, whose family || user key is >= prefix."""
-        cdef bytes target = prefix + NEWEST
+        cdef bytes target = joined(prefix, NEWEST)
         cdef Slice key
         key.data = <const uint8_t*>PyBytes_AS_STRING(target)
         key.size = <size_t>len(target)
@@ -235,7 +243,7 @@ cdef class Iterator:
         if prefix is None:
             self.c.ops.seek_last(self.c)
             return 0
-        target = prefix + NEWEST
+        target = joined(prefix, NEWEST)
         key.data = <const uint8_t*>PyBytes_AS_STRING(target)
         key.size = <size_t>len(target)
         go_below(&self.passage, self.c, key)
@@ -354,7 +362,7 @@ cdef class Iterator:
 
     def seek(self, key):
         """Move to the first entry whose key is >= `key`. Return True if there is one."""
-        cdef bytes target = self.head + as_bytes(key, "key")
+        cdef bytes target = joined(self.head, as_bytes(key, "key"))
         return self._seek(target if target > self.lower else self.lower)
 
     def seek_for_prev(self, key):
@@ -362,7 +370,7 @@ cdef class Iterator:
         cdef bytes after = self.head + as_bytes(key, "key") + b"\0"
         return self._seek_below(after if self.upper is None or after < self.upper else self.upper)
 
-    def _seek(self, bytes target not None):
+    cdef _seek(self, bytes target):
         self.check()
         self.begin()
         try:
@@ -372,7 +380,7 @@ cdef class Iterator:
         finally:
             self.end()
 
-    def _seek_below(self, bytes target):
+    cdef _seek_below(self, bytes target):
         self.check()
         self.begin()
         try:
@@ -440,7 +448,9 @@ cdef class Iterator:
     @property
     def item(self):
         """The current entry as (key, value)."""
-        return self.key, self.value
+        self.check_on()
+        key = PyBytes_FromStringAndSize(<const char*>self.current.data + 1, <Py_ssize_t>self.current.size - 1)
+        return key, self.core.user_value(self.view, self.kind, &self.value_slice)
 
     @property
     def closed(self):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
 import random
 import threading
 
@@ -84,6 +85,21 @@ def test_order_made_now_and_then_is_the_order_made_at_the_end(
             assert [(entry[0], entry[3]) for entry in table.walk()] == sorted(newest.items())
         table.check()
     assert [(entry[0], entry[3]) for entry in table.walk(reverse=True)] == sorted(newest.items(), reverse=True)
+
+
+@pytest.mark.parametrize("prefix", [b"", b"p" * 70])
+def test_small_batches_are_linked_among_many_keys(prefix: bytes) -> None:
+    """Their searches begin in the sample. Some batches crowd into one of its gaps, or beyond one of its ends."""
+    rng, table, keys, sequences = random.Random(3), MemTable(), set(), itertools.count(1)
+    for size in [1000, *rng.choices([1, 2, 16, 17, 40], k=100)]:
+        start = prefix + (b"" if size == 1000 else rng.choice([b"", b"\0" * 9, b"crowded-head", b"\xff" * 8]))
+        for _ in range(size):
+            keys.add(key := start + rng.randbytes(rng.choice([0, 1, 7, 8, 9])))
+            table.insert(next(sequences), PUT, key, b"")
+        sought = key[: rng.randint(len(start), len(key))]
+        assert [entry[0] for entry in table.walk(seek=sought + bytes(8))] == sorted(k for k in keys if k >= sought)
+    table.check()
+    assert [entry[0] for entry in table.walk(reverse=True)] == sorted(keys, reverse=True)
 
 
 def word_at(address: int) -> ctypes.c_uint64:
