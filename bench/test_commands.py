@@ -26,6 +26,7 @@ LEFT_OUT = {
 }
 # A command that is not listed here runs with its defaults.
 ARGUMENTS = {
+    "beyond_memory": "--records 20000 --seconds 0.2 --rounds 1",
     "cache": "--seconds 0.1 --processes 2",
     "cold_reads": "--rounds 1 --directory {scratch}",
     "grpc_data": "--seconds 0.1 --rounds 1",
