@@ -76,6 +76,11 @@ class PromotedData:
             return self.family(PLAIN, snapshot).get_many(keys)  # type: ignore[no-any-return]
         return [self.get(raw, snapshot) for raw in keys]
 
+    def row_of(self, raw: bytes) -> tuple[int, bytes] | None:
+        """Return the engine's family id and key for `raw`, or None if its family was not promoted."""
+        space = self._space_of(raw)
+        return None if space is None else (space.id, space.unwrap(raw))
+
     def expires(self, raw: bytes) -> bool:
         """Return True if this key has a promoted value with a time to live."""
         space = self._space_of(raw)

@@ -301,6 +301,7 @@ class StoreNode:
             clock=self.clock,
             randrange=self._rng.randrange,
             schedule=loop.call_soon,
+            call_later=loop.call_later,
             background=self._tasks.background,
             load_pages=self._tasks.cold_reads.load,
             options=options,

@@ -10,11 +10,13 @@ from typing import Any, Protocol
 
 from nokv.env import Clock
 from nokv.env.ports import Randrange
+from nokv.multiraft.ports import TimerHandle
 from nokv.raftstore.diagnostics import Diagnostics
+from nokv.raftstore.key_loads import KeyLoads, LoadPages
 from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.request import Tracer
 
-__all__ = ["Background", "Lane", "LoadPages", "Runtime"]
+__all__ = ["Background", "Lane", "Runtime"]
 
 
 class Lane(Enum):
@@ -37,10 +39,6 @@ class Background(Protocol):
         """Run `work()` on another thread, and then `done(result, error)` on the store's thread."""
 
 
-LoadPages = Callable[[Callable[[], object], Callable[[], None]], None]
-"""Calls a read on a thread that may wait for the disk, and then a callback on the store's thread."""
-
-
 @dataclass(eq=False, repr=False, kw_only=True)
 class Runtime:
     """The environment of a store. The node fills it from asyncio, and the tests from a simulator."""
@@ -54,6 +52,8 @@ class Runtime:
     randrange: Randrange
     schedule: Callable[[Callable[[], None]], object]
     """Runs a callback at the end of the current event-loop iteration."""
+    call_later: Callable[[float, Callable[[], None]], TimerHandle]
+    """Runs a callback after this many seconds."""
     background: Background
     load_pages: LoadPages
     failpoint: Callable[[str], None]
@@ -61,6 +61,7 @@ class Runtime:
     def __post_init__(self) -> None:
         self.now_ns = self.clock.monotonic_ns
         self.diagnostics = Diagnostics(self.clock)
+        self.key_loads = KeyLoads(self.load_pages, self.schedule, self.now_ns)
         self.tracers: list[Tracer] = []
         self._long_work: deque[Callable[[], bool]] = deque()
         # Ids start at a random value, so an entry from before a restart is never mistaken for a new one.

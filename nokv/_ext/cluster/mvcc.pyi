@@ -66,6 +66,7 @@ def committed_many(
     default_family: int,
     lifetimes: Lifetimes,
     bytes_max: int = 0,
+    unread: list[tuple[int, bytes]] | None = None,
 ) -> tuple[list[bytes | None], list[int]]: ...
 def apply_batch(
     payload: bytes, batch: WriteBatch, write_family: int, default_family: int

@@ -405,11 +405,12 @@ def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get
 
 
 def committed_many(Store core not None, uint64_t sequence, keys not None, uint64_t ts, uint8_t write_family,
-                   uint8_t default_family, Lifetimes lifetimes not None, uint64_t bytes_max=0):
+                   uint8_t default_family, Lifetimes lifetimes not None, uint64_t bytes_max=0, list unread=None):
     """Read the committed values of `keys` at `ts`, at the sequence of a snapshot that the caller holds.
 
     Returns the values (None if absent), and the positions of the keys that have no visible commit record. All keys share one
     cursor, and no Python object is created for a version. With `bytes_max`, the list ends with the value that reaches this size.
+    With `unread`, a value in the family `default` is returned as None, and its (family, key) is added to that list.
     """
     cdef View view
     cdef Walker* walker
@@ -454,6 +455,8 @@ def committed_many(Store core not None, uint64_t sequence, keys not None, uint64
             elif found == WRITE_PUT and not lifetimes.over(c.value.data):
                 if c.value.data[1] & WRITE_INLINE:
                     value = c.value.data[write_header_size(c.value.data):c.value.size]
+                elif unread is not None:
+                    unread.append((default_family, versioned_key(key, start_ts)))
                 else:
                     value = core.read(default_family, versioned_key(key, start_ts), sequence, None, 0)
                     if value is None:

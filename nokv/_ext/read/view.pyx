@@ -6,9 +6,9 @@ Any thread may read. A read takes one reference to the current View and works on
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
-from libc.string cimport memcpy
+from libc.string cimport memcpy, memset
 
 from nokv._ext.base.batch cimport KEY_BYTES_MAX, as_bytes
 from nokv._ext.runtime.ownership cimport disown
@@ -43,10 +43,12 @@ from nokv._ext.base.merge cimport OwnedCursor, merge_cursors
 from nokv._ext.sst.block cimport TableData
 from nokv._ext.sst.pointread cimport find_records, missing_extent
 from nokv._ext.sst.records cimport prefetch_lines
-from nokv._ext.sst.residency cimport EXTENTS_MAX, Extent, is_missing_pages, may_wait, read_clock, wait_for_all
+from nokv._ext.sst.residency cimport EXTENTS_MAX, Extent, block_extent, is_known, is_missing_pages, may_wait, read_clock, wait_for_all
+from nokv._ext.sst.tablecursor cimport find_block
+from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_INDEX, need, preload
 from nokv._ext.base.ranges cimport RangeList, RangeSource, ranges_written
 from nokv._ext.sst.valuefile cimport get_value, read_value
-from nokv._ext.read.version cimport Hint, Version
+from nokv._ext.read.version cimport Hint, Level, Version, find_table
 
 from nokv._ext.sst.valuefile import request_values
 from nokv.api import types
@@ -242,10 +244,13 @@ cdef inline void _prefetch_leads(const Ask* asks, int count) noexcept:
             prefetch_lines(asks[i].hint.lead.next, asks[i].hint.lead.lines)
 
 
-cdef int _fetch_together(Version version, uint8_t family, list keys) except -1:
+cdef bytes _prefix(uint8_t family, bytes key):
+    return PyBytes_FromStringAndSize(<const char*>&family, 1) + key
+
+
+cdef int _fetch_together(Version version, list prefixes) except -1:
     """Wait for the pages that gets of up to EXTENTS_MAX keys will read. The disk receives all requests before the first wait."""
     cdef Extent[EXTENTS_MAX] extents
-    cdef list prefixes = [bytes((family,)) + key for key in keys if type(key) is bytes]
     cdef bytes prefix
     cdef TableData* table
     cdef Hint hint
@@ -265,6 +270,80 @@ cdef int _fetch_together(Version version, uint8_t family, list keys) except -1:
         elif round:
             break
     return 0
+
+
+def fetch_for_gets(Store core not None, list rows not None):
+    """Bring into memory what gets of these (family, key) pairs read from tables. Return the set of those that need a value file too.
+
+    It is left to the gets to report damage."""
+    core.check_open()
+    cdef View view = core._view
+    cdef list prefixes = [_prefix(family, key) for family, key in rows]
+    cdef set referring = set()
+    cdef bytes prefix
+    cdef Slice value
+    cdef CachedBlock* pin
+    cdef Py_ssize_t at
+    cdef uint64_t hash, newest = SEQUENCE_MAX
+    cdef int kind = 0, found
+    read_clock()
+    for at, (prefix, row) in enumerate(zip(prefixes, rows)):
+        if at % EXTENTS_MAX == 0:
+            _fetch_together(view.version, prefixes[at:at + EXTENTS_MAX])
+        hash = filter_hash(prefix, len(prefix))
+        found = _search_memory(view, prefix, len(prefix), hash, newest, &value, &kind)
+        if not found:                       # this waits for the few pages that were not foreseen
+            found = view.version.get(prefix, len(prefix), hash, newest, &value, &kind, &pin)
+        if found == 1 and kind_is_reference(kind):
+            referring.add(row)
+    return referring
+
+
+def fetch_value(Store core not None, uint8_t family, bytes key not None):
+    """Bring a value into memory, and return its size."""
+    return len(core.read(family, key, core.sequence, b"", 0))
+
+
+def fetch_for_seeks(Store core not None, list rows not None):
+    """Bring into memory the blocks in which seeks to these (family, key) pairs begin. It is left to the seeks to report damage."""
+    core.check_open()
+    cdef Version version = core._view.version
+    cdef list prefixes = sorted([_prefix(family, key) for family, key in rows])
+    cdef Extent[EXTENTS_MAX] extents
+    cdef Extent extent, last = Extent(NULL, 0, 0)
+    cdef Level* level
+    cdef bytes prefix
+    cdef int depth, run, at, count = 0
+    read_clock()
+    for depth in range(version.level_count):
+        level = &version.data[depth]
+        for run in range(min(level.count, 1) if depth else level.count):        # each table of level 0 is a sorted run
+            for prefix in prefixes:
+                at = find_table(level.largest, level.count, prefix, len(prefix)) if depth else run
+                if at == level.count:
+                    break
+                extent = _missing_block(level.tables[at], prefix)
+                if extent.size and (extent.table != last.table or extent.offset != last.offset):
+                    extents[count] = last = extent
+                    count += 1
+                if count == EXTENTS_MAX:
+                    wait_for_all(extents, count)
+                    count = 0
+    wait_for_all(extents, count)
+
+
+cdef Extent _missing_block(TableData* t, bytes prefix) noexcept:
+    """Return the block in which a seek to `prefix` begins. The extent is empty if there is none, or if it is in memory."""
+    cdef uint8_t[TRAILER_SIZE] newest
+    cdef Extent extent, nothing = Extent(t, 0, 0)
+    if preload(t, PART_INDEX | PART_DICTIONARY) != CURSOR_OK or need(t, PART_INDEX) != CURSOR_OK or t.blocks == 0:
+        return nothing
+    memset(newest, 0, TRAILER_SIZE)
+    cdef uint32_t block = find_block(t, <const uint8_t*>PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix), newest)
+    if block >= t.blocks:
+        return nothing
+    extent = block_extent(t, block)
+    return nothing if is_known(t, extent.offset, extent.size) else extent
 
 
 cdef inline bytes copy_value(const Slice* value):
@@ -450,7 +529,7 @@ cdef class Store:
                         continue
                     if asks[j].table != NULL and is_missing_pages(asks[j].table) and fetched <= i + j < count - 1 and may_wait():
                         fetched = i + j + EXTENTS_MAX
-                        _fetch_together(view.version, family, items[i + j:fetched])
+                        _fetch_together(view.version, [_prefix(family, key) for key in items[i + j:fetched] if type(key) is bytes])
                     if self._state != STATE_OPEN:
                         self.check_open()
                     self._gets += 1

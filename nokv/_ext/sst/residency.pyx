@@ -19,7 +19,7 @@ In a cold store, a piece is requested once its misses have taken about as long a
 memory is short, and then no more pieces are requested for a while.
 
 An event loop must not wait at all. Inside `without_waiting`, a read whose bits are not set raises NotInMemory instead. A server
-then repeats that read on another thread, which sets the bits, and tries again (nokv/server/cold_reads.py).
+then loads the same data on another thread, which sets the bits, and tries again (nokv/server/cold_reads.py).
 
 MADV_RANDOM would also prevent read-ahead. But it needs two reads for a record that crosses a page boundary, and makes Linux
 ignore which pages were used recently when it evicts some.
@@ -266,7 +266,11 @@ cdef int wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) n
 
 cdef void wait_for_all(const Extent* extents, int count) noexcept nogil:
     cdef int i
-    if bring_in(extents, extents, count):
+    while count and extents.table.cache.residency.hits_needed == 0:     # a warm store touches whole pieces, until one misses
+        fetch(extents.table, extents.offset, extents.size)
+        extents += 1
+        count -= 1
+    if count and bring_in(extents, extents, count):
         for i in range(count):
             count_miss(extents[i])
 

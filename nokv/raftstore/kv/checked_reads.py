@@ -4,6 +4,8 @@ At the end of an event-loop iteration, the store asks for the confirmation (`nok
 at once. Nothing is applied in between, so a confirmation proves that the store led the regions at the instant that it
 read. This needs keys that no write in flight touches. Every other read, and every read whose confirmation fails, takes
 the queue of its region (replica/reads.py). One thread.
+
+A read that misses the page cache has its keys loaded, and then begins once more, with a new confirmation.
 """
 
 from __future__ import annotations
@@ -13,12 +15,13 @@ from typing import Protocol
 
 from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
-from nokv._ext.sst.residency import without_waiting
+from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import KeyLocked
 from nokv.multiraft.host import MultiRaftHost
 from nokv.raft.config import ReadMode
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX
 from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, Diagnostics
+from nokv.raftstore.key_loads import KeyLoad
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.reads import NEVER_MS
 from nokv.raftstore.replica.timestamps import HeardTimestamps
@@ -29,6 +32,11 @@ from nokv.timestamps import physical_ms
 __all__ = ["CheckedReads", "RegionRead"]
 
 _READ, _ACCEPTED, _SAFE = AdmissionKind.READ, AdmissionOutcome.ACCEPTED, ReadMode.SAFE
+LOAD_WAIT_S = 0.05
+"""Maximum time for which a read waits here for the disk. It may carry the gets of other callers, which need no disk."""
+OVERDUE_LOADS_MAX = 8
+"""While this many loads take longer, misses go straight to the queues of their regions, which limit their number."""
+PROBED_KEYS = 3
 
 
 class CheckedRead(Protocol):
@@ -43,11 +51,14 @@ class CheckedReads:
     """The reads of one store that have arrived in this iteration."""
 
     def __init__(self, host: MultiRaftHost, timestamps: HeardTimestamps, runtime: Runtime) -> None:
+        self.is_cold = False
+        """True from a miss until `will_miss` finds its keys in memory."""
         self._host = host
         self._timestamps = timestamps
         self._runtime = runtime
         self._waiting: list[CheckedRead] = []
         self._unsettled: dict[StorePeer, set[bytes] | None] = {}  # valid during one flush
+        self._overdue_loads = 0
 
     def takes(self, peer: StorePeer) -> bool:
         """Return True if reads of this replica may bypass its queue. They may not while they are traced or sampled.
@@ -63,6 +74,37 @@ class CheckedReads:
         if not self._waiting:
             self._runtime.schedule(self._flush)
         self._waiting.append(read)
+
+    def will_miss(self, peer: StorePeer, keys: Sequence[bytes]) -> bool:
+        """Return True if the first keys need a load. In a cold store, this saves a check that would be dropped."""
+        try:
+            self.values((peer,), keys[:PROBED_KEYS], ANSWER_BYTES_MAX, may_load=True)
+        except NotInMemory:
+            return True
+        self.is_cold = False
+        return False
+
+    def add_after_load(self, read: CheckedRead, peer: StorePeer, keys: Sequence[bytes], deadline_ns: int) -> None:
+        """Add a read when its keys are in memory, or after LOAD_WAIT_S. `peer` is one of the replicas that it reads."""
+        self.is_cold = True
+        is_overdue = False
+
+        def overdue() -> None:
+            nonlocal is_overdue
+            is_overdue = True
+            self._overdue_loads += 1
+            self.add(read)
+
+        def loaded() -> None:
+            if is_overdue:
+                self._overdue_loads -= 1
+            else:
+                timer.cancel()
+                self.add(read)
+
+        timer, applier = self._runtime.call_later(LOAD_WAIT_S, overdue), peer.applier
+        load = KeyLoad(applier.view, applier.locked_keys, keys, loaded, deadline_ns, bytes_max=ANSWER_BYTES_MAX)
+        self._runtime.key_loads.add(load)
 
     def _flush(self) -> None:
         waiting, self._waiting = self._waiting, []
@@ -83,11 +125,12 @@ class CheckedReads:
         return unsettled is not None and (not unsettled or unsettled.isdisjoint(keys))
 
     def values(
-        self, peers: Sequence[StorePeer], keys: Sequence[bytes], bytes_max: int
+        self, peers: Sequence[StorePeer], keys: Sequence[bytes], bytes_max: int, *, may_load: bool
     ) -> list[bytes | KeyLocked | None]:
         """Return the newest values of the first keys, or nothing if they need the ordinary read.
 
-        The keys belong to the regions of `peers`, all of which the reader of the first must be able to read.
+        The keys belong to the regions of `peers`, all of which the reader of the first must be able to read. With
+        `may_load`, this raises NotInMemory if the caller should use `add_after_load`.
         """
         oldest_ts = peers[0].applier.state.max_ts
         for peer in peers:
@@ -97,7 +140,9 @@ class CheckedReads:
         reader = peers[0].applier.reader
         try:
             values = without_waiting(lambda: reader.get_many(keys, bytes_max=bytes_max, lifetimes=lifetimes))
-        except Exception:
+        except Exception as error:
+            if isinstance(error, NotInMemory) and may_load and self._overdue_loads < OVERDUE_LOADS_MAX:
+                raise
             return []  # The caller falls back to the ordinary read, which goes to the disk or reports the failure.
         if lifetimes.next_ms != NEVER_MS:
             newest_ts = max(max(peer.applier.state.max_ts, peer.requests.reads.newest_read_ts) for peer in peers)
@@ -109,7 +154,7 @@ class CheckedReads:
 class RegionRead:
     """An admitted request for keys of one region. `otherwise()` admits it again, into the region's queue."""
 
-    __slots__ = ("_diagnostics", "_keys", "_otherwise", "_peer", "_request", "_results")
+    __slots__ = ("_diagnostics", "_keys", "_may_load", "_otherwise", "_peer", "_request", "_results")
 
     def __init__(
         self, peer: StorePeer, request: KvRequest, diagnostics: Diagnostics, otherwise: Callable[[], None]
@@ -120,10 +165,15 @@ class RegionRead:
         self._keys: Sequence[bytes] = request.reads  # type: ignore[assignment]  # They are all gets.
         self._otherwise: Callable[[], None] | None = otherwise  # None once the request has left
         self._results = b""
+        self._may_load = True
 
     def ask(self, reads: CheckedReads) -> None:
         peer, request = self._peer, self._request
-        if not (
+        if peer.requests.reads.closed:
+            self._give_up()
+        elif reads.is_cold and self._may_load and reads.will_miss(peer, self._keys):
+            self._begin_again_after_load(reads)
+        elif not (
             reads.may_read(peer, self._keys)
             and peer.region.epoch.version == request.range_version
             and peer.host.check_leader(peer.region_id, self._checked)
@@ -135,14 +185,25 @@ class RegionRead:
         if self._otherwise is None or (outlet is not None and outlet.full):
             self._give_up()
             return
-        keys = self._keys
-        values = reads.values((self._peer,), keys, min(request.answer_bytes_max, ANSWER_BYTES_MAX) or ANSWER_BYTES_MAX)
+        keys, bytes_max = self._keys, min(request.answer_bytes_max, ANSWER_BYTES_MAX) or ANSWER_BYTES_MAX
+        try:
+            values = reads.values((self._peer,), keys, bytes_max, may_load=self._may_load)
+        except NotInMemory:
+            self._begin_again_after_load(reads)
+            return
         if len(values) < len(keys):
             self._give_up()
             return
         self._results = pack_results(values)
         if outlet is not None:
             outlet.unsent_bytes += len(self._results)
+
+    def _begin_again_after_load(self, reads: CheckedReads) -> None:
+        """Pass the request to a new object, because a check that is under way proves nothing about a later instant."""
+        assert self._otherwise is not None
+        again = RegionRead(self._peer, self._request, self._diagnostics, self._otherwise)
+        again._may_load, self._otherwise = False, None
+        reads.add_after_load(again, self._peer, self._keys, self._request.deadline_ns)
 
     def _checked(self, confirmed: bool) -> None:
         request, results = self._request, self._results

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from nokv._ext.cluster.command import pack_results
+from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import NoKVError
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX
 from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, Diagnostics
@@ -49,7 +50,18 @@ class _Part:
 class SpanningRead:
     """One such read, from its arrival to its answer. Its values count as unsent bytes of `outlet` meanwhile."""
 
-    __slots__ = ("_diagnostics", "_key_regions", "_outlet", "_request", "_results", "_router", "_size", "_unconfirmed")
+    __slots__ = (
+        "_diagnostics",
+        "_has_left",
+        "_key_regions",
+        "_may_load",
+        "_outlet",
+        "_request",
+        "_results",
+        "_router",
+        "_size",
+        "_unconfirmed",
+    )
 
     def __init__(
         self, router: Router, diagnostics: Diagnostics, request: KvRequest, outlet: Outlet, key_regions: Sequence[int]
@@ -63,11 +75,18 @@ class SpanningRead:
         self._results: list[PackedResult] = [NOT_READ] * len(key_regions)
         self._unconfirmed: dict[_Part, None] = {}
         self._size = 0
+        self._may_load = True
+        self._has_left = False  # another object has taken over the request
 
     def ask(self, reads: CheckedReads) -> None:
         all_keys = cast("list[bytes]", self._request.reads)
         if self._outlet.full or self._router.closed:
             return
+        if reads.is_cold and self._may_load and all_keys:
+            peer = self._router.find(self._key_regions[0])
+            if peer is not None and peer.serves_own_term and reads.will_miss(peer, all_keys):
+                self._begin_again_after_load(reads, peer, all_keys)
+                return
         by_region: defaultdict[int, list[int]] = defaultdict(list)
         for at, region_id in enumerate(self._key_regions):
             by_region[region_id].append(at)
@@ -87,20 +106,33 @@ class SpanningRead:
                     part.checked = peer.host.check_leader(region_id, partial(self._checked, part))
 
     def read(self, reads: CheckedReads) -> None:
+        if self._has_left:
+            return
         parts = list(self._unconfirmed)
         if not parts or self._outlet.full:
             self._unconfirmed.clear()
             self._answer()
             return
+        try:
+            unread = [] if _share_a_reader(parts) and self._read(reads, parts) else parts
+            unread = [part for part in unread if not self._read(reads, [part])]
+        except NotInMemory:
+            self._begin_again_after_load(reads, parts[0].peer, [key for part in parts for key in part.keys])
+            return
         self._diagnostics.admit(AdmissionKind.READ, AdmissionOutcome.ACCEPTED, self._key_regions[0])
-        unread = [] if _share_a_reader(parts) and self._read(reads, parts) else parts
-        unread = [part for part in unread if not self._read(reads, [part])]
         self._outlet.unsent_bytes += self._size
         for part in unread:
             self._settle(part, confirmed=False)
         for part in parts:
             if not part.checked:
                 self._checked(part, False)
+
+    def _begin_again_after_load(self, reads: CheckedReads, peer: StorePeer, keys: list[bytes]) -> None:
+        """Pass the request to a new object, because all its values and checks must belong to the same instant."""
+        again = SpanningRead(self._router, self._diagnostics, self._request, self._outlet, self._key_regions)
+        again._may_load, self._has_left = False, True
+        self._unconfirmed.clear()
+        reads.add_after_load(again, peer, keys, self._request.deadline_ns)
 
     def _read(self, reads: CheckedReads, parts: list[_Part]) -> bool:
         """Read the first keys of these parts with one cursor, and return True if there were any."""
@@ -113,7 +145,7 @@ class SpanningRead:
             peers.append(part.peer)
             keys += part.keys
             positions += part.positions
-        values = reads.values(peers, keys, ANSWER_BYTES_MAX - self._size)
+        values = reads.values(peers, keys, ANSWER_BYTES_MAX - self._size, may_load=self._may_load)
         for at, value in zip(positions, values, strict=False):
             self._results[at] = value
             if type(value) is bytes:
@@ -122,10 +154,12 @@ class SpanningRead:
 
     def _checked(self, part: _Part, confirmed: bool) -> None:
         """Take the result of the shared check. Without its confirmation, the region's queue asks in the same term."""
+        if part not in self._unconfirmed:
+            return
         peer = part.peer
         if confirmed:
             peer.requests.reads_taken += len(part.keys)
-        elif part in self._unconfirmed and peer.is_leader and peer.term == part.term:
+        elif peer.is_leader and peer.term == part.term:
             if self._router.closed or not self._queue_proof(part):
                 self._settle(part, confirmed=False)
             return

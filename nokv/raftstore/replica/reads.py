@@ -38,6 +38,7 @@ from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.view import RegionView
 from nokv.raft import ReadState
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX, run_scan, wants_versions
+from nokv.raftstore.key_loads import KeyLoad
 from nokv.raftstore.meta import undated
 from nokv.raftstore.meta.horizons import divide
 from nokv.raftstore.replica.applier import Applier
@@ -262,7 +263,8 @@ class ReadQueue:
 
     def _failed(self, request: KvRequest, error: Exception) -> None:
         if isinstance(error, NotInMemory):
-            return self._load(request)
+            request.missed = True
+            return self._load_keys(request) if request.all_gets else self._scan_on_thread(request)
         if isinstance(error, InvariantError):
             raise error  # the state of the store is wrong, so it must not write again
         if not isinstance(error, NoKVError):
@@ -271,12 +273,22 @@ class ReadQueue:
             error = Unavailable(f"region {self._region_id}: a read failed: {type(error).__name__}: {error}")
         self._replies.send(request, error)
 
-    def _load(self, request: KvRequest) -> None:
-        """Run a read that needs the disk on another thread, from a snapshot of the current state.
+    def _load_keys(self, request: KvRequest) -> None:
+        """Bring the keys of gets into memory, and then run the gets again."""
+        applier, keys = self._applier, cast("Sequence[bytes]", request.reads)
+        load = KeyLoad(
+            applier.view,
+            applier.locked_keys,
+            keys,
+            partial(self._retry, request),
+            request.deadline_ns,
+            ts=request.read_ts or TS_MAX,
+            bytes_max=_answer_bytes_max(request),
+        )
+        self._runtime.key_loads.add(load)
 
-        A scan is answered with that result. Gets only load their pages there, and then run again on the event loop.
-        """
-        ts = request.read_ts or TS_MAX
+    def _scan_on_thread(self, request: KvRequest) -> None:
+        """Run a scan that needs the disk on another thread, from a snapshot of the current state, and answer it."""
         snapshot = self._applier.db.snapshot()
         view = self._applier.view.at(snapshot)
         reader = MvccReader(view, LockedKeys(self._applier.locked_keys))
@@ -286,16 +298,12 @@ class ReadQueue:
         def read() -> None:
             nonlocal results
             with snapshot:
-                if not request.all_gets:
-                    steps = _run_commands(view, reader, request, lifetimes)
-                    try:
-                        while self._runtime.now_ns() < request.deadline_ns:
-                            next(steps)
-                    except StopIteration as end:
-                        results = end.value
-                elif self._runtime.now_ns() < request.deadline_ns:
-                    keys = cast("Sequence[bytes]", request.reads)
-                    reader.get_many(keys, ts, bytes_max=_answer_bytes_max(request), lifetimes=lifetimes)
+                steps = _run_commands(view, reader, request, lifetimes)
+                try:
+                    while self._runtime.now_ns() < request.deadline_ns:
+                        next(steps)
+                except StopIteration as end:
+                    results = end.value
 
         def loaded() -> None:
             is_full = request.outlet is not None and request.outlet.full
@@ -307,7 +315,6 @@ class ReadQueue:
                 return self._failed(request, error)
             self._send(request, results, lifetimes)
 
-        request.missed = True
         self._runtime.load_pages(read, loaded)
 
     def _begin_long(self, request: KvRequest, lifetimes: Lifetimes) -> None:

@@ -18,8 +18,7 @@ from nokv._ext.cluster.command import batch_proposal_id, pack_batch, pack_done
 from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_records
 from nokv.errors import Indeterminate, NoKVError
 from nokv.multiraft.host import MultiRaftHost
-from nokv.mvcc import MvccReader
-from nokv.mvcc.locks import LockedKeys
+from nokv.raftstore.key_loads import KeyLoad
 from nokv.raftstore.meta import undated
 from nokv.raftstore.replica.applier import Applied, Applier
 from nokv.raftstore.replica.parts import WHOLE_BYTES_MAX, cut
@@ -230,21 +229,15 @@ class WriteQueue:
         return decided.unchanged
 
     def _load(self, request: KvRequest) -> None:
-        """Read the keys of a step on another thread, which brings them into memory, and then flush again."""
+        """Bring the keys of a step into memory, and then flush again."""
         keys = [key for key in request.touched_keys() if isinstance(key, bytes)]
-        snapshot = self._applier.db.snapshot()
-        reader = MvccReader(self._applier.view.at(snapshot), LockedKeys())
-
-        def read() -> None:
-            with snapshot:
-                for key in keys:
-                    reader.get_many([key])
 
         def retry() -> None:
             request.loading = False
             self._wake()
 
-        self._runtime.load_pages(read, retry)
+        applier = self._applier
+        self._runtime.key_loads.add(KeyLoad(applier.view, applier.locked_keys, keys, retry))
 
     def _propose_plain(self, floor: int, floor_reads: list[KvRequest]) -> None:
         writes, self._plain = self._plain, []

@@ -68,6 +68,7 @@ class SimStore:
             clock=sim.loop.clock,
             randrange=sim.rng.randrange,
             schedule=sim.loop.call_soon,
+            call_later=sim.loop.call_later,
             background=self._background,
             load_pages=lambda read, retry: self._background(read, lambda _result, _error: retry()),
             options=self.options,

@@ -30,6 +30,7 @@ from nokv.mvcc.requests import (
 from nokv.mvcc.steps import Outcome
 from nokv.raft import ReadState
 from nokv.raft.types import Entry
+from nokv.raftstore.key_loads import KeyLoads
 from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta
 from nokv.raftstore.replica import parts, reads, request_queue, step_queue, writes
 from nokv.raftstore.replica.applier import Applier
@@ -76,6 +77,8 @@ class Leader:
             self.kept.append,
             self.steps.append,
         )
+        self.loads = []
+        self.key_loads = KeyLoads(self.load_pages, lambda start: start(), self.now_ns)
         for name in MVCC_FAMILIES:
             db.family(name, create=True)
         meta, state = LocalMeta(db, create=True), ApplyState(undated=())
@@ -85,6 +88,9 @@ class Leader:
 
     def wake(self):
         self.wakes += 1
+
+    def load_pages(self, read, retry):
+        self.loads.append((read, retry))
 
     def now_ns(self):
         return self.now

@@ -7,9 +7,10 @@ import pytest
 import nokv
 from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, Indeterminate, KeyLocked, NotLeader, RegionNotFound
-from nokv.mvcc import TS_MAX, MvccReader
+from nokv.mvcc import TS_MAX
 from nokv.mvcc.requests import StepKind
 from nokv.mvcc.steps import Outcome
+from nokv.raftstore import key_loads
 from nokv.raftstore.data import scans
 from nokv.raftstore.replica import parts, reads, step_queue, writes
 from nokv.raftstore.replica.step_queue import LOCK_WAIT_NS
@@ -23,10 +24,7 @@ IF_VERSION, LOCK_RANGES, RESOLVE = StepKind.PUT_IF_VERSION, StepKind.LOCK_RANGES
 @pytest.fixture
 def leader():
     with nokv.open("db", files=CrashFiles(), executor=StepExecutor(inline=True)) as db:
-        leader = Leader(db)
-        leader.loads = []
-        leader.load_pages = lambda read, retry: leader.loads.append((read, retry))
-        yield leader
+        yield Leader(db)
 
 
 def settled(leader, request):
@@ -387,8 +385,8 @@ def test_a_step_that_needs_the_disk_keeps_its_place_and_loads_only_once(leader, 
     cold, behind = leader.step(AT_ONCE, NOW, b"a"), leader.step(AT_ONCE, NOW - 1, b"a")
     assert settled(leader, leader.step(AT_ONCE, NOW - 2, b"b")) == Outcome.DONE and outcomes(cold, behind) == [None] * 2
     ((read, retry),) = leader.loads
-    loaded, get_many = [], MvccReader.get_many
-    monkeypatch.setattr(MvccReader, "get_many", lambda self, keys: loaded.extend(keys) or get_many(self, keys))
+    loaded = []
+    monkeypatch.setattr(key_loads, "fetch_for_gets", lambda _db, rows: loaded.extend(key for _, key in rows))
     read()
     retry()
     assert (loaded, leader.wakes) == ([b"a"], 1) and not leader.db.snapshot_sequences()

@@ -155,8 +155,6 @@ async def test_a_store_serves_and_leads_while_an_entry_waits(cluster, disk):
 def leader(tmp_path):
     with nokv.open(tmp_path) as db:
         leader = test_queue.Leader(db)
-        leader.loads = []
-        leader.load_pages = lambda read, retry: leader.loads.append((read, retry))
         leader.put(b"a", b"b")
         leader.settle()
         rewrite(db)
@@ -209,11 +207,11 @@ def test_a_cold_scan_is_repeated_only_for_a_client_that_has_fallen_behind(leader
 
 def test_a_get_beside_the_leadership_check_leaves_the_disk_to_the_queue(leader):
     checked, peer = CheckedReads(leader, leader, leader), SimpleNamespace(applier=leader.applier, requests=leader.queue)
-    assert checked.values([peer], [b"a"], 1000) == []
+    assert checked.values([peer], [b"a"], 1000, may_load=False) == []
     get = leader.get(b"a")
     leader.settle()
     finish_load(leader)
-    assert get.reply.outcome == checked.values([peer], [b"a"], 1000) == [b"v"]
+    assert get.reply.outcome == checked.values([peer], [b"a"], 1000, may_load=False) == [b"v"]
 
 
 def test_only_writes_of_the_same_key_wait_for_a_step_that_needs_the_disk(leader):
