@@ -161,14 +161,14 @@ def main() -> None:
     arguments = parser.parse_args()
     measurements = Measurements(arguments.records, arguments.seconds)
     with tempfile.TemporaryDirectory(dir=arguments.directory) as name:
-        folder = Path(name)
+        folder = Path(name).resolve()
         with nokv.open(folder / "data") as db:
             for first in range(0, arguments.records, 10_000):
                 numbers = range(first, min(first + 10_000, arguments.records))
                 db.put_many((key_of(number), random.randbytes(VALUE_BYTES)) for number in numbers)
         shutil.copytree(folder / "data", folder / "copy")
         promote = [*NOKV, "migrate", "run", "--db", folder / "data", "--keep", "--meta-roots", "1"]
-        subprocess.run(promote, stdout=subprocess.DEVNULL, check=True)
+        subprocess.run(promote, cwd=folder, stdout=subprocess.DEVNULL, check=True)
         cluster = LocalCluster.load(folder / "data.cluster")
         cluster.stop_all()
         for _ in range(arguments.rounds):
