@@ -33,6 +33,7 @@ from typing import Any
 
 import lmdb
 import rocksdict
+import zstandard
 
 import nokv
 from bench.harness.figures import human
@@ -48,6 +49,8 @@ READ_BYTES = 100e6  # with large values, a round makes fewer gets
 KEY_BYTES_MAX = 511  # LMDB's limit
 APT_HELPER = "/usr/lib/apt/apt-helper"
 LARGE_CACHE_BYTES = 128 << 20  # each of the sets fits into it without compression
+LONG_VALUE_BYTES = 512  # sets with such values on average are also compared with zstd's decoder alone
+DICTIONARY_BYTES = 64 << 10
 
 clock = time.process_time
 
@@ -200,8 +203,20 @@ def rate(items: Iterable[Any], count: int) -> float:
     return count / (clock() - began)
 
 
+def bare_decoder(rows: Rows) -> Callable[[], Iterable[Any]]:
+    """Return a scan without a store, which only decodes one frame of zstd for each value and makes the pairs."""
+    keys, values = zip(*sorted(rows), strict=True)
+    samples = [value[:2048] for _, value in rows[:2000]]
+    dictionary = zstandard.train_dictionary(DICTIONARY_BYTES, samples, k=200, d=8, level=1)
+    frames = list(map(zstandard.ZstdCompressor(level=1, dict_data=dictionary).compress, values))
+    decode = zstandard.ZstdDecompressor(dictionary).decompress
+    return lambda: zip(keys, map(decode, frames), strict=True)
+
+
 def measure(rows: Rows, rounds: int) -> Figures:
-    count = min(GETS, int(READ_BYTES * len(rows) / sum(len(value) for _, value in rows)))
+    value_bytes = statistics.fmean(len(value) for _, value in rows)
+    decoder = bare_decoder(rows) if value_bytes >= LONG_VALUE_BYTES else None
+    count = min(GETS, int(READ_BYTES / value_bytes))
     wanted = random.Random(2).choices(rows, k=count)
     keys = [key for key, _ in wanted]
     samples: dict[str, dict[str, list[float]]] = collections.defaultdict(lambda: collections.defaultdict(list))
@@ -216,6 +231,8 @@ def measure(rows: Rows, rounds: int) -> Figures:
             for name, store in stores.items():
                 samples["get"][name].append(rate(map(store.get, keys), len(keys)))
                 samples["scan"][name].append(rate(store.scan(), len(rows)))
+            if decoder is not None:
+                samples["decode"]["zstd"].append(rate(decoder(), len(rows)))
     return {what: {name: statistics.median(s) for name, s in found.items()} for what, found in samples.items()}
 
 
@@ -251,6 +268,15 @@ def figure_table(found: dict[str, Figures], what: str) -> str:
     return markdown([TITLES[what], *STORES], ([name, *map(show, f[what].values())] for name, f in found.items()))
 
 
+def decoder_table(found: dict[str, Figures]) -> str:
+    rows = []
+    for name, figures in found.items():
+        if "decode" in figures:
+            ours, peer, limit = figures["scan"]["NoKV, zstd"], figures["scan"]["LMDB"], figures["decode"]["zstd"]
+            rows.append([name, *(f"{ratio:.2f}" for ratio in (ours / peer, limit / peer, ours / limit))])
+    return markdown(["scans with zstd", "NoKV / LMDB", "the decoder alone / LMDB", "NoKV / the decoder alone"], rows)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=DATA, action="append", help="measure only this set; may be repeated")
@@ -265,7 +291,8 @@ def main() -> None:
             found[label] = measure(rows, arguments.rounds)
     if not found or (arguments.publish and len(found) < len(DATA)):
         raise SystemExit("data sets are missing; the JSON needs Debian's package list (apt-get update)")
-    text = "\n\n".join([ratio_table(found), *(figure_table(found, what) for what in TITLES), machine()])
+    tables = [ratio_table(found), *(figure_table(found, what) for what in TITLES), decoder_table(found)]
+    text = "\n\n".join([*tables, machine()])
     print(text)
     if arguments.publish:
         publish("real", text)
