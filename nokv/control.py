@@ -135,6 +135,8 @@ class StoreReport:
     """The heartbeat's number. The store's directory has recorded it, so a copy with a lower number is outdated."""
     operations_per_s: int | None = None
     """The load of all regions that the store leads. Release 0.5.0 does not report it."""
+    sync_us: int = 0
+    """The usual time of a sync of its log, or 0 if that is not known."""
 
 
 @dataclass(frozen=True, slots=True)

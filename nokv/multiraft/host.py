@@ -17,15 +17,15 @@ The host works in Ready cycles (`nokv/_ext/cluster/cycle.pyx`). One cycle handle
 
 All work that arrives in one event-loop iteration forms one cycle, and the next cycle accumulates during the sync. A
 leader sends MsgApp before its own sync (thesis, section 10.2.1), but only in a term that is already durable. Votes and
-responses always wait for the sync, and so does the news that a membership change has committed. Before the sync, a
-leader may also apply entries that earlier cycles have made durable.
+acknowledgements always wait for the sync, and so does the news that a membership change has committed. Before the
+sync, a leader may also apply entries that earlier cycles have made durable.
 
 A quiet (hibernating) group costs nothing. It is not ticked, and one store heartbeat per pair of processes replaces the
 Raft heartbeats of all such groups (`RaftConfig.quiet_after_ticks`, `liveness.py`). Busy groups share their
 heartbeats too (`renewals.py`).
 
-Everything runs on the scheduler's thread. By default that includes the sync, which measured as fast as handing it to
-another thread; pass `offload` to run it elsewhere.
+Everything runs on the scheduler's thread, except the syncs of a slow disk (`syncs.py`). The cycle stays open during
+such a sync. Heartbeats and reads depend on nothing that it writes, so they then bypass the cycles (`_serve_urgent`).
 
 If saving or applying fails, the host stops permanently and calls `on_fatal`. The default prints the error and exits
 with status 70, before anything else can be written or acknowledged.
@@ -37,9 +37,8 @@ import errno
 import os
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from time import perf_counter
 from typing import Protocol
 
 from nokv._ext.cluster.checks import ANSWER, QUESTION, LeaderChecks, answer_check
@@ -51,18 +50,16 @@ from nokv.multiraft.liveness import BEAT_GROUP_ID, StoreLiveness, decode_beat
 from nokv.multiraft.ports import GroupCallbacks, Network, Scheduler, TimerHandle
 from nokv.multiraft.raftlog import RaftLog, SaveItem
 from nokv.multiraft.renewals import RENEWAL, RENEWED, answer_renewal, renewals_of, take_renewed
+from nokv.multiraft.syncs import LogSyncs
 from nokv.multiraft.wire import GroupMessage
 from nokv.raft.confchange import ConfChange, ConfChangeV2
 from nokv.raft.errors import LogLost, ProposalDropped, StepRejected
 from nokv.raft.quorum import VoteResult
-from nokv.raft.rawnode import RaftStatus, RawNode
+from nokv.raft.rawnode import URGENT_TYPES, RaftStatus, RawNode
 from nokv.raft.types import Activity, Message, MessageType, NodeRole, ReadState, Ready, SoftState
-from nokv.rpc.latencies import COMMITS, FSYNCS
+from nokv.rpc.latencies import COMMITS
 
-__all__ = ["MultiRaftHost", "Offload", "exit_process", "exit_with_message"]
-
-Offload = Callable[[Callable[[], None], Callable[[BaseException | None], None]], None]
-"""`offload(work, done)` runs `work` on another thread, then calls `done(error or None)` on the scheduler's thread."""
+__all__ = ["MultiRaftHost", "exit_process", "exit_with_message"]
 
 EXIT_STATUS_FATAL = 70
 REASON_BYTES_MAX = 256
@@ -130,9 +127,10 @@ class MultiRaftHost(ReadyLoop):
         node_of: Callable[[int, int], int | None] | None = None,
         on_unknown_group: Callable[[int, int, Message], None] | None = None,
         on_fatal: Callable[[BaseException], None] = exit_process,
-        offload: Offload | None = None,
+        syncs: LogSyncs | None = None,
         silent_ticks: int = 10,
         beat_ticks: int = 2,
+        grace_of: Callable[[int], int] = lambda process: 0,
         lease_clock: Callable[[], int] = lambda: 0,
         shared_checks: bool = False,
         pulse_s: float = PULSE_S,
@@ -149,7 +147,8 @@ class MultiRaftHost(ReadyLoop):
         heartbeats are sent every `beat_ticks`. `lease_clock` times commits and read leases, in nanoseconds that
         keep counting while the machine is suspended. With `shared_checks`, the reads of all groups share their
         leadership checks (`checks.pyx`). The interval of `RawNode.pulse` is twice the usual time of a commit, but
-        between `pulse_s` and `pulse_s_max`.
+        between `pulse_s` and `pulse_s_max`. `grace_of(process)` returns the ticks that a process may be silent in
+        addition, because it may only be paused.
         """
         if tick_interval_s <= 0:
             raise UsageError("tick_interval_s must be positive")
@@ -161,7 +160,9 @@ class MultiRaftHost(ReadyLoop):
         self._tick_interval_s = tick_interval_s
         self.on_unknown_group = on_unknown_group
         self._on_fatal = on_fatal
-        self._offload = offload
+        self.syncs = syncs if syncs is not None else LogSyncs()
+        self._grace_of = grace_of
+        self._urgent: set[int] = set()  # the groups for the next `_serve_urgent`
         self._awake: dict[int, Group] = {}  # without those that the pacer has parked
         self._pacer = ElectionPacer(self._awake, silent_ticks)
         self._liveness = StoreLiveness(silent_ticks=silent_ticks, beat_ticks=beat_ticks)
@@ -202,14 +203,17 @@ class MultiRaftHost(ReadyLoop):
 
     def tick(self) -> None:
         """Advance the Raft clock of every group that is awake by one tick."""
+        self.syncs.tick(self._liveness.silent_ticks)
         self.ticks += 1
         self._pacer.before_tick(self.ticks)
         self.group_ticks += len(self._awake)
         self._tick_groups(self._awake)
+        if self.syncs.is_slow:
+            self._hurry(group.group_id for group in self._dirty)
         if self._busy and self.ticks % self._renewal_ticks == 0:
             self._renew()
         self._refuse(self._checks.tick())
-        verdict = self._liveness.tick()
+        verdict = self._liveness.tick(self._grace_of)
         for node_id, beat in verdict.beats:
             self._network.send(node_id, [_between_processes(node_id, beat)])
         self.beats_sent += len(verdict.beats)
@@ -218,6 +222,11 @@ class MultiRaftHost(ReadyLoop):
         for group_id in verdict.doubt:
             if not self._hears_quorum(self._groups[group_id]):
                 self._wake(self._groups[group_id])
+
+    def grace_ticks(self, group_id: int, leader_id: int) -> int:
+        """Return the value for `RaftConfig.grace_ticks` of a group."""
+        process = self._process_of(group_id, leader_id)
+        return 0 if process is None else self._grace_of(process)
 
     def soon(self, act: Callable[[], None]) -> None:
         """Run `act` in a few milliseconds unless the host stops first. An exception from it is fatal to the host."""
@@ -350,6 +359,8 @@ class MultiRaftHost(ReadyLoop):
         elif group.leads:
             group.node.read_index(read.context, self._lease_clock())
             self._mark(group)
+            if self.syncs.is_slow:
+                self._hurry((group.group_id,))
 
     # -- groups -------------------------------------------------------------------------------------------------------
     def add_group(self, group_id: int, node: RawNode, callbacks: GroupCallbacks) -> None:
@@ -394,6 +405,8 @@ class MultiRaftHost(ReadyLoop):
         """Request a linearizable read, which `on_read_states` answers. Use a new `context` for each attempt."""
         group = self._find(group_id)
         node, checks = group.node, self._checks
+        if self.syncs.is_slow:
+            self._hurry((group_id,))
         if self._shared_checks and (index := node.read_point()):
             checked = checks.add(group_id, node.state, partial(self._index_checked, group, ReadState(index, context)))
             if checks.has_questions:
@@ -466,6 +479,8 @@ class MultiRaftHost(ReadyLoop):
             return
         self._liveness.heard(from_node)
         self._receive(from_node, messages)
+        if self.syncs.is_slow:
+            self._hurry(group_id for group_id, message in messages if group_id and message.type in URGENT_TYPES)
 
     def _on_unrouted(self, from_node: int, group_id: int, message: Message) -> Group | None:
         if group_id == BEAT_GROUP_ID:
@@ -550,33 +565,59 @@ class MultiRaftHost(ReadyLoop):
         try:
             for tracer in self.tracers:
                 tracer.saving()
-            began_s, syncs_here = perf_counter(), sync and self._offload is None
-            if syncs_here and self._early:
-                self.raftlog.save(items, sync=False)
+            self.raftlog.save(items, sync=False)
+            if sync:
                 self._apply_early()
-                began_s = perf_counter()
-                self.raftlog.sync()
-            else:
-                self.raftlog.save(items, sync=syncs_here)
-            if syncs_here:
-                FSYNCS.observe(perf_counter() - began_s, "a sync of the Raft log")
-            for tracer in self.tracers:
-                tracer.saved(items)
+                if self.syncs.is_slow:
+                    self.syncs.begin(self.raftlog.sync, partial(self._saved, items))
+                    return
+                self.syncs.run(self.raftlog.sync)
         except BaseException as error:
             self._fail(error)
             return
-        if sync and self._offload is not None:
-            self._offload(self.raftlog.sync, self._synced)
-        else:
-            self._finish()
+        self._saved(items, None)
 
-    def _synced(self, error: BaseException | None) -> None:
+    def _saved(self, items: list[SaveItem], error: BaseException | None) -> None:
         if self._stopped:
             return
         if error is not None:
             self._fail(error)
             return
+        for tracer in self.tracers:
+            tracer.saved(items)
         self._finish()
+
+    # -- heartbeats and reads on a slow disk ---------------------------------------------------------------------------
+    def _hurry(self, group_ids: Iterable[int]) -> None:
+        """Serve the heartbeats and reads of these groups at the end of this iteration, even if a cycle is open."""
+        was_scheduled = bool(self._urgent)
+        self._urgent.update(group_ids)
+        if self._urgent and not was_scheduled:
+            self._scheduler.call_soon(self._guarded, self._serve_urgent)
+
+    def run_cycle(self) -> None:
+        if self._urgent:  # The cycle would hold them back until its sync has ended.
+            self._guarded(self._serve_urgent)
+        super().run_cycle()
+
+    def _serve_urgent(self) -> None:
+        group_ids, self._urgent = self._urgent, set()
+        outgoing: dict[int, list[GroupMessage]] = {}
+        for group_id in group_ids:
+            group = self._groups.get(group_id)
+            if group is None or group.held is not None:
+                continue
+            messages, read_states = group.node.take_urgent()
+            for message in messages:
+                if (process := self._process_of(group_id, message.to)) is None:
+                    self.messages_unroutable += 1
+                else:
+                    outgoing.setdefault(process, []).append((group_id, message))
+            if read_states:
+                group.callbacks.on_read_states(read_states)
+        self._add_questions(outgoing)
+        for process, batch in outgoing.items():
+            self._network.send(process, batch)
 
     # -- internals -----------------------------------------------------------------------------------------------------
     def _find(self, group_id: int) -> Group:

@@ -21,7 +21,7 @@ A beat is the `context` of a MsgHeartbeat for group 0. docs/internals/formats/ra
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from nokv.errors import Corruption, UsageError
@@ -228,12 +228,13 @@ class StoreLiveness:
         """Return True if the other process recently reported quiet groups, and so must learn that this one has none."""
         return self.now - link.busy_beat <= self.silent_ticks
 
-    def tick(self) -> Verdict:
+    def tick(self, grace_ticks: Callable[[int], int] = lambda process: 0) -> Verdict:
+        """Advance the time. A process may be silent for `grace_ticks(process)` more than `silent_ticks`."""
         self.now += 1
         verdict = Verdict()
         for process, link in list(self._links.items()):
             if link.groups:
-                if not link.silent and self.now - link.heard >= self.silent_ticks:
+                if not link.silent and self.now - link.heard >= self.silent_ticks + grace_ticks(process):
                     link.silent = True
                     for one in link.groups.values():
                         (verdict.doubt if one.leads else verdict.wake).append(one.group_id)

@@ -123,6 +123,11 @@ class RaftTransport:
             stream.hang_up()
             stream.end_backoff.set()
 
+    def is_connected(self, node_id: int) -> bool:
+        """Return True if a stream to the process is open. The system closes the streams of a process that ends."""
+        stream = self._streams.get(node_id)
+        return stream is not None and stream.call is not None and node_id not in self.endpoint.blocked
+
     def block_peer(self, node_id: int) -> None:
         """Drop all messages to and from a process until `unblock_peer`. This is for tests and fault injection."""
         self.endpoint.blocked.add(node_id)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -103,6 +104,11 @@ class RaftConfig:
 
     A change of the members takes effect when it is applied. If the leader dies after telling only some members that
     one is committed, the member with the longest log may be a learner in its own view while the others need its vote.
+    """
+    grace_ticks: Callable[[int], int] | None = None
+    """Given the leader's id, returns how long a follower waits beyond its election timeout before it campaigns.
+
+    The driver may know that the leader could merely be paused. The follower still votes for others meanwhile.
     """
 
     def validate(self) -> None:

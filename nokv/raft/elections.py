@@ -48,7 +48,8 @@ class Elections:
         """Handle a tick on a member that is not the leader."""
         state = self._state
         state.election_elapsed += 1
-        if state.election_elapsed >= self.timeout_ticks and self._is_promotable():
+        overdue_ticks = state.election_elapsed - self.timeout_ticks
+        if overdue_ticks >= 0 and overdue_ticks >= state.grace_ticks() and self._is_promotable():
             state.election_elapsed = 0
             self.campaign()
 
@@ -115,7 +116,9 @@ class Elections:
         log = self._state.log
         if log.applied >= log.committed:
             return False
-        return log.has_conf_change(log.applied + 1, log.committed + 1, self._state.config.max_size_per_msg)
+        # During a sync, the owner may already have applied and truncated entries of the Ready in flight.
+        first = max(log.applied + 1, log.first_index())
+        return log.has_conf_change(first, log.committed + 1, self._state.config.max_size_per_msg)
 
     def _request_votes(self, kind: MessageType, term: int, context: bytes = b"") -> None:
         state = self._state

@@ -137,7 +137,7 @@ class Quiescence:
         if not leads:
             # These ticks count towards the election timeout. The randomized part still decides which member campaigns
             # first.
-            limit = max(state.election_elapsed, state.config.election_ticks)
+            limit = max(state.election_elapsed, state.config.election_ticks + state.grace_ticks())
             state.election_elapsed = min(state.election_elapsed + unheard_ticks, limit)
             return
         state.election_elapsed = 0

@@ -38,12 +38,17 @@ from nokv.raft.types import (
     Message,
     MessageType,
     NodeRole,
+    ReadState,
     Ready,
     SoftState,
 )
 
-__all__ = ["RaftStatus", "RawNode"]
+__all__ = ["URGENT_TYPES", "RaftStatus", "RawNode"]
 
+URGENT_TYPES = frozenset(
+    {MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP, MessageType.READ_INDEX, MessageType.READ_INDEX_RESP}
+)
+"""The messages that say nothing about what their sender has stored."""
 _LOCAL_TYPES = frozenset(
     {
         MessageType.HUP,
@@ -150,7 +155,8 @@ class RawNode:
     def election_is_due(self) -> bool:
         """True if this member's election timeout ends at the next tick, or has ended."""
         state = self.state
-        return state.election_elapsed + 1 >= self.core.elections.timeout_ticks and state.role is not _LEADER
+        overdue_ticks = state.election_elapsed + 1 - self.core.elections.timeout_ticks
+        return overdue_ticks >= 0 and state.role is not _LEADER and overdue_ticks >= state.grace_ticks()
 
     @property
     def busy(self) -> bool:
@@ -389,6 +395,22 @@ class RawNode:
             core.applied_to(applied[-1].index, 0)
             if state.role is _LEADER:
                 core.replication.reduce_uncommitted(applied)
+
+    def take_urgent(self) -> tuple[list[Message], list[ReadState]]:
+        """Remove the messages of URGENT_TYPES and the confirmed reads from the next Ready, and return them.
+
+        The caller may deliver them at once, even while it saves a Ready. Nothing is returned while the caller has not
+        been told of a new term or leader, or while a heartbeat could announce the commit of a membership change.
+        """
+        state = self.state
+        has_changed = state.term != self._previous_hard_state.term or state.leader != self._previous_leader
+        if has_changed or state.log.applied < state.pending_conf_index <= state.log.committed:
+            return [], []
+        urgent = [message for message in state.messages if message.type in URGENT_TYPES]
+        state.messages = [message for message in state.messages if message.type not in URGENT_TYPES]
+        read_states, state.read_states = state.read_states, []
+        self.core.reads.rounds.open = False  # A later read must not rely on heartbeats that have already left.
+        return urgent, read_states
 
     def put_back(self, index: int) -> None:
         """Before `advance`: take back the committed entries from `index` on. They come again after `resume`."""

@@ -105,6 +105,11 @@ class MemberState:
     def hard_state(self) -> HardState:
         return HardState(self.term, self.vote, self.log.committed)
 
+    def grace_ticks(self) -> int:
+        """Return the ticks by which this member postpones a campaign against its present leader."""
+        grace_ticks = self.config.grace_ticks
+        return grace_ticks(self.leader) if grace_ticks is not None and self.leader != NO_NODE else 0
+
     def send(self, message: Message) -> None:
         """Queue `message` in `messages`, or in `after_append` if it acknowledges something that must be
         durable first.

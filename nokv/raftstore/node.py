@@ -33,6 +33,7 @@ from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions, timeout
 from nokv.multiraft.history import LeaderHistory
 from nokv.multiraft.host import MultiRaftHost, exit_process, exit_with_message
 from nokv.multiraft.raftlog import RaftLog
+from nokv.multiraft.syncs import LogSyncs
 from nokv.multiraft.transport import RaftTransport
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2
 from nokv.raftstore.control.link import ControlLink
@@ -133,6 +134,7 @@ class StorePorts:
     tasks: Callable[[str, Callable[[BaseException], None]], StoreTasks] = StoreTasks
     lease_clock: Callable[[], int] = elapsed_ns
     cpu_clock: Callable[[], int] = time.thread_time_ns
+    sync_clock: Callable[[], float] = time.perf_counter
     finish_lock: FinishLock | None = None
     send_step: SendStep | None = None
     client: ClusterPort | None = None
@@ -317,6 +319,8 @@ class StoreNode:
             identity=lambda: (self.cluster.value, self.link.incarnation),
             accepts=self._accepts,
         )
+        pause_ticks = min(round(options.pause_ms / 1000 / config.tick_interval_s), 3 * options.election_ticks)
+        grace_ticks = max(0, pause_ticks - options.election_ticks)
         make_host = partial(
             MultiRaftHost,
             storage.raftlog,
@@ -324,9 +328,11 @@ class StoreNode:
             loop,
             tick_interval_s=config.tick_interval_s,
             on_fatal=self._on_fatal,
+            syncs=LogSyncs(partial(self._tasks.background, lane=Lane.SYNCS), self._ports.sync_clock),
             silent_ticks=options.election_ticks,
             beat_ticks=max(options.heartbeat_ticks, options.election_ticks // 3),
             lease_clock=self._ports.lease_clock,
+            grace_of=lambda store_id: grace_ticks if transport.is_connected(store_id) else 0,
             shared_checks=True,
             pulse_s=PULSE_S,
             pulse_s_max=config.tick_interval_s * options.election_ticks / 3,

@@ -11,6 +11,11 @@ __all__ = ["StoreOptions"]
 class StoreOptions:
     election_ticks: int = 10
     heartbeat_ticks: int = 2
+    pause_ms: int = 1_150
+    """A leader whose connection stays open may be silent for this long, but for at most three election timeouts.
+
+    This covers a sync of 900 ms on its event loop, and the time since its previous heartbeat.
+    """
     quiet_after_ticks: int = 10
     """A region without writes for this long is not ticked until the next one. 0 turns that off."""
     deadline_ms_default: int = 5_000

@@ -24,6 +24,8 @@ class Lane(Enum):
 
     CLIENTS = "clients"
     """Bounded reads for which a client waits."""
+    SYNCS = "syncs"
+    """The syncs of the log on a slow disk."""
     UPKEEP = "upkeep"
     """Short steps, such as flushes, size estimates and the search for garbage."""
     EXPORTS = "exports"
@@ -35,7 +37,7 @@ class Lane(Enum):
 class Background(Protocol):
     def __call__(
         self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: Lane = Lane.UPKEEP, /
-    ) -> None:
+    ) -> object:
         """Run `work()` on another thread, and then `done(result, error)` on the store's thread."""
 
 

@@ -37,7 +37,7 @@ async def wait_until(clock: Clock, condition: Callable[[], bool], timeout_s: flo
         await asyncio.sleep(POLL_S)
 
 
-async def outcome_of(start: Callable[[Callable[[BaseException | None, T | None], None]], None]) -> T:
+async def outcome_of(start: Callable[[Callable[[BaseException | None, T | None], None]], object]) -> T:
     """Call `start(done)`, and wait for it to call `done(error, result)`."""
     ended = asyncio.get_running_loop().create_future()
 
@@ -99,8 +99,11 @@ class StoreTasks:
     # -- on the worker threads ----------------------------------------------------------------------------------------
     def background(
         self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: Lane = Lane.UPKEEP
-    ) -> None:
-        """Run `work()` on a thread of the lane, and then call `done(result, error)` on the event loop."""
+    ) -> Callable[[], object]:
+        """Run `work()` on a thread of the lane, and then call `done(result, error)` on the event loop.
+
+        Return a function that blocks until `work` has ended.
+        """
         loop = asyncio.get_running_loop()
 
         def finished(future: Any) -> None:
@@ -109,7 +112,9 @@ class StoreTasks:
             error = future.exception()
             loop.call_soon_threadsafe(done, None if error else future.result(), error)
 
-        self._lanes[lane].submit(work).add_done_callback(finished)
+        future = self._lanes[lane].submit(work)
+        future.add_done_callback(finished)
+        return future.exception
 
     async def in_thread(self, work: Callable[[], T], lane: Lane = Lane.UPKEEP) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._lanes[lane], work)

@@ -1,8 +1,8 @@
 """Notices that a server's event loop stands still, and finds out whether its disk is the cause.
 
-The event loop syncs the Raft log itself, so a server whose disk hangs cannot answer any call. A thread therefore checks
-once a second that the loop has made progress. If it has not, a second thread tries a small synced write in the server's
-directory. Nothing is written while the loop runs.
+The event loop waits for a sync of the Raft log that hangs, so the server cannot answer any call. A thread therefore
+checks once a second that the loop has made progress. If it has not, a second thread tries a small synced write in the
+server's directory. Nothing is written while the loop runs.
 
 A frozen file system blocks the loop in a write to the mapped log instead, where it holds the GIL, so neither thread can
 run. A compiled watchdog then starts a process, which tries the same write (`report_while_disk_hangs`).

@@ -14,7 +14,6 @@ from nokv.etcd.member import snapshots
 from nokv.pb.admin_pb2 import RemovePeerRequest
 from nokv.raft import Message, MessageType
 from nokv.rpc.http2.status import RpcError
-from nokv.testing.faults import FaultFiles
 from nokv.testing.network import SimNetwork
 from tests.counts import rest_at_night
 from tests.sim import etcd_liveness
@@ -339,6 +338,25 @@ def test_a_planned_hand_over_of_the_lease_hardly_pauses_transactions() -> None:
     in_cluster(script)
 
 
+@pytest.mark.parametrize("pause_s", rest_at_night([0.5 + step / 8 for step in range(10)], in_gate=1))
+def test_a_rolling_restart_of_all_processes_fails_no_call(pause_s: float) -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        async def restart_all() -> None:
+            for process in sim.processes.values():
+                await restart(sim, process)
+                await asyncio.sleep(pause_s)
+                while not (await status(sim, sim.coordinator_addresses))["healthy"]:
+                    await asyncio.sleep(0.5)
+
+        restarts = asyncio.create_task(restart_all())
+        while not restarts.done():
+            await transact(db)
+            await asyncio.sleep(0.05)
+        await restarts
+
+    in_cluster(script)
+
+
 def test_stores_date_their_writes_again_before_a_new_lease_holder_serves_clients() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         async def write() -> None:
@@ -491,7 +509,7 @@ def test_a_store_that_missed_a_split_and_its_removal_keeps_its_vote_in_the_other
             late.start()
             await asyncio.sleep(3)
             late.kill()
-            late.disk, late.files = disk, FaultFiles(disk)
+            late.disk = late.files.inner = disk
         await sim.operator.split(leader, peer.region, b"0-a")
         removal = RemovePeerRequest(region_id=peer.region_id, peer_id=peer.region.peer_on(late.node_id).peer_id)
         await sim.operator.call(leader, "RemovePeer", removal)

@@ -14,6 +14,7 @@ from nokv.control import FORMAT_V3, StoreRecord, declared_lost, no_rolling_upgra
 from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
 from nokv.metaroot import legacy
 from nokv.metaroot.events import StoreDrainSet, StoreStarted
+from nokv.multiraft.syncs import LogSyncs
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.hosting.replicas import Replicas
 from nokv.raftstore.peer_stores import PeerStores
@@ -51,6 +52,7 @@ class StoreIdClaim:
         self.heartbeat_number = storage.meta.heartbeat_number()
         self.removed: list[Region] = []
         self._recorded_drains = False
+        self._is_counting = False
         self.done = False
         self.allowed = False
         self.waits_for = "no coordinator has confirmed that this directory is the store's newest"
@@ -193,19 +195,30 @@ class StoreIdClaim:
                 hint="unless another process serves this store, start it again while a coordinator answers",
             )
 
-    def count_heartbeat(self) -> None:
-        """Advance `heartbeat_number` once the directory has recorded the new number.
+    def count_heartbeat(self, syncs: LogSyncs) -> None:
+        """Advance `heartbeat_number` once the directory has recorded the new number, which on a slow disk is later.
 
         The number stands still until the claim is complete, so that an older copy cannot catch up with it.
         """
-        if not self.done:
+        if not self.done or self._is_counting:
             return
         try:
-            self._storage.meta.save_heartbeat_number(self.heartbeat_number + 1)
-        except (ReadOnly, OSError) as error:  # The heartbeat must go out, because it reports the full disk.
+            self._storage.meta.write_heartbeat_number(self.heartbeat_number + 1)
+            if syncs.is_slow:
+                syncs.begin(self._storage.db.sync, self._counted)
+                self._is_counting = True
+            else:
+                syncs.run(self._storage.db.sync)
+                self._counted(None)
+        except (ReadOnly, OSError) as error:
+            self._counted(error)
+
+    def _counted(self, error: BaseException | None) -> None:
+        self._is_counting = False
+        if error is None:
+            self.heartbeat_number += 1
+        else:  # The heartbeat must go out, because it reports the full disk.
             logger.debug("the heartbeat keeps the number of the last one: %s", error)
-            return
-        self.heartbeat_number += 1
 
     @property
     def is_drain_recorded(self) -> bool:

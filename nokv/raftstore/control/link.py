@@ -106,7 +106,7 @@ class ControlLink:
             self._counted = (store.leaders.changes, len(store.hosted()))
         if store.runtime.now_ns() >= self._count_at_ns:  # Counting costs a sync, and heartbeats may come in bursts.
             self._count_at_ns = store.runtime.now_ns() + self._interval_ns // 2
-            self.claim.count_heartbeat()
+            self.claim.count_heartbeat(store.host.syncs)
         free_bytes, size_bytes = disk_space(store.storage.files, store.storage.db.path)
         return StoreReport(
             Store(store.storage.store_id, self._store.storage.address),
@@ -123,6 +123,7 @@ class ControlLink:
             operations_per_s=store.loads.total(),
             disk_free_bytes=free_bytes,
             disk_size_bytes=size_bytes,
+            sync_us=round(store.host.syncs.usual_s * 1e6),
             number=self.claim.heartbeat_number,
         )
 

@@ -196,6 +196,7 @@ class Replicas:
             logger=step_logger(region_id),
             election_ticks=options.election_ticks,
             heartbeat_ticks=options.heartbeat_ticks,
+            grace_ticks=partial(self._host.grace_ticks, region_id),
             applied=applied.index,
             max_size_per_msg=options.max_size_per_msg,
             max_inflight_msgs=options.max_inflight_msgs,

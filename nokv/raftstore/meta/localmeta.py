@@ -466,6 +466,12 @@ class LocalMeta:
             records.append((_GAP + _id8(region_id), encode_region(gap, _KIND_GAP)))
         return records
 
+    def write_heartbeat_number(self, number: int) -> None:
+        """Record the number. It is durable after the next sync of the database."""
+        batch = WriteBatch()
+        self.put_records(batch, [(_HEARTBEAT_KEY, encode_number(_KIND_HEARTBEAT, number))])
+        self._db.write(batch, sync=False)
+
     # -- durable on return --------------------------------------------------------------------------------------------
     @contextmanager
     def durably(self) -> Iterator[WriteBatch]:
@@ -492,9 +498,6 @@ class LocalMeta:
 
     def save_identity(self, identity: StoreIdentity) -> None:
         self._save({_IDENTITY_KEY: encode_identity(identity)})
-
-    def save_heartbeat_number(self, number: int) -> None:
-        self._save({_HEARTBEAT_KEY: encode_number(_KIND_HEARTBEAT, number)})
 
     def save_vote_promise(self, promise_ns: int) -> None:
         self._save({_PROMISE_KEY: encode_promise(promise_ns)})

@@ -71,6 +71,7 @@ class Faults:
             "pause_client": self._pause_client,
             "control_plane": self._control_plane,
             "cut_from_coordinators": self._cut_from_coordinators,
+            "slow_disk": self._slow_disk,
         }
 
     def begin(self) -> None:
@@ -112,6 +113,7 @@ class Faults:
             if isinstance(process, StoreProcess):
                 process.disk.crash_at = None
                 process.files.heal()
+                process.files.sync_s = process.files.next_sync_s = 0.0
                 if process.files.struck:  # It may have become read-only, so restart it as an operator would.
                     self.down(process)
             elif isinstance(process, RootProcess):
@@ -199,6 +201,13 @@ class Faults:
         if store.serves:
             self._count("failing_sync")
             store.files.fail("sync", at=1 + self.random.randrange(4))
+
+    def _slow_disk(self) -> None:
+        """Slow the syncs of one store or of all, until a restart. One sync may take so long that the disk hangs."""
+        self._count("slow_disk")
+        for store in self.random.choice(([self._leader()], self.sim.stores)):
+            store.files.sync_s = self.random.choice((0.006, 0.01, 0.03, 0.2))
+        self._leader().files.next_sync_s = self.random.choice((0.0, 0.0, self._between(0.1, 2.0)))
 
     def _full_disk(self) -> None:
         store = self._store()

@@ -15,11 +15,12 @@ from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotReceiver, S
 from nokv.multiraft.wire import GroupMessage
 from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
 from nokv.raftstore.peer_stores import PeerStores
+from nokv.raftstore.runtime import Lane
 from nokv.raftstore.tasks import StoreTasks
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId
 from nokv.testing.executor import StepExecutor
-from nokv.testing.faults import FaultFiles
+from nokv.testing.faults import Fault, FaultFiles
 from nokv.testing.files import CrashFiles, CrashMode, CrashPoint
 from nokv.testing.network import SimNetwork
 from tests.sim.cluster.clients import connect
@@ -33,13 +34,61 @@ if TYPE_CHECKING:
 
 __all__ = ["StorePeers", "StoreProcess"]
 
+FAST_SYNC_S = 0.0001
+"""The time that a store measures for a sync on a fast disk."""
+
+
+class SlowFiles(FaultFiles):
+    """A disk on which each sync of the log takes `sync_s`.
+
+    Virtual time cannot pass inside a callback. A sync on the event loop therefore pauses the process afterwards.
+    """
+
+    def __init__(self, inner: CrashFiles, block: Callable[[float], None]) -> None:
+        super().__init__(inner)
+        self.sync_s = 0.0
+        self.next_sync_s = 0.0
+        """If this is not 0, it replaces `sync_s` for one sync."""
+        self.spent_s = 0.0
+        self.is_in_thread = False
+        self.block = block
+
+    def hold(self, path: str) -> FaultFiles:
+        held = super().hold(path)
+        held._strike = self._strike  # type: ignore[method-assign]
+        return held
+
+    def take_sync_s(self) -> float:
+        took_s, self.next_sync_s = self.next_sync_s or self.sync_s, 0.0
+        return took_s
+
+    def _strike(self, kind: str, path: str) -> Fault | None:
+        if kind == "sync" and path.endswith(".wal") and not self.is_in_thread:
+            took_s = self.take_sync_s()
+            self.spent_s += took_s or FAST_SYNC_S
+            if took_s:
+                self.block(took_s)
+        return super()._strike(kind, path)
+
 
 class SimTasks(StoreTasks):
-    """Runs the work of a background thread on the event loop, all at once and after a short delay."""
+    """Runs the work of a background thread on the event loop, all at once and after a short delay.
+
+    The delay of a sync is its whole duration, so a power loss meanwhile loses everything that it was to write.
+    """
+
+    def __init__(
+        self, loop: VirtualLoop, files: SlowFiles, name: str, on_failure: Callable[[BaseException], None]
+    ) -> None:
+        super().__init__(name, on_failure)
+        self._loop = loop
+        self._files = files
+        self._syncs_end_s = 0.0
+        self.cold_reads.load = lambda read, retry: self.background(read, lambda _result, _error: retry())
 
     def background(
         self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: object = None
-    ) -> None:
+    ) -> Callable[[], None]:
         def run() -> None:
             if self._stopped:
                 return
@@ -50,12 +99,21 @@ class SimTasks(StoreTasks):
             else:
                 done(result, None)
 
-        self._loop.call_later(THREAD_HOP_NS / 1e9, run)
+        now_s, delay_s = self._loop.time(), THREAD_HOP_NS / 1e9
+        if lane is Lane.SYNCS:
+            took_s = self._files.take_sync_s() or FAST_SYNC_S
+            work = partial(self._sync, work, took_s)
+            self._syncs_end_s = max(self._syncs_end_s, now_s) + took_s
+            delay_s = self._syncs_end_s - now_s
+        self._loop.call_later(delay_s, run)
+        return lambda: self._files.block(now_s + delay_s - self._loop.time())
 
-    def __init__(self, loop: VirtualLoop, name: str, on_failure: Callable[[BaseException], None]) -> None:
-        super().__init__(name, on_failure)
-        self._loop = loop
-        self.cold_reads.load = lambda read, retry: self.background(read, lambda _result, _error: retry())
+    def _sync(self, work: Callable[[], float], took_s: float) -> float:
+        self._files.is_in_thread = True
+        try:
+            return work() + took_s
+        finally:
+            self._files.is_in_thread = False
 
 
 class StorePeers(PeerStores):
@@ -135,6 +193,12 @@ class StorePort(RaftPort):
         assert receiver is not None
         super().attach(sink, _Receiver(self._life, receiver))
 
+    def send(self, node_id: int, messages: list[GroupMessage]) -> bool:
+        if self._life.paused:  # The running callback has waited for the disk, so it sends only after that time.
+            self._life.call_soon(super().send, node_id, messages)
+            return True
+        return super().send(node_id, messages)
+
     def receive(self, from_node: int, messages: list[GroupMessage]) -> None:
         self._life.call_soon(self._received, from_node, self.speakers[from_node].identity(), messages)
 
@@ -151,6 +215,9 @@ class StorePort(RaftPort):
 
     def on_refused(self, callback: Callable[[int], None]) -> None:
         self._on_refused = callback
+
+    def is_connected(self, node_id: int) -> bool:
+        return node_id in self.speakers and self.speakers[node_id]._life.alive
 
     def set_peer(self, node_id: int, address: str | None) -> None:
         """Do nothing, because the simulated network already knows every node."""
@@ -179,7 +246,7 @@ class StoreProcess(Process):
         self.config = config
         self.coordinators = coordinators
         self.disk = CrashFiles(seed=self.rng.getrandbits(32))
-        self.files = FaultFiles(self.disk)
+        self.files = SlowFiles(self.disk, self._block)
         self.node: StoreNode | None = None
         self.crash_mode: CrashMode = "process"
         self.may_be_fenced = False
@@ -195,6 +262,8 @@ class StoreProcess(Process):
             dial=with_cluster(partial(StoreChannel, self.rpc, life), cluster),
         )
         self.config.engine_options["executor"] = StepExecutor(inline=True)
+        # This executor would run the interval sync at once, ahead of the syncs on which the store has to rely.
+        self.config.engine_options["durability"] = "process"
         node = self.node = StoreNode(
             self.config,
             control,
@@ -227,10 +296,17 @@ class StoreProcess(Process):
             server=server,
             transport=lambda _store_id, _resolve, **more: StorePort(self.network, life, self.speakers, **more),  # type: ignore[arg-type]
             peers=partial(StorePeers, self.rpc, life),
-            tasks=partial(SimTasks, self.loop),
+            tasks=partial(SimTasks, self.loop, self.files),
+            sync_clock=lambda: self.files.spent_s,
             lease_clock=self.clock.monotonic_ns,
             cpu_clock=lambda: self.cpu_clock(),
         )
+
+    def _block(self, seconds: float) -> None:
+        """Stop the event loop for this long, because it waits for the disk."""
+        if (life := self.life) is not None and not life.paused:
+            life.pause()
+            self.loop.world_later(seconds, life.resume)
 
     async def _shut_down(self) -> None:
         assert self.node is not None
@@ -266,7 +342,7 @@ class StoreProcess(Process):
             self.dead_nodes.append(self.node)  # its destructors must not run now
             self.node = None
         self.disk = self.disk.crash_clone(self.crash_mode, seed=self.rng.getrandbits(32))
-        self.files = FaultFiles(self.disk)
+        self.files = SlowFiles(self.disk, self._block)
         self.crash_mode = "process"
 
     def end(self) -> None:

@@ -21,7 +21,7 @@ import random
 import zlib
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -185,7 +185,7 @@ class ClusterSim:
             tick_interval_s=TICK_S,
             heartbeat_interval_s=0.5,
             read_lease=self.read_lease,
-            options=options,
+            options=replace(options, pause_ms=0),  # Short faults should cause elections too.
             engine_options={"write_buffer_bytes": 65536} if self.small_buffers else {},
         )
         process = StoreProcess(

@@ -177,10 +177,7 @@ def _acknowledge_when_proposed(original: Any) -> Any:
 
 
 def _log_not_synced(original: Any) -> Any:
-    def save(self: RaftLog, items: Any, *, sync: bool = True) -> None:
-        original(self, items, sync=False)
-
-    return save
+    return lambda self: None
 
 
 def _ask_only_the_first(original: Any) -> Any:
@@ -246,7 +243,7 @@ CONTROL_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "tail_skips_after_state": ((RootService, "Tail", _tail_skips_after_state),),
     "stale_view": ((CoordinatorNode, "ensure", _stale_view),),
     "acknowledge_when_proposed": ((RootNode, "append", _acknowledge_when_proposed),),
-    "log_not_synced": ((RaftLog, "save", _log_not_synced),),
+    "log_not_synced": ((RaftLog, "sync", _log_not_synced),),
     "ask_only_the_first": ((Failover, "_order", _ask_only_the_first),),
     "restore_forgets_changes": ((RootMachine, "restore", _restore_forgets_changes),),
     "forgetful_members_vote": ((membership_module, "judge", _forgetful_members_vote),),

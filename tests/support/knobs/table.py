@@ -180,6 +180,7 @@ STORE: Table = {
     "mvcc.steps._RESOLVE_BYTES_MAX": (1,),
     "raft.thrift.HELD_BYTES_MAX": (0, 200),
     "multiraft.renewals.ITEMS_MAX": (1,),
+    "multiraft.syncs.SLOW_S": (0.0,),
     "raftstore.replica.rounds.SATURATED_SHARE": (0.0,),
     "raftstore.replica.rounds.WAIT_TICKS_MAX": (1,),
     "raftstore.key_loads.BATCH_KEYS_MAX": (1,),

@@ -364,12 +364,12 @@ def test_leader_appends_leave_before_its_own_sync_and_votes_after(monkeypatch: p
             order.extend((f"send{node.node_id}", m.type) for _, m in messages)
             return original(to, messages)
 
-        def save(items, *, sync, node=node, original=log.save) -> None:  # type: ignore[no-untyped-def]
-            order.append((f"save{node.node_id}", sync))
-            original(items, sync=sync)
+        def sync(node=node, original=log.sync) -> None:  # type: ignore[no-untyped-def]
+            order.append((f"save{node.node_id}", True))
+            original()
 
         monkeypatch.setattr(network, "send", send)
-        monkeypatch.setattr(log, "save", save)
+        monkeypatch.setattr(log, "sync", sync)
     leader = cluster.elect()
     name = leader.node_id
     for node in cluster.nodes.values():
@@ -414,27 +414,6 @@ def test_a_leader_applies_durable_entries_before_the_sync_of_later_ones(monkeypa
     cluster.loop.run_until(lambda: b"second" in machine.applied)
     assert early == [([b"first"], 1)]
     assert machine.applied == [b"first", b"second"] and leader.log.syncs - before == 2
-
-
-def test_sync_on_another_thread_gathers_the_next_cycle() -> None:
-    cluster = HostCluster(nodes=1)
-    node = cluster.nodes[1]
-    pending = []
-    node.host._offload = lambda work, done: pending.append((work, done))
-    node.host.campaign(1)
-
-    def pump() -> bool:
-        if pending:
-            work, done = pending.pop()
-            work()
-            done(None)
-        return len(node.machines[1].applied) == 2
-
-    cluster.loop.run_until(lambda: bool(pending) or pump())
-    node.host.propose(1, b"a")
-    node.host.propose(1, b"b")
-    cluster.loop.run_until(pump)
-    assert node.machines[1].applied == [b"a", b"b"]
 
 
 def test_options_are_checked() -> None:

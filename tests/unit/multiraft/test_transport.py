@@ -616,3 +616,15 @@ async def test_a_process_of_another_cluster_is_refused_and_a_silent_one_is_serve
         await one.sink.until(lambda: len(one.sink.lost) >= 1)
         assert "not theirs of 1, start 7" in one.transport.stats()["last_failure"]
         assert len(two.sink.received) == 1 and two.transport.stats()["rejected_batches"] >= 1
+
+
+def test_a_process_that_ends_is_no_longer_connected() -> None:
+    async def scenario() -> None:
+        async with processes() as (one, two):
+            one.transport.send(2, [heartbeat(1)])
+            await two.sink.until(lambda: bool(two.sink.received))
+            assert one.transport.is_connected(2)
+            await two.stop()
+            await one.sink.until(lambda: not one.transport.is_connected(2))
+
+    asyncio.run(scenario())

@@ -392,7 +392,7 @@ async def _coordinator(
     type=click.IntRange(2),
     default=10,
     show_default=True,
-    help="Ticks without a leader before an election starts.",
+    help="Ticks without a leader before an election starts. A leader that stays connected gets up to 1.15 s.",
 )
 @click.option(
     "--heartbeat-tick", type=click.IntRange(1), default=2, show_default=True, help="Ticks between heartbeats."
