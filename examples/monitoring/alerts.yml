@@ -62,6 +62,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Syncs on {{ $labels.instance }} take more than 250 ms."
+      - alert: NoKVDiskSlowerThanPeers
+        expr: max by (store) (nokv_disks_slow) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of store {{ $labels.store }} is far slower than the others. Run nokv status."
       - alert: NoKVFrequentElections
         expr: increase(nokv_raft_leader_changes_total[15m]) > 4 * nokv_raft_groups
         for: 5m

@@ -154,6 +154,7 @@ class CoordinatorStats(TypedDict):
     regions: int
     stores: int
     stores_down: int
+    disks: dict[int, dict[str, float]]
     reads_served: int
     id_next: int
     tso_last: int
@@ -977,6 +978,11 @@ class CoordinatorNode:
             "regions": len(self.view.truth.ranges),
             "stores": len(self.view.truth.stores),
             "stores_down": sum(state not in ("up", "offline", "tombstone") for state in states),
+            "disks": {
+                store_id: {"sync_seconds": seen.report.sync_us / 1e6, "slow": int(bool(seen.speed.slow))}
+                for store_id, seen in self.view.stores.items()
+                if seen.report.sync_us and self.view.liveness(store_id, now_ns) == "up"
+            },
             "reads_served": self.reads_served,
             "id_next": self._ids.next,
             "tso_last": self._tso.last,

@@ -5,8 +5,8 @@ Pure; times and the view are passed in. Only the lease holder schedules.
 The leaders of busy regions gather on few stores until one of these is saturated (gathering.py). Then they spread: a
 store that has at least two leaders more than another hands one over, until no two stores that could take each other's
 leaders differ by more than one, and loads.py balances their load. If that lowers the cluster's rate, the leaders go
-back (trial.py). A store that is leaving hands over all of its leaders. replicas.py decides which replicas move, and
-asks relief.py for the moves that the load calls for.
+back (trial.py). A store that is leaving, or whose disk is slow (disks.py), hands over all of its leaders. replicas.py
+decides which replicas move, and asks relief.py for the moves that the load calls for.
 
 An operation is sent to the store that leads the region, with every answer, until it ends in one of these ways:
 
@@ -33,7 +33,7 @@ from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.replicas import ReplicaPlanner
 from nokv.coordinator.trial import SpreadTrial
 from nokv.coordinator.view import ClusterView
-from nokv.region import PeerRole, Region, StoreState
+from nokv.region import PeerRole, Region, Store, StoreState
 
 __all__ = ["TRANSFER_LEADER", "Operation", "Scheduler"]
 
@@ -208,7 +208,7 @@ class Scheduler:
         if seen is not None and seen.report.cpu_percent is not None:
             self._saturation.report(store_id, seen.report.cpu_percent, len(view.busy.get(store_id, ())), now_ns)
         if self._room(store_id) > 0:
-            self._balance(store_id, view.leaves(store), view, now_ns, now_ms)
+            self._balance(store_id, _unfit(store, view), view, now_ns, now_ms)
         return self._pending_at(store_id)
 
     def _pending_at(self, store_id: int) -> list[Operation]:
@@ -253,22 +253,22 @@ class Scheduler:
         self.issued += 1
 
     # -- leaders ------------------------------------------------------------------------------------------------------
-    def _balance(self, source: int, leaving: bool, view: ClusterView, now_ns: int, now_ms: int) -> None:
+    def _balance(self, source: int, unfit: str, view: ClusterView, now_ns: int, now_ms: int) -> None:
         led = view.leaders.get(source)
         if not led:
             return
         counts = self._counts(view, now_ns)
         self._follow_trial(source, counts, view, now_ns, now_ms)
-        if self._planner.relief.holds_leaders(now_ns) and not (leaving or self.spread_leaders):
+        if self._planner.relief.holds_leaders(now_ns) and not (unfit or self.spread_leaders):
             return  # A transfer would interrupt the copies, and the leaders are about to move with their replicas.
         spreads = self._saturation.spreads(now_ns) and self._trial.allows_spreading(now_ns)
-        if not (leaving or self.spread_leaders or spreads):
+        if not (unfit or self.spread_leaders or spreads):
             reported = {store_id: view.stores[store_id].report.cpu_percent for store_id in counts}
             cpu_percent = {store_id: percent for store_id, percent in reported.items() if percent is not None}
             if len(cpu_percent) == len(reported):
                 self._gather(source, cpu_percent, view, now_ns, now_ms)
                 return
-        if not leaving and counts.get(source, 0) - min(counts.values(), default=0) < 2:
+        if not unfit and counts.get(source, 0) - min(counts.values(), default=0) < 2:
             self._balance_load(source, counts, view, now_ns, now_ms)
             return
         new = 0
@@ -278,7 +278,7 @@ class Scheduler:
                 return
             led[region_id] = led.pop(region_id)  # the next heartbeat starts with the unexamined regions
             region = view.truth.region(region_id)
-            found = None if region is None else self._target(region, source, leaving, counts, view, now_ns)
+            found = None if region is None else self._target(region, source, unfit, counts, view, now_ns)
             if region is None or found is None:
                 continue
             self._add_to_trial(region_id, source, view)
@@ -360,7 +360,7 @@ class Scheduler:
         counts = {
             store_id: len(view.leaders.get(store_id, ()))
             for store_id, store in view.truth.stores.items()
-            if not view.leaves(store) and _is_heard(store_id, view, now_ns)
+            if not _unfit(store, view) and _is_heard(store_id, view, now_ns)
         }
         for operation in self._pending.values():
             if operation.kind == TRANSFER_LEADER:
@@ -370,18 +370,25 @@ class Scheduler:
         return counts
 
     def _target(
-        self, region: Region, source: int, leaving: bool, counts: dict[int, int], view: ClusterView, now_ns: int
+        self, region: Region, source: int, unfit: str, counts: dict[int, int], view: ClusterView, now_ns: int
     ) -> ReplicaStep | None:
         """Return the step that transfers the region's leadership to a better store, or None if there is none."""
         if not self._may_move(region, view, now_ns):
             return None
         others = [peer for peer in region.voters() if peer.store_id != source and peer.store_id in counts]
         best = min(others, key=lambda peer: (counts[peer.store_id], peer.store_id), default=None)
-        if best is None or (not leaving and counts.get(source, 0) - counts[best.store_id] < 2):
+        if best is None or (not unfit and counts.get(source, 0) - counts[best.store_id] < 2):
             return None
-        state = "is leaving" if leaving else f"leads {counts.get(source, 0)} regions"
+        state = unfit or f"leads {counts.get(source, 0)} regions"
         reason = f"store {source} {state}, store {best.store_id} leads {counts[best.store_id]}"
         return ReplicaStep(TRANSFER_LEADER, best.store_id, best.peer_id, reason)
+
+
+def _unfit(store: Store, view: ClusterView) -> str:
+    """Return why the store should lead no region, in words that follow its name, or "" if it may lead."""
+    if view.leaves(store):
+        return "is leaving"
+    return "has a slow disk" if view.slow_disk(store.store_id) else ""
 
 
 def _is_heard(store_id: int, view: ClusterView, now_ns: int) -> bool:

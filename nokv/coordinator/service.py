@@ -380,6 +380,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         ]
         for message in stores:
             message.drains = view.drains(message.store.store_id)
+            message.slow_disk = view.slow_disk(message.store.store_id)
             message.stall = view.stall_of(message.store.store_id, now)
             if (seen := view.stores.get(message.store.store_id)) is not None:
                 message.silent_ms = max(now - seen.seen_ns, 0) // 1_000_000

@@ -7,10 +7,10 @@ repeated. A heartbeat never changes the truth, and every answer says whether it 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from nokv.control import LeaderReport, StoreReport
-from nokv.coordinator.disks import Disk
+from nokv.coordinator.disks import Disk, DiskSpeed
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
     NO_TOKEN,
@@ -65,6 +65,7 @@ class StoreReportView:
     seen_ms: int
     number_max: int = 0
     """The highest heartbeat number of the report's incarnation. Heartbeats may overtake each other."""
+    speed: DiskSpeed = field(default_factory=DiskSpeed)
 
     @property
     def disk(self) -> Disk:
@@ -190,8 +191,20 @@ class ClusterView:
     def store_heartbeat(self, report: StoreReport, *, now_ns: int, now_ms: int) -> None:
         store_id = report.store.store_id
         number_max = max(report.number, self.heartbeat_number(store_id, report.incarnation))
-        self.stores[store_id] = StoreReportView(report, now_ns, now_ms, number_max)
+        speed = self.stores[store_id].speed if store_id in self.stores else DiskSpeed()
+        others_us = [
+            seen.report.sync_us
+            for other, seen in self.stores.items()
+            if other != store_id and seen.report.sync_us and now_ns - seen.seen_ns < DISCONNECTED_AFTER_NS
+        ]
+        speed.report(report.sync_us, others_us, now_ns)
+        self.stores[store_id] = StoreReportView(report, now_ns, now_ms, number_max, speed)
         self.stalls.pop(store_id, None)
+
+    def slow_disk(self, store_id: int) -> str:
+        """Return the evidence that the store's disk is far slower than the others, or "" if it is not."""
+        seen = self.stores.get(store_id)
+        return "" if seen is None else seen.speed.slow
 
     def stall_of(self, store_id: int, now_ns: int) -> str:
         """Return the reason why the store's event loop stands still, or "" unless it has just reported one."""

@@ -152,6 +152,7 @@ def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreRepor
         message.cpu_percent if message.HasField("cpu_percent") else None,
         disk_free_bytes=stats.disk_free_bytes,
         disk_size_bytes=stats.disk_size_bytes,
+        sync_us=stats.sync_us,
         number=message.number,
         operations_per_s=message.operations_per_s if message.HasField("operations_per_s") else None,
     )
@@ -217,6 +218,7 @@ def _stats_to_pb(report: StoreReport) -> coordinator_pb2.StoreStats:
         mode=report.mode,
         disk_free_bytes=report.disk_free_bytes,
         disk_size_bytes=report.disk_size_bytes,
+        sync_us=report.sync_us,
     )
 
 

@@ -115,6 +115,7 @@ class StoreFacts:
     still_beats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
     timed_out: bool = False  # True if `error` is only a timeout, which a slow store causes too
     overloaded: bool = False
+    slow_disk: str = ""  # the evidence, if its disk is far slower than those of the other stores
 
     def update(self, answer: ExecutionStatusResponse) -> None:
         """Add what the store says about itself to what a coordinator has said."""
@@ -351,6 +352,7 @@ def store_facts(view: StoreView) -> StoreFacts:
         heard_ms=view.last_heartbeat_ms,
         silent_ms=view.silent_ms if view.HasField("silent_ms") else None,
         stall=view.stall,
+        slow_disk=view.slow_disk,
         used_bytes=view.stats.used_bytes,
         disk=Disk(view.stats.disk_free_bytes, view.stats.disk_size_bytes, view.stats.used_bytes),
     )

@@ -299,7 +299,11 @@ def _judge_stores(facts: Facts, target: str) -> Iterator[Finding]:
     for store in members:
         for text in store.problems:
             yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(facts, store.store_id)])
-        if store.overloaded:
+        if store.slow_disk and not store.error:
+            text = f"store {store.store_id} has a slow disk, so other stores take its leaders: {store.slow_disk}"
+            move = f"nokv store replace {store.store_id} --with NEW_ID {target}  # if its disk does not recover"
+            yield Finding(Severity.WARNS, text, [NEW_STORE, move])
+        elif store.overloaded:
             text = f"store {store.store_id} is overloaded: writes wait for their turn, and some may be refused"
             yield Finding(Severity.WARNS, text, [_show_load(target)])
         if store.disk.nearly_full and not store.error:
@@ -336,6 +340,9 @@ def _judge_silence(store: StoreFacts, now_ms: int, target: str) -> Finding:
     if store.stall:
         text = f"{name} stands still: {store.stall}"
         commands = [inspect if may_be_slow else f"{rebuild}  # if it does not recover"]
+    elif store.slow_disk and may_be_slow:
+        text = f"{name} has a slow disk, and has not answered in time: {store.slow_disk}"
+        commands = [inspect]
     elif store.still_beats:
         text = (
             f"{name} runs and sends heartbeats, but cannot be reached from here; "

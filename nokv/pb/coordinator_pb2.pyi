@@ -125,7 +125,7 @@ class ScanRegionsResponse(_message.Message):
     def __init__(self, routes: _Optional[_Iterable[_Union[Route, _Mapping]]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreStats(_message.Message):
-    __slots__ = ("store_id", "region_count", "leader_count", "used_bytes", "mode", "disk_free_bytes", "disk_size_bytes")
+    __slots__ = ("store_id", "region_count", "leader_count", "used_bytes", "mode", "disk_free_bytes", "disk_size_bytes", "sync_us")
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_COUNT_FIELD_NUMBER: _ClassVar[int]
     LEADER_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -133,6 +133,7 @@ class StoreStats(_message.Message):
     MODE_FIELD_NUMBER: _ClassVar[int]
     DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DISK_SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SYNC_US_FIELD_NUMBER: _ClassVar[int]
     store_id: int
     region_count: int
     leader_count: int
@@ -140,7 +141,8 @@ class StoreStats(_message.Message):
     mode: str
     disk_free_bytes: int
     disk_size_bytes: int
-    def __init__(self, store_id: _Optional[int] = ..., region_count: _Optional[int] = ..., leader_count: _Optional[int] = ..., used_bytes: _Optional[int] = ..., mode: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_size_bytes: _Optional[int] = ...) -> None: ...
+    sync_us: int
+    def __init__(self, store_id: _Optional[int] = ..., region_count: _Optional[int] = ..., leader_count: _Optional[int] = ..., used_bytes: _Optional[int] = ..., mode: _Optional[str] = ..., disk_free_bytes: _Optional[int] = ..., disk_size_bytes: _Optional[int] = ..., sync_us: _Optional[int] = ...) -> None: ...
 
 class ReplicaProblem(_message.Message):
     __slots__ = ("region_id", "peer_id", "detail")
@@ -493,7 +495,7 @@ class GetStoreResponse(_message.Message):
     def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreView(_message.Message):
-    __slots__ = ("store", "liveness", "last_heartbeat_ms", "stats", "incarnation", "problems", "labels", "drains", "stall", "silent_ms")
+    __slots__ = ("store", "liveness", "last_heartbeat_ms", "stats", "incarnation", "problems", "labels", "drains", "stall", "silent_ms", "slow_disk")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -511,6 +513,7 @@ class StoreView(_message.Message):
     DRAINS_FIELD_NUMBER: _ClassVar[int]
     STALL_FIELD_NUMBER: _ClassVar[int]
     SILENT_MS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_DISK_FIELD_NUMBER: _ClassVar[int]
     store: _meta_pb2.Store
     liveness: str
     last_heartbeat_ms: int
@@ -521,7 +524,8 @@ class StoreView(_message.Message):
     drains: bool
     stall: str
     silent_ms: int
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., liveness: _Optional[str] = ..., last_heartbeat_ms: _Optional[int] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., incarnation: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., stall: _Optional[str] = ..., silent_ms: _Optional[int] = ...) -> None: ...
+    slow_disk: str
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., liveness: _Optional[str] = ..., last_heartbeat_ms: _Optional[int] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., incarnation: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., stall: _Optional[str] = ..., silent_ms: _Optional[int] = ..., slow_disk: _Optional[str] = ...) -> None: ...
 
 class ListStoresRequest(_message.Message):
     __slots__ = ()

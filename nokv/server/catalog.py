@@ -30,7 +30,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_connections_refused_total": (COUNTER, "Connections that arrived while the server was at its limit."),
         "nokv_calls_refused_total": (COUNTER, "Calls that were refused because of a limit."),
         "nokv_request_duration_seconds": (HISTOGRAM, "Time from the arrival of a request to its answer, by `method`."),
-        "nokv_fsync_duration_seconds": (HISTOGRAM, "Time to write and sync one batch of the Raft log."),
+        "nokv_fsync_duration_seconds": (HISTOGRAM, "Time of one sync of the Raft log."),
         "nokv_commit_duration_seconds": (
             HISTOGRAM,
             "Time from a leader's append to its commit, for one entry of each group at a time.",
@@ -78,6 +78,8 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_regions": (GAUGE, "Regions of the cluster."),
         "nokv_stores": (GAUGE, "Stores that the cluster knows."),
         "nokv_stores_down": (GAUGE, "Stores in service whose heartbeats do not reach this coordinator."),
+        "nokv_disks_sync_seconds": (GAUGE, "The usual time of a sync on the store in the label `store`."),
+        "nokv_disks_slow": (GAUGE, "1 while the disk of the store in the label `store` is far slower than the others."),
         "nokv_reads_served": (COUNTER, "Requests for routes that this coordinator has answered."),
         "nokv_id_next": (GAUGE, "The next id that this coordinator hands out."),
         "nokv_tso_last": (GAUGE, "The last timestamp that this coordinator has handed out."),

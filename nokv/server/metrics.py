@@ -36,7 +36,14 @@ Page = tuple[int, str, bytes]
 CONNECTIONS_MAX = 64
 CLIENT_TIMEOUT_S = 10.0
 _NAME = re.compile(r"[^a-zA-Z0-9_]")
-LABELLED = {"regions": "region", "groups": "group", "peers": "peer", "families": "family", "levels": "level"}
+LABELLED = {
+    "regions": "region",
+    "groups": "group",
+    "peers": "peer",
+    "families": "family",
+    "levels": "level",
+    "disks": "store",
+}
 
 
 def flatten(stats: Mapping[str, object], prefix: str = "nokv") -> Iterator[tuple[str, dict[str, str], float]]:

@@ -103,6 +103,13 @@ def test_the_page_shares_the_judgement_of_the_status() -> None:
     assert viewer.look()[0] == "down"
 
 
+def test_a_slow_disk_is_a_problem() -> None:
+    viewer = Viewer(1)
+    viewer.responses.store_views[2] = coordinator_pb2.StoreView(store={"store_id": 2}, slow_disk="a sync takes 200 ms")
+    assert viewer.look()[0] == "weak"
+    assert viewer.frame["picture"]["health"]["problems"][0].startswith("store 2 has a slow disk")
+
+
 def test_a_nearly_full_disk_is_a_problem() -> None:
     viewer = Viewer(1)
     counters = viewer.stores[3].answer.figures
