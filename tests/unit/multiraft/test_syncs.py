@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import threading
 from collections.abc import Callable
@@ -16,6 +17,8 @@ from nokv.engine.wal.log import Wal
 from nokv.multiraft.raftlog import RaftLog
 from nokv.multiraft.syncs import SAMPLES, LogSyncs
 from nokv.raft.confchange import ConfChange, ConfChangeKind
+from nokv.raftstore.runtime import Lane
+from nokv.raftstore.tasks import StoreTasks
 from nokv.testing.files import CrashFiles
 from tests.unit.multiraft.cluster import TICK_S, HostCluster, Node
 from tests.unit.multiraft.test_raftlog import CONF, entries
@@ -166,3 +169,17 @@ def test_a_mark_that_is_written_during_a_sync_frees_no_segment_until_it_is_durab
     files.sync_dir("wal")
     recovered = RaftLog.open(Wal(files.crash_clone("drop"), "wal", 64 << 10, retainers=("raft",)))
     assert recovered.group(1).last_index() == 40
+
+
+async def test_a_store_s_loop_runs_beside_a_sync_until_that_is_overdue() -> None:
+    tasks, may_end, synced = StoreTasks("store", pytest.fail), threading.Event(), []
+    syncs, done = LogSyncs(partial(tasks.background, lane=Lane.SYNCS)), asyncio.get_running_loop().create_future()
+    syncs.begin(lambda: synced.append(may_end.wait(60)), done.set_result)
+    syncs.tick(ticks_max=2)
+    assert not synced
+    may_end.set()
+    syncs.tick(ticks_max=2)
+    assert synced == [True]
+    assert await done is None
+    await tasks.stop()
+    await tasks.join_thread()
