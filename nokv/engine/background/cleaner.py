@@ -19,7 +19,7 @@ from nokv._ext.read.version import Version
 from nokv.engine.compaction import cleanup
 from nokv.engine.compaction.cleanup import FLUSH, MEMTABLES, Flush, Waste, is_due, read_weight, tolerated
 from nokv.engine.compaction.picker import Compaction
-from nokv.engine.compaction.survey import Garbage, Survey, dead_entries, hides_more
+from nokv.engine.compaction.survey import FEW_ENTRIES_MAX, Garbage, Survey, dead_entries, hides_more
 from nokv.engine.tree.versions import VersionSet
 
 __all__ = ["Cleaner", "unflushed"]
@@ -140,8 +140,9 @@ class Cleaner:
             self.measures_at_close = hides_more(versions.current, mem, self._opened_sequence, is_flushed=flushes)
 
     def prepare_flush(self, store: WritableStore) -> None:
-        """Examine the memtable before a program's first flush, so that the flush alone costs the close no survey."""
-        if self._examined_sequence <= self._opened_sequence and not store._view.immutables:
+        """Examine a small memtable before a program's first flush, so that this flush costs the close no survey."""
+        view = store._view
+        if self._examined_sequence <= self._opened_sequence and not view.immutables and len(view.mem) < FEW_ENTRIES_MAX:
             sequence = store.sequence
             self.prepare_close(store, flushes=True)
             self._examined_sequence = sequence

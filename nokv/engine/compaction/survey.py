@@ -23,7 +23,7 @@ from nokv._ext.sst.table import Table
 from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES, WASTE_BYTES_MIN
 from nokv.errors import Corruption
 
-__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by", "hides_more"]
+__all__ = ["FEW_ENTRIES_MAX", "Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by", "hides_more"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several

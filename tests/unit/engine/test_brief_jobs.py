@@ -167,3 +167,13 @@ def test_a_close_that_cannot_clean_up_leaves_that_to_a_later_one(memory_path, mo
         assert list(db) == [newest]
         db.put_many(documents(1, 11, 100_000))
     assert stored_bytes(memory_path) < 1.5 * MB
+
+
+def test_a_flush_of_many_keys_leaves_the_measuring_to_the_close(memory_path, monkeypatch):
+    keys, examined = fill(memory_path, 40), []
+    monkeypatch.setattr("nokv.engine.background.cleaner.hides_more", lambda *given, **_: examined.append(given))
+    with nokv.open(memory_path) as db:
+        db.put_many(dict.fromkeys([*keys, *(b"new %d" % number for number in range(2000))], b"done"))
+        db.flush()
+    assert not examined
+    assert stored_bytes(memory_path) < 1.3 * MB
