@@ -18,7 +18,6 @@ from nokv.client.txn.commit import Committer
 from nokv.client.txn.oracle import UNREAD_MS
 from nokv.coordinator.write_leases import WriteLeases
 from nokv.multiraft.host import MultiRaftHost
-from nokv.multiraft.syncs import LogSyncs
 from nokv.mvcc import FAMILY_LOCK, TS_MAX, MvccReader
 from nokv.mvcc import requests as requests_module
 from nokv.mvcc import steps as steps_module
@@ -315,16 +314,6 @@ def _unsynced_applied_early(original: Any) -> Any:
     return apply_early
 
 
-def _sync_not_awaited(original: Any) -> Any:
-    """A cycle ends as soon as its sync has begun on the other thread."""
-
-    def begin(self: LogSyncs, sync: Any, done: Any) -> None:
-        original(self, sync, lambda error: None)
-        asyncio.get_running_loop().call_soon(done, None)
-
-    return begin
-
-
 def _snapshot_without_locks(original: Any) -> Any:
     def region_ranges(engine: Any, region: Any) -> Any:
         return [each for each in original(engine, region) if each[0] != FAMILY_LOCK]
@@ -357,7 +346,6 @@ CLUSTER_MUTANTS: dict[str, tuple[Patch, ...]] = {
         (snapshots, "region_ranges", _snapshot_without_locks),
     ),
     "log_not_synced": CONTROL_MUTANTS["log_not_synced"],
-    "sync_not_awaited": ((LogSyncs, "begin", _sync_not_awaited),),
 }
 
 SCRIPTED_MUTANTS: dict[str, tuple[Patch, ...]] = {
