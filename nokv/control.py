@@ -18,6 +18,7 @@ __all__ = [
     "FORMAT_V2",
     "FORMAT_V3",
     "FORMAT_V4",
+    "FORMAT_V5",
     "STORE_SILENT_MS",
     "Horizon",
     "LeaderReport",
@@ -43,7 +44,9 @@ FORMAT_V3 = "cluster-v3"
 """The name of the formats that release 0.2.0 cannot read, such as families and range deletes."""
 FORMAT_V4 = "cluster-v4"
 """The name of the formats that release 0.6.0 cannot read, such as swaps of voters and the wanted number of replicas."""
-FORMATS: dict[str, str] = {FORMAT_V2: "0.1.0", FORMAT_V3: "0.2.0", FORMAT_V4: "0.6.0"}
+FORMAT_V5 = "cluster-v5"
+"""The name of the formats that release 0.7.0 cannot read: the kinds of boundaries, which let regions join."""
+FORMATS: dict[str, str] = {FORMAT_V2: "0.1.0", FORMAT_V3: "0.2.0", FORMAT_V4: "0.6.0", FORMAT_V5: "0.7.0"}
 """The named formats of a cluster that this release supports, in the order in which they are switched on.
 
 Each name maps to the newest release that cannot read the format.
@@ -73,11 +76,11 @@ def no_rolling_upgrade(process: str) -> MemberRefused:
     )
 
 
-def no_way_back(process: str) -> MemberRefused:
-    """Return the error for `process`, which cannot read cluster-v4 although that is on."""
+def no_way_back(process: str, name: str) -> MemberRefused:
+    """Return the error for `process`, which cannot read the format `name` although that is on."""
     return MemberRefused(
-        f"the format {FORMAT_V4} is on, and {process} runs a release that cannot read it",
-        hint=f"start it with a later release than {FORMATS[FORMAT_V4]}",
+        f"the format {name} is on, and {process} runs a release that cannot read it",
+        hint=f"start it with a later release than {FORMATS[name]}",
     )
 
 
@@ -137,6 +140,8 @@ class StoreReport:
     """The load of all regions that the store leads. Release 0.5.0 does not report it."""
     sync_us: int = 0
     """The usual time of a sync of its log, or 0 if that is not known."""
+    part_bytes: int = 0
+    """The store copies a larger region in parts, which join again. It is 0 if no region grows beyond a part."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +203,7 @@ class StoreRecord:
     v4: bool = False
     lost: bool = False
     """True if the store was declared lost, and has not started since."""
+    v5: bool = False
 
 
 def declared_lost(store_id: int) -> MemberRefused:

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Container
 from dataclasses import dataclass, replace
-from enum import Enum
+from enum import Enum, IntEnum
 
 __all__ = [
     "EPOCH_JUMP",
+    "PART_BYTES",
     "SMALL_REGION_BYTES",
+    "Boundary",
     "Peer",
     "PeerRole",
     "Region",
@@ -21,6 +23,8 @@ __all__ = [
     "StoreState",
 ]
 
+PART_BYTES = 512 << 20
+"""By default, a larger region is divided before it is copied."""
 SMALL_REGION_BYTES = 32 << 20
 """Idle neighbours are merged if they have at most this size together."""
 EPOCH_JUMP = 1_000
@@ -37,6 +41,17 @@ class RegionState(Enum):
     RUNNING = "running"
     REMOVING = "removing"
     TOMBSTONE = "tombstone"
+
+
+class Boundary(IntEnum):
+    """Why a region begins at its start key. The numbers are stored, and only the first exists without cluster-v5."""
+
+    AUTOMATIC = 0
+    """A split by size or for a copy has made the boundary, and stores may remove it."""
+    OPERATOR = 1
+    """Only an operator removes the boundary."""
+    LOAD = 2
+    """The boundary stays while the regions beside it are busy."""
 
 
 class StoreState(Enum):
@@ -78,6 +93,7 @@ class Region:
     """While a move copies data to its learners, the ids of the stores that are to have the voters."""
     former_voters: tuple[int, ...] = ()
     """While voters are swapped, the ids of the peers that voted before. `peers` has the new roles already."""
+    boundary: Boundary = Boundary.AUTOMATIC
 
     def contains(self, key: bytes) -> bool:
         return self.start_key <= key and (not self.end_key or key < self.end_key)

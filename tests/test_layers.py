@@ -161,6 +161,7 @@ NETWORK_FILES = frozenset(
         "nokv/raftstore/locks/reaper.py",
         "nokv/raftstore/node.py",
         "nokv/raftstore/operations/members.py",
+        "nokv/raftstore/operations/joiner.py",
         "nokv/raftstore/operations/merger.py",
         "nokv/raftstore/operations/publisher.py",
         "nokv/raftstore/operations/splitter.py",

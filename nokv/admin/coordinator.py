@@ -79,7 +79,7 @@ class CoordinatorCalls:
         self.timestamp_fence = 0
         self.addresses: Mapping[int, str] = {}
         self.lost_starts: Mapping[int, int] = {}
-        self.format_v4 = False
+        self.format_v4 = self.format_v5 = False
         self.views: dict[str, str] = {}
         self._membership_epoch, self._holder_view = 0, ""
         self._standbys, self._missed_holder = 0, False
@@ -158,6 +158,7 @@ class CoordinatorCalls:
         self.timestamp_fence, self._missed_holder = holder.timestamp_fence, not holder.timestamp
         self.lost_starts = holder.lost_starts
         self.format_v4 = any(answer.format_v4 for answer in answers)
+        self.format_v5 = any(answer.format_v5 for answer in answers)
         if holder.timestamp and holder.view != self._holder_view:
             # Ask for the addresses again, because a recovered log may have gone back to an earlier epoch.
             self._membership_epoch, self._holder_view = 0, holder.view
@@ -165,7 +166,7 @@ class CoordinatorCalls:
 
     async def store_identity(self, store_id: int) -> StoreRecord:
         """Return the rooted log's record of a store id. Raises NotSupported for coordinators of release 0.1.0."""
-        request = pb.StoreIdentityRequest(store_id=store_id, supports_v4=True)
+        request = pb.StoreIdentityRequest(store_id=store_id, supports_v4=True, supports_v5=True)
         answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
         # The cluster may have been founded between two answers, so the older one may have no cluster id.
         answer: pb.StoreIdentityResponse = max(answers, key=lambda one: (one.incarnation, bool(one.cluster_id)))
@@ -182,6 +183,7 @@ class CoordinatorCalls:
             switches,
             number,
             v4=any(one.format_v4 for one in answers),
+            v5=any(one.format_v5 for one in answers),
             lost=answer.lost or legacy.says_lost(answer.token),
         )
 

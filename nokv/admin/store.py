@@ -48,6 +48,7 @@ class RegionStatus:
     keys: int = 0
     format_v4: bool = False
     """True if the store knows that the format cluster-v4 is on, so that it can swap voters."""
+    merged_into: int = 0
 
     @property
     def is_leader(self) -> bool:
@@ -94,6 +95,7 @@ class StoreCalls:
             used_bytes=answer.used_bytes,
             keys=answer.keys,
             format_v4=answer.format_v4,
+            merged_into=answer.merged_into,
         )
 
     async def region_status_message(self, region_id: int) -> admin_pb2.RegionStatusResponse:
@@ -183,9 +185,14 @@ class StoreCalls:
         request = admin_pb2.RemovePeerRequest(region_id=region_id, peer_id=peer_id)
         return await self._change("RemovePeer", request, timeout_s)
 
-    async def split_region(self, region_id: int, key: bytes, timeout_s: float) -> tuple[Region, Region]:
-        """Split a region at `key`, or in the middle by size if `key` is empty. Return (parent, new child)."""
-        request = admin_pb2.SplitRegionRequest(region_id=region_id, key=key)
+    async def split_region(
+        self, region_id: int, key: bytes, timeout_s: float, *, for_copy: bool = False
+    ) -> tuple[Region, Region]:
+        """Split a region at `key`, or in the middle by size if `key` is empty. Return (parent, new child).
+
+        The boundary stays until an operator removes it, unless it is only made `for_copy`.
+        """
+        request = admin_pb2.SplitRegionRequest(region_id=region_id, key=key, for_copy=for_copy)
         answer: admin_pb2.SplitRegionResponse = await self._call("SplitRegion", request, timeout_s)
         return region_from_pb(answer.region), region_from_pb(answer.child)
 

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 import grpc
 
-from nokv.control import LeaderReport, no_way_back
+from nokv.control import FORMAT_V4, FORMAT_V5, LeaderReport, no_way_back
 from nokv.coordinator.node import CoordinatorNode, Freshness, NotLeaseHolder
 from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.wire import (
@@ -179,6 +179,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             lost_starts=self._node.view.lost_starts(),
             format_v3=truth.format_v3,
             format_v4=truth.format_v4,
+            format_v5=truth.format_v5,
             coordinator_id=self._node.coordinator_id,
             address=self._node.lease.address,
             reach=reach_to_pb(self._node.claimed_reach()),
@@ -354,8 +355,10 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def StoreIdentity(self, request: pb.StoreIdentityRequest, context: Context) -> pb.StoreIdentityResponse:
         cluster_id, started, address, heard_ms = await self._node.store_identity(request.store_id)
         truth = self._node.view.truth
+        if truth.format_v5 and not request.supports_v5:
+            raise no_way_back(f"store {request.store_id}", FORMAT_V5)
         if truth.format_v4 and not request.supports_v4:
-            raise no_way_back(f"store {request.store_id}")
+            raise no_way_back(f"store {request.store_id}", FORMAT_V4)
         return pb.StoreIdentityResponse(
             cluster_id=cluster_id,
             incarnation=started.number,
@@ -364,6 +367,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             heard_ms=heard_ms,
             format_v3=truth.format_v3,
             format_v4=truth.format_v4,
+            format_v5=truth.format_v5,
             lost=started.lost,
             switches_formats=True,
             heartbeat_number=self._node.view.heartbeat_number(request.store_id, started.number),
@@ -440,7 +444,9 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             operations_ended=self._node.scheduler.ended,
             cluster_id=truth.cluster_id,
             format=FORMAT_VERSION,
-            release=own_release(formats_on(truth.cluster_id, v3=truth.format_v3, v4=truth.format_v4)),
+            release=own_release(
+                formats_on(truth.cluster_id, v3=truth.format_v3, v4=truth.format_v4, v5=truth.format_v5)
+            ),
             meta_roots=[root_peer_to_pb(root) for root in truth.roots.values() or self._roots if root.address],
             replicas=self._node.scheduler.replicas,
             operations=map(under_way_to_pb, self._node.scheduler.pending[:OPERATIONS_MAX]),

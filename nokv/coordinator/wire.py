@@ -126,6 +126,7 @@ def report_to_pb(report: StoreReport, membership_epoch: int) -> coordinator_pb2.
         drains=report.drains,
         cpu_percent=report.cpu_percent,
         number=report.number,
+        part_bytes=report.part_bytes,
         operations_per_s=report.operations_per_s,
     )
 
@@ -154,6 +155,7 @@ def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreRepor
         disk_size_bytes=stats.disk_size_bytes,
         sync_us=stats.sync_us,
         number=message.number,
+        part_bytes=message.part_bytes,
         operations_per_s=message.operations_per_s if message.HasField("operations_per_s") else None,
     )
 

@@ -25,7 +25,13 @@ __all__ = [
     "with_server_options",
 ]
 
-SERVER_OPTIONS = {"replicas": "coordinator", "auto_split": "store", "auto_split_busy": "store", "read_lease": "store"}
+SERVER_OPTIONS = {
+    "replicas": "coordinator",
+    "auto_split": "store",
+    "auto_join": "store",
+    "auto_split_busy": "store",
+    "read_lease": "store",
+}
 """The options of `up` that are passed on to the servers, and the role that gets each."""
 REPLICAS = 3
 """Default number of replicas per region."""

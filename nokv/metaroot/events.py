@@ -206,6 +206,7 @@ class ClusterNamed(RootEvent):
     """Switches the format cluster-v3 on. For that, the event may be repeated with the same id."""
     format_v4: bool = False
     """Switches the format cluster-v4 on in the same way."""
+    format_v5: bool = False
 
 
 @_event(EventKind.REPLICAS_WANTED)
@@ -331,6 +332,7 @@ class PeerAdditionPlanned(RootEvent):
     transition_id: str
     peer: Peer
     target: Region
+    reason: str = ""
 
 
 @_event(EventKind.PEER_ADDED)
@@ -353,6 +355,7 @@ class PeerRemovalPlanned(RootEvent):
     transition_id: str
     peer: Peer
     target: Region
+    reason: str = ""
 
 
 @_event(EventKind.PEER_REMOVED)
@@ -393,6 +396,7 @@ class RegionSplitPlanned(RootEvent):
     transition_id: str
     parent: Region
     child: Region
+    reason: str = ""
 
 
 @_event(EventKind.SPLIT_COMMITTED)
@@ -417,6 +421,7 @@ class RegionMergePlanned(RootEvent):
     transition_id: str
     target: Region
     source: Region
+    reason: str = ""
 
 
 @_event(EventKind.MERGE_COMMITTED)
@@ -531,6 +536,8 @@ assert set(EVENT_CLASSES) == set(EventKind)
 
 def version_of(event: RootEvent) -> int:
     """Return the oldest version of the log's format that has this event."""
+    if isinstance(event, ClusterNamed) and event.format_v5:
+        return 4
     if event.kind in KINDS_OF_VERSION_3 or (isinstance(event, ClusterNamed) and event.format_v4):
         return 3
     return 1 if event.kind in KINDS_OF_VERSION_1 else 2

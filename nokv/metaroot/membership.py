@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Protocol
 
-from nokv.control import FORMAT_V2, FORMAT_V3, FORMAT_V4, FORMATS, no_rolling_upgrade
+from nokv.control import FORMAT_V2, FORMAT_V3, FORMAT_V4, FORMAT_V5, FORMATS, no_rolling_upgrade
 from nokv.errors import Busy, MemberRefused, NoKVError, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.client import RootClient
 from nokv.metaroot.events import ClusterNamed, RootEvent, RootJoined, RootLeft, RootPeer
@@ -345,7 +345,10 @@ class MemberNode:
             format=FORMAT_VERSION,
             release=own_release(
                 formats_on(
-                    node.machine.state.cluster_id, v3=node.machine.state.format_v3, v4=node.machine.state.format_v4
+                    node.machine.state.cluster_id,
+                    v3=node.machine.state.format_v3,
+                    v4=node.machine.state.format_v4,
+                    v5=node.machine.state.format_v5,
                 )
             ),
             standing=standing,
@@ -454,10 +457,12 @@ class MemberNode:
             return
         state, record = node.machine.state, self._driver.record
         # A new cluster begins with the newest format.
-        v3, v4 = (bool(record.founders) and _all_support(name, answers) for name in (FORMAT_V3, FORMAT_V4))
+        v3, v4, v5 = (
+            bool(record.founders) and _all_support(name, answers) for name in (FORMAT_V3, FORMAT_V4, FORMAT_V5)
+        )
         events: list[RootEvent] = []
         if not state.cluster_id:
-            events.append(ClusterNamed(self._new_cluster_id(), format_v3=v3, format_v4=v4))
+            events.append(ClusterNamed(self._new_cluster_id(), format_v3=v3, format_v4=v4, format_v5=v5))
         found = [RootPeer(node.node_id, record.peer_id, self._address, record.directory)]
         found += [RootPeer(a.node_id, a.peer_id, node.address(a.node_id), a.directory) for a in answers]
         # A member that has only just started is recorded next time. One that lost its disk calls Join itself.
@@ -503,7 +508,7 @@ class MemberNode:
         answers = await self._statuses(others)
         if len(answers) < len(others) or not _all_support(name, answers):
             raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs an earlier release")
-        await self._node.append([ClusterNamed(cluster_id, format_v3=name == FORMAT_V3, format_v4=name == FORMAT_V4)])
+        await self._node.append([ClusterNamed(cluster_id, name == FORMAT_V3, name == FORMAT_V4, name == FORMAT_V5)])
 
     async def join(self, root: RootPeer, *, empty: bool) -> RootPeer:
         """As the leader, record the new address of a member or, if `empty`, give it a peer id for an empty log."""

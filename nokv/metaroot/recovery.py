@@ -60,6 +60,7 @@ class StoreReport:
     token: str = ""
     newest_timestamp: int = 0
     format_v4: bool = False
+    format_v5: bool = False
 
 
 @dataclass(slots=True)
@@ -170,7 +171,12 @@ def rebuild(
         raise PreconditionFailed(f"{workdir} is not empty")
     write_mode(workdir, ModeRecord(CLUSTER, store_id=node_id, role="meta-root"), files)
     events: list[RootEvent] = [
-        ClusterNamed(cluster_id, format_v3=True, format_v4=any(report.format_v4 for report in reports)),
+        ClusterNamed(
+            cluster_id,
+            format_v3=True,
+            format_v4=any(report.format_v4 for report in reports),
+            format_v5=any(report.format_v5 for report in reports),
+        ),
         RootJoined(RootPeer(node_id, node_id, address, directory)),
     ]
     for report in reports:

@@ -272,6 +272,8 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
     If a newer descriptor of the parent arrived first, the child fills the gap that the parent left.
     """
     parent, child, name = event.parent, event.child, event.transition_id
+    if child.region_id in state.regions and state.regions.get(parent.region_id, parent).state is RegionState.TOMBSTONE:
+        return ALREADY  # A new leader of the child repeats the event, and the parent has been merged away since.
     known = _known_region(state, parent.region_id)
     _check_descriptor(state, parent)
     _check_descriptor(state, child)

@@ -54,6 +54,8 @@ def _superseding(record: RootRecord) -> tuple[object, ...] | None:
 
 def without_newer(records: Iterable[RootRecord], version: int = 1) -> Iterator[RootRecord]:
     """Yield only the records whose kinds a reader of an older `version` knows, and count the others as folded."""
+    if version > 2:
+        return iter(records)
     if version == 2:
         return _without(records, lambda record: record.kind in KINDS_OF_VERSION_3)
     return _without(records, lambda record: record.kind not in KINDS_OF_VERSION_1)

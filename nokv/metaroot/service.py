@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 import grpc
 
-from nokv.control import no_way_back
+from nokv.control import FORMAT_V4, FORMAT_V5, no_way_back
 from nokv.errors import EpochNotMatch, NoKVError, NotLeader
 from nokv.metaroot.membership import MemberNode
 from nokv.metaroot.node import RootNode
@@ -125,8 +125,9 @@ class RootService(root_pb2_grpc.RootServicer):
         self.tails += 1
         try:
             async for update in self._node.follow(request.from_revision, heartbeat_s=self._tail_heartbeat_s):
-                if 0 < request.format < FORMAT_VERSION and self._node.machine.state.format_v4:
-                    raise no_way_back("this subscriber")
+                state = self._node.machine.state
+                if state.format_v4 and 0 < request.format < state.log_version:
+                    raise no_way_back("this subscriber", FORMAT_V5 if state.format_v5 else FORMAT_V4)
                 last = token_to_pb(update.last)
                 if update.state is None:
                     events = [record_to_pb(r) for r in update.records]

@@ -24,7 +24,7 @@ from dataclasses import MISSING, dataclass, field, fields, replace
 from itertools import pairwise
 from typing import TypeVar
 
-from nokv.control import FORMAT_V4
+from nokv.control import FORMAT_V4, FORMAT_V5
 from nokv.errors import EpochNotMatch, InvariantError, MemberRefused, NotFound, PreconditionFailed, UsageError
 from nokv.metaroot import legacy
 from nokv.metaroot.changes import FINISHED_MAX, FinishedTransition, PendingPeerChange, PendingRangeChange
@@ -146,6 +146,7 @@ class RootState:
     roots: dict[int, RootPeer] = field(default_factory=dict)  # by node id, including removed members
     format_v3: bool = False
     format_v4: bool = False
+    format_v5: bool = False
     replicas: int = 0  # the wanted number of voters of each region, or 0 if none is recorded
     holds: HoldTimes | None = None  # as a lease holder has announced them last
     ranges: RangeIndex = field(init=False, compare=False, repr=False)
@@ -235,6 +236,11 @@ class RootState:
     # -- reads --------------------------------------------------------------------------------------------------------
     def region_by_key(self, key: bytes) -> Region | None:
         return self.ranges.find(key)
+
+    @property
+    def log_version(self) -> int:
+        """The oldest version of the log's format that can hold this state."""
+        return 1 + bool(self.cluster_id) + self.format_v4 + self.format_v5
 
     def region(self, region_id: int) -> Region | None:
         """Return the region, or None if it is unknown or a tombstone."""
@@ -349,13 +355,17 @@ class RootState:
         if not cluster_id:
             raise UsageError("a cluster id must not be empty")
         format_v3, format_v4 = self.format_v3 or event.format_v3, self.format_v4 or event.format_v4
-        if (self.cluster_id, self.format_v3, self.format_v4) == (cluster_id, format_v3, format_v4):
+        format_v5 = self.format_v5 or event.format_v5
+        named = (cluster_id, format_v3, format_v4, format_v5)
+        if (self.cluster_id, self.format_v3, self.format_v4, self.format_v5) == named:
             return ALREADY
         if self.cluster_id not in ("", cluster_id):
             raise PreconditionFailed(f"this is cluster {self.cluster_id}: a cluster keeps its id")
         if format_v4 and not format_v3:
             raise PreconditionFailed(f"the formats before {FORMAT_V4} have to be switched on first")
-        self.cluster_id, self.format_v3, self.format_v4 = cluster_id, format_v3, format_v4
+        if format_v5 and not format_v4:
+            raise PreconditionFailed(f"the formats before {FORMAT_V5} have to be switched on first")
+        self.cluster_id, self.format_v3, self.format_v4, self.format_v5 = named
         return NEW
 
     def _replicas_wanted(self, replicas: int) -> bool:

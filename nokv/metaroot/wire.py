@@ -81,7 +81,7 @@ __all__ = [
     "token_to_pb",
 ]
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 """The newest readable version. Data is written in the oldest version that has all of its features."""
 CONTENT_BATCH = 1
 CONTENT_CHECKPOINT = 2
@@ -194,8 +194,7 @@ def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
     if checkpoint.membership is not None:
         message.membership.MergeFrom(type(message.membership)(**asdict(checkpoint.membership)))
     body = message.SerializeToString(deterministic=True)
-    state = checkpoint.state
-    return _frame(CONTENT_CHECKPOINT, body, 3 if state.format_v4 else 2 if state.cluster_id else 1)
+    return _frame(CONTENT_CHECKPOINT, body, checkpoint.state.log_version)
 
 
 def decode_checkpoint(data: bytes, where: str = "root checkpoint") -> Checkpoint:
@@ -266,7 +265,7 @@ _PB_FIELDS = {
     EventKind.STORE_STARTED: "store.store_id start incarnation store.address",
     EventKind.STORE_LOST: "store.store_id start",
     EventKind.STORE_DRAIN_SET: "store.store_id drains",
-    EventKind.CLUSTER_NAMED: "cluster_id format_v3 format_v4",
+    EventKind.CLUSTER_NAMED: "cluster_id format_v3 format_v4 format_v5",
     EventKind.REPLICAS_WANTED: "replicas",
     EventKind.ROOT_JOINED: "root",
     EventKind.ROOT_LEFT: "root.node_id",
@@ -275,18 +274,18 @@ _PB_FIELDS = {
     EventKind.REGION_BOOTSTRAPPED: "region",
     EventKind.REGION_PUBLISHED: "region",
     EventKind.REGION_TOMBSTONED: "region",
-    EventKind.PEER_ADDITION_PLANNED: "transition_id peer region",
+    EventKind.PEER_ADDITION_PLANNED: "transition_id peer region reason",
     EventKind.PEER_ADDED: "transition_id peer region",
     EventKind.PEER_ADDITION_CANCELLED: "transition_id region.region_id",
-    EventKind.PEER_REMOVAL_PLANNED: "transition_id peer region",
+    EventKind.PEER_REMOVAL_PLANNED: "transition_id peer region reason",
     EventKind.PEER_REMOVED: "transition_id peer region",
     EventKind.PEER_REMOVAL_CANCELLED: "transition_id region.region_id",
     EventKind.SWAP_BEGUN: "transition_id region",
     EventKind.SWAP_ENDED: "transition_id region",
-    EventKind.SPLIT_PLANNED: "transition_id region other",
+    EventKind.SPLIT_PLANNED: "transition_id region other reason",
     EventKind.SPLIT_COMMITTED: "transition_id region other",
     EventKind.SPLIT_CANCELLED: "transition_id region.region_id",
-    EventKind.MERGE_PLANNED: "transition_id region other",
+    EventKind.MERGE_PLANNED: "transition_id region other reason",
     EventKind.MERGE_COMMITTED: "transition_id region other",
     EventKind.MERGE_CANCELLED: "transition_id region.region_id",
     EventKind.LEASE_GRANTED: "holder address era lease_ttl_ms lease_until_ms incarnation",
@@ -453,6 +452,7 @@ def state_to_pb(state: RootState, *, catalog: bool = True) -> root_pb2.RootState
         cluster_id=state.cluster_id,
         format_v3=state.format_v3,
         format_v4=state.format_v4,
+        format_v5=state.format_v5,
         replicas=state.replicas,
         holds=None if state.holds is None else _holds_to_pb(state.holds),
     )
@@ -538,6 +538,7 @@ class StateAssembler:
                 region.state,
                 region.destination,
                 region.former_voters,
+                region.boundary,
             )
         if len(regions) // SETTLE_EVERY > (len(regions) - len(chunk.regions)) // SETTLE_EVERY:
             self._settled()
@@ -595,6 +596,7 @@ def _state_from_head(message: root_pb2.RootState, regions: dict[int, Region]) ->
         {root.node_id: root_peer_from_pb(root) for root in message.roots},
         message.format_v3,
         message.format_v4,
+        message.format_v5,
         message.replicas,
         _holds_from_pb(message.holds) if message.HasField("holds") else None,
     )

@@ -208,17 +208,14 @@ def _replicate_parts(
         so_far = progress(result.bytes, result.bytes + parts.bytes_left(), waiter.monotonic() - began)
         say(f"part {result.parts}, region {part.region_id}: {so_far}")
 
-    while not parts.is_finished():  # more than once only if an operator splits a part meanwhile
-        with parts.in_order(say) as coming:
-            for part in coming:
-                begun.append(
-                    (part, _begin(parts.address, part.region_id, targets_in(part, targets), waiter, _silent, tls))
-                )
-                if not waiter.wait_s:
-                    result.parts, result.bytes = 1, parts.size(part)
-                    return
-                if len(begun) > 1:
-                    finish_oldest()
+    while coming := parts.divide(say):  # more than once only if an operator splits a part meanwhile
+        for part in filter(None, map(parts.current, coming)):
+            begun.append((part, _begin(parts.address, part.region_id, targets_in(part, targets), waiter, _silent, tls)))
+            if not waiter.wait_s:
+                result.parts, result.bytes = 1, parts.size(part)
+                return
+            if len(begun) > 1:
+                finish_oldest()
         while begun:
             finish_oldest()
 

@@ -1,17 +1,13 @@
-"""Divides a large promoted directory into the parts in which `expand` replicates it.
+"""Finds the parts in which `expand` replicates a large promoted directory, or a region that has grown large.
 
-A part is an ordinary region. The last unfinished one is halved until it is small enough, and is replicated next. So the
-first region, which keeps the id of the promotion, is finished last. Nothing is recorded: the members of the regions say
-what is done. A leader sends one snapshot at a time to each target, so an interrupted call repeats at most one part.
+A part is an ordinary region, which its leader splits off as for any other copy. The parts go in descending order, so
+the first region, which keeps the id of the promotion, is finished last. Nothing is recorded: the members of the regions
+say what is done. A leader sends one snapshot at a time to each target, so an interrupted call repeats at most one part.
 """
 
 from __future__ import annotations
 
-import threading
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from nokv.admin.blocking import AdminClient
@@ -19,13 +15,13 @@ from nokv.admin.store import RegionStatus
 from nokv.errors import DeadlineExceeded, NotSupported, PreconditionFailed
 from nokv.migrate.rollout import Target
 from nokv.operator.leader import Waiter, leader_soon, with_leader
-from nokv.region import PeerRole, Region
+from nokv.region import PART_BYTES as WHOLE_BYTES_MAX
+from nokv.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["PART_BYTES", "Parts", "progress", "targets_in"]
 
 PART_BYTES = 256 << 20
-PARTS_AHEAD = 6
 GROWN_REPLICAS = 3
 """A region with this many replicas besides the targets is no longer being promoted, and is expanded alone."""
 
@@ -44,17 +40,17 @@ class Parts:
         self._part_bytes = part_bytes
         self._waiter = waiter
         self._tls = tls
-        self._refreshing = threading.Lock()  # so that an older list never replaces a newer one
+        self._is_promoted = not first.region.start_key and len(self._sources) < GROWN_REPLICAS
+        self._span = Region(0) if self._is_promoted else first.region
         self._sizes: dict[tuple[int, int], int] = {}  # by region id and the version of its range
 
     @classmethod
     def of(
         cls, first: RegionStatus, targets: Sequence[Target], part_bytes: int, waiter: Waiter, tls: Tls | None
     ) -> Parts | None:
-        """Return the parts if `first` is the first region of a promoted directory of more than `part_bytes`."""
-        assert first.region is not None
+        """Return the parts, or None if the region `first` goes alone and in one piece."""
         parts = cls(first, targets, part_bytes, waiter, tls)
-        if not part_bytes or first.region.start_key or len(parts._sources) >= GROWN_REPLICAS:
+        if not part_bytes or not (parts._is_promoted or first.used_bytes > WHOLE_BYTES_MAX):
             return None
         parts._refresh()
         return parts if sum(map(parts.size, parts.regions)) > part_bytes else None
@@ -69,40 +65,25 @@ class Parts:
         self._refresh()
         return sum(map(self.size, self._unfinished(self._targets)))
 
-    @contextmanager
-    def in_order(self, say: Callable[[str], None]) -> Iterator[Iterator[Region]]:
-        """Yield an iterator over the unfinished parts. A thread splits off up to PARTS_AHEAD before they are needed."""
-        taken: set[int] = set()
+    def divide(self, say: Callable[[str], None]) -> list[Region]:
+        """Halve the unfinished parts until they are small enough, and return them in the order of their copies."""
+        indivisible: set[int] = set()
+        while True:
+            parts = self._unfinished(self._targets)[::-1]
+            large = [part for part in parts if self.size(part) > self._part_bytes and part.region_id not in indivisible]
+            if not large:
+                return parts
+            indivisible.update(part.region_id for part in large if not self._halve(part, say))
+            self._refresh()
 
-        def split_off() -> Region | None:
-            while unfinished := [part for part in self._unfinished(self._targets) if part.region_id not in taken]:
-                part = unfinished[-1]
-                if self.size(part) <= self._part_bytes or not self._halve(part, say):
-                    taken.add(part.region_id)
-                    return part
-                self._refresh()
-            return None
-
-        def ahead() -> Iterator[Region]:
-            coming = deque(thread.submit(split_off) for _ in range(PARTS_AHEAD if self._waiter.wait_s else 1))
-            while (part := coming.popleft().result()) is not None:
-                # A coordinator may have changed its members meanwhile.
-                yield from [region for region in self.regions if region.region_id == part.region_id]
-                coming.append(thread.submit(split_off))
-
-        thread = ThreadPoolExecutor(1, "nokv-split")
-        try:
-            yield ahead()
-        finally:
-            thread.shutdown(cancel_futures=True)
-
-    def is_finished(self) -> bool:
-        return not self._unfinished(self._targets)
+    def current(self, part: Region) -> Region | None:
+        """Return the part with its present members, which a coordinator may have changed, or None if it is gone."""
+        return next((region for region in self.regions if region.region_id == part.region_id), None)
 
     def _halve(self, part: Region, say: Callable[[str], None]) -> bool:
         def split(leader: AdminClient, status: RegionStatus) -> None:
             if status.region is not None and status.region.epoch.version == part.epoch.version:
-                leader.split_region(part.region_id, b"", self._waiter.left())
+                leader.split_region(part.region_id, b"", self._waiter.left(), for_copy=True)
 
         try:
             with_leader(self.address, part.region_id, self._waiter, split, self._tls)
@@ -116,24 +97,23 @@ class Parts:
         return {peer.store_id for peer in region.peers} - self._targets
 
     def _unfinished(self, stores: set[int]) -> list[Region]:
-        return [
-            part
-            for part in self.regions
-            if not stores <= {peer.store_id for peer in part.peers if peer.role is PeerRole.VOTER}
-        ]
+        return [part for part in self.regions if not stores <= part.voter_stores()]
 
     def _refresh(self) -> None:
         def ask() -> str:
             with AdminClient(self.address, tls=self._tls) as store:
-                found = [region for region in store.hosted_regions() if self._sources_of(region) == self._sources]
+                found = [
+                    region
+                    for region in store.hosted_regions()
+                    if self._sources_of(region) == self._sources and region.overlaps(self._span)
+                ]
                 for region in found:
                     if (key := (region.region_id, region.epoch.version)) not in self._sizes:
                         self._sizes[key] = store.region_status(region.region_id).used_bytes
             self.regions = sorted(found, key=lambda region: region.start_key)
             return ""
 
-        with self._refreshing:
-            self._waiter.until(ask)
+        self._waiter.until(ask)
 
 
 def targets_in(part: Region, targets: Sequence[Target]) -> list[Target]:

@@ -144,12 +144,12 @@ class GroupLog(LiveLog):
         """Set the membership as of the applied index, before the RawNode is created. The owner must persist it."""
         self._conf_state = conf_state
 
-    def suffix_start(self, size: int) -> int:
-        """Return the first index of the longest suffix of the log that fits in `size` bytes."""
+    def suffix_start(self, size: int, *, after: int = 0) -> int:
+        """Return the first index of the longest suffix of the log that fits in `size` bytes and follows `after`."""
         index = self.last_index() + 1
         for entry in reversed(self._entries):
             size -= ENTRY_BYTES + len(entry.data)
-            if size < 0:
+            if size < 0 or entry.index <= after:
                 break
             index = entry.index
         return index

@@ -10,7 +10,7 @@ from __future__ import annotations
 from nokv.raft.progress import Progress, ProgressState
 from nokv.raft.state import MemberState
 
-__all__ = ["needed_index"]
+__all__ = ["awaits_member", "needed_index"]
 
 
 def needed_index(state: MemberState, first_index: int, exported_index: int | None = None) -> int | None:
@@ -30,6 +30,17 @@ def needed_index(state: MemberState, first_index: int, exported_index: int | Non
             elif exported_index is not None and exported_index + 1 >= first_index:
                 needs.append(exported_index)
     return min(needs, default=None)
+
+
+def awaits_member(state: MemberState, first_index: int) -> bool:
+    """Return True if a member of this leader is down, and may still be able to catch up from the log.
+
+    A new leader does not know how far such a member has come. It assumes the end of its own log at the election.
+    """
+    return state.leader == state.id and any(
+        member_id != state.id and not _is_served(progress) and progress.next >= first_index
+        for member_id, progress in state.progress.items()
+    )
 
 
 def _is_served(progress: Progress) -> bool:

@@ -479,6 +479,7 @@ def region_json(region: Region, leader: Peer | None = None) -> RegionRow:
         "id": region.region_id,
         "start_key": region.start_key,
         "end_key": region.end_key,
+        "boundary": region.boundary.name.lower(),
         "epoch": {"conf_version": region.epoch.conf_version, "version": region.epoch.version},
         "state": region.state.value,
         "leader": None if leader is None else {"peer_id": leader.peer_id, "store_id": leader.store_id},

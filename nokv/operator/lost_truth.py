@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from nokv.admin.blocking import AdminClient
-from nokv.control import FORMAT_V4
+from nokv.control import FORMAT_V4, FORMAT_V5
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.keytext import format_raw_key
@@ -69,6 +69,7 @@ def plan_from_stores(
                 status.token,
                 status.newest_timestamp,
                 format_v4=FORMAT_V4 in status.release.enabled,
+                format_v5=FORMAT_V5 in status.release.enabled,
             )
         )
     if len(silent) == len(reports):

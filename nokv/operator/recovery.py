@@ -229,7 +229,8 @@ class Recovery:
         conf_version = max(epoch.conf_version for epoch in epochs) + EPOCH_JUMP
         version = max(epoch.version for epoch in epochs) + EPOCH_JUMP
         voter = replace(own, role=PeerRole.VOTER)
-        return Region(region.region_id, region.start_key, region.end_key, RegionEpoch(conf_version, version), (voter,))
+        epoch = RegionEpoch(conf_version, version)
+        return Region(region.region_id, region.start_key, region.end_key, epoch, (voter,), boundary=region.boundary)
 
 
 def _is_from_before_recovery(replica: Region, region: Region) -> bool:

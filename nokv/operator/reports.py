@@ -26,6 +26,7 @@ class _Region(TypedDict):
     id: int
     start_key: bytes
     end_key: bytes
+    boundary: str
     epoch: EpochRow
     state: str
     leader_peer: int | None

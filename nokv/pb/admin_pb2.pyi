@@ -16,7 +16,7 @@ class RegionStatusRequest(_message.Message):
     def __init__(self, region_id: _Optional[int] = ...) -> None: ...
 
 class RegionStatusResponse(_message.Message):
-    __slots__ = ("hosted", "region", "local_peer_id", "leader_peer_id", "leader_store_id", "leader_address", "term", "commit_index", "applied_index", "applied_term", "progress", "mode", "used_bytes", "keys", "merged_into", "format_v4")
+    __slots__ = ("hosted", "region", "local_peer_id", "leader_peer_id", "leader_store_id", "leader_address", "term", "commit_index", "applied_index", "applied_term", "progress", "mode", "used_bytes", "keys", "merged_into", "format_v4", "operations_per_s")
     HOSTED_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     LOCAL_PEER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -33,6 +33,7 @@ class RegionStatusResponse(_message.Message):
     KEYS_FIELD_NUMBER: _ClassVar[int]
     MERGED_INTO_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
+    OPERATIONS_PER_S_FIELD_NUMBER: _ClassVar[int]
     hosted: bool
     region: _meta_pb2.Region
     local_peer_id: int
@@ -49,7 +50,8 @@ class RegionStatusResponse(_message.Message):
     keys: int
     merged_into: int
     format_v4: bool
-    def __init__(self, hosted: bool = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., format_v4: bool = ...) -> None: ...
+    operations_per_s: int
+    def __init__(self, hosted: bool = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., local_peer_id: _Optional[int] = ..., leader_peer_id: _Optional[int] = ..., leader_store_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applied_term: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., mode: _Optional[str] = ..., used_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., merged_into: _Optional[int] = ..., format_v4: bool = ..., operations_per_s: _Optional[int] = ...) -> None: ...
 
 class PeerProgress(_message.Message):
     __slots__ = ("peer_id", "state", "match_index", "next_index", "learner", "active")
@@ -122,12 +124,14 @@ class MembershipResponse(_message.Message):
     def __init__(self, region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ...) -> None: ...
 
 class SplitRegionRequest(_message.Message):
-    __slots__ = ("region_id", "key")
+    __slots__ = ("region_id", "key", "for_copy")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    FOR_COPY_FIELD_NUMBER: _ClassVar[int]
     region_id: int
     key: bytes
-    def __init__(self, region_id: _Optional[int] = ..., key: _Optional[bytes] = ...) -> None: ...
+    for_copy: bool
+    def __init__(self, region_id: _Optional[int] = ..., key: _Optional[bytes] = ..., for_copy: bool = ...) -> None: ...
 
 class SplitRegionResponse(_message.Message):
     __slots__ = ("region", "child")

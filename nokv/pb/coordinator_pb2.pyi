@@ -181,7 +181,7 @@ class ReachedCoordinators(_message.Message):
     def __init__(self, answered: _Optional[_Iterable[_Union[ReachedCoordinator, _Mapping]]] = ..., configured: _Optional[int] = ...) -> None: ...
 
 class StoreHeartbeatRequest(_message.Message):
-    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "operations_per_s", "standbys", "missed_holder", "number", "reached")
+    __slots__ = ("store", "stats", "outcomes", "incarnation", "membership_epoch", "problems", "labels", "drains", "cpu_percent", "operations_per_s", "part_bytes", "standbys", "missed_holder", "number", "reached")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -199,6 +199,7 @@ class StoreHeartbeatRequest(_message.Message):
     DRAINS_FIELD_NUMBER: _ClassVar[int]
     CPU_PERCENT_FIELD_NUMBER: _ClassVar[int]
     OPERATIONS_PER_S_FIELD_NUMBER: _ClassVar[int]
+    PART_BYTES_FIELD_NUMBER: _ClassVar[int]
     STANDBYS_FIELD_NUMBER: _ClassVar[int]
     MISSED_HOLDER_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -213,11 +214,12 @@ class StoreHeartbeatRequest(_message.Message):
     drains: bool
     cpu_percent: int
     operations_per_s: int
+    part_bytes: int
     standbys: int
     missed_holder: bool
     number: int
     reached: ReachedCoordinators
-    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., operations_per_s: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
+    def __init__(self, store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., stats: _Optional[_Union[StoreStats, _Mapping]] = ..., outcomes: _Optional[_Iterable[_Union[OperationOutcome, _Mapping]]] = ..., incarnation: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[ReplicaProblem, _Mapping]]] = ..., labels: _Optional[_Mapping[str, str]] = ..., drains: bool = ..., cpu_percent: _Optional[int] = ..., operations_per_s: _Optional[int] = ..., part_bytes: _Optional[int] = ..., standbys: _Optional[int] = ..., missed_holder: bool = ..., number: _Optional[int] = ..., reached: _Optional[_Union[ReachedCoordinators, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("operation_id", "kind", "region_id", "target_peer_id", "deadline_ms", "era", "target_store_id", "reason", "destination", "conf_version")
@@ -262,7 +264,7 @@ class Horizon(_message.Message):
     def __init__(self, timestamp: _Optional[int] = ..., kept: _Optional[_Iterable[_Union[RangeHistory, _Mapping]]] = ...) -> None: ...
 
 class StoreHeartbeatResponse(_message.Message):
-    __slots__ = ("operations", "timestamp", "safe_point", "horizon", "stores", "membership_epoch", "view", "format_v3", "format_v4", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts")
+    __slots__ = ("operations", "timestamp", "safe_point", "horizon", "stores", "membership_epoch", "view", "format_v3", "format_v4", "format_v5", "timestamp_fence", "coordinator_id", "address", "reach", "lost_starts")
     class LostStartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -279,6 +281,7 @@ class StoreHeartbeatResponse(_message.Message):
     VIEW_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V5_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FENCE_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -293,12 +296,13 @@ class StoreHeartbeatResponse(_message.Message):
     view: str
     format_v3: bool
     format_v4: bool
+    format_v5: bool
     timestamp_fence: int
     coordinator_id: str
     address: str
     reach: Reach
     lost_starts: _containers.ScalarMap[int, int]
-    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., format_v4: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., timestamp: _Optional[int] = ..., safe_point: _Optional[int] = ..., horizon: _Optional[_Union[Horizon, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., membership_epoch: _Optional[int] = ..., view: _Optional[str] = ..., format_v3: bool = ..., format_v4: bool = ..., format_v5: bool = ..., timestamp_fence: _Optional[int] = ..., coordinator_id: _Optional[str] = ..., address: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class OperationOutcome(_message.Message):
     __slots__ = ("operation_id", "outcome", "detail")
@@ -540,15 +544,17 @@ class ListStoresResponse(_message.Message):
     def __init__(self, stores: _Optional[_Iterable[_Union[StoreView, _Mapping]]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ...) -> None: ...
 
 class StoreIdentityRequest(_message.Message):
-    __slots__ = ("store_id", "supports_v4")
+    __slots__ = ("store_id", "supports_v4", "supports_v5")
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_V4_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_V5_FIELD_NUMBER: _ClassVar[int]
     store_id: int
     supports_v4: bool
-    def __init__(self, store_id: _Optional[int] = ..., supports_v4: bool = ...) -> None: ...
+    supports_v5: bool
+    def __init__(self, store_id: _Optional[int] = ..., supports_v4: bool = ..., supports_v5: bool = ...) -> None: ...
 
 class StoreIdentityResponse(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "format_v4", "lost", "heartbeat_number")
+    __slots__ = ("cluster_id", "incarnation", "token", "address", "heard_ms", "format_v3", "switches_formats", "format_v4", "format_v5", "lost", "heartbeat_number")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -557,6 +563,7 @@ class StoreIdentityResponse(_message.Message):
     FORMAT_V3_FIELD_NUMBER: _ClassVar[int]
     SWITCHES_FORMATS_FIELD_NUMBER: _ClassVar[int]
     FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V5_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
@@ -567,9 +574,10 @@ class StoreIdentityResponse(_message.Message):
     format_v3: bool
     switches_formats: bool
     format_v4: bool
+    format_v5: bool
     lost: bool
     heartbeat_number: int
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ..., switches_formats: bool = ..., format_v4: bool = ..., lost: bool = ..., heartbeat_number: _Optional[int] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., token: _Optional[str] = ..., address: _Optional[str] = ..., heard_ms: _Optional[int] = ..., format_v3: bool = ..., switches_formats: bool = ..., format_v4: bool = ..., format_v5: bool = ..., lost: bool = ..., heartbeat_number: _Optional[int] = ...) -> None: ...
 
 class PublishRootEventRequest(_message.Message):
     __slots__ = ("events",)

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x12nokv/pb/meta.proto\x12\x07nokv.v1\"4\n\x0bRegionEpoch\x12\x14\n\x0c\x63onf_version\x18\x01 \x01(\x04\x12\x0f\n\x07version\x18\x02 \x01(\x04\"J\n\x04Peer\x12\x0f\n\x07peer_id\x18\x01 \x01(\x04\x12\x10\n\x08store_id\x18\x02 \x01(\x04\x12\x1f\n\x04role\x18\x03 \x01(\x0e\x32\x11.nokv.v1.PeerRole\"\xd3\x01\n\x06Region\x12\x11\n\tregion_id\x18\x01 \x01(\x04\x12\x11\n\tstart_key\x18\x02 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\x03 \x01(\x0c\x12#\n\x05\x65poch\x18\x04 \x01(\x0b\x32\x14.nokv.v1.RegionEpoch\x12\x1c\n\x05peers\x18\x05 \x03(\x0b\x32\r.nokv.v1.Peer\x12#\n\x05state\x18\x06 \x01(\x0e\x32\x14.nokv.v1.RegionState\x12\x13\n\x0b\x64\x65stination\x18\x07 \x03(\x04\x12\x15\n\rformer_voters\x18\x08 \x03(\x04\"N\n\x05Store\x12\x10\n\x08store_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\"\n\x05state\x18\x03 \x01(\x0e\x32\x13.nokv.v1.StoreState\":\n\tRootToken\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\"<\n\x07Release\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x0f\n\x07\x66ormats\x18\x02 \x03(\t\x12\x0f\n\x07\x65nabled\x18\x03 \x03(\t*6\n\x08PeerRole\x12\x13\n\x0fPEER_ROLE_VOTER\x10\x00\x12\x15\n\x11PEER_ROLE_LEARNER\x10\x01*t\n\x0bRegionState\x12\x14\n\x10REGION_STATE_NEW\x10\x00\x12\x18\n\x14REGION_STATE_RUNNING\x10\x01\x12\x19\n\x15REGION_STATE_REMOVING\x10\x02\x12\x1a\n\x16REGION_STATE_TOMBSTONE\x10\x03*T\n\nStoreState\x12\x12\n\x0eSTORE_STATE_UP\x10\x00\x12\x17\n\x13STORE_STATE_OFFLINE\x10\x01\x12\x19\n\x15STORE_STATE_TOMBSTONE\x10\x02\x42\x1f\n\x07nokv.v1B\tMetaProtoP\x01Z\x07nokv/pbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x12nokv/pb/meta.proto\x12\x07nokv.v1\"4\n\x0bRegionEpoch\x12\x14\n\x0c\x63onf_version\x18\x01 \x01(\x04\x12\x0f\n\x07version\x18\x02 \x01(\x04\"J\n\x04Peer\x12\x0f\n\x07peer_id\x18\x01 \x01(\x04\x12\x10\n\x08store_id\x18\x02 \x01(\x04\x12\x1f\n\x04role\x18\x03 \x01(\x0e\x32\x11.nokv.v1.PeerRole\"\xf8\x01\n\x06Region\x12\x11\n\tregion_id\x18\x01 \x01(\x04\x12\x11\n\tstart_key\x18\x02 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\x03 \x01(\x0c\x12#\n\x05\x65poch\x18\x04 \x01(\x0b\x32\x14.nokv.v1.RegionEpoch\x12\x1c\n\x05peers\x18\x05 \x03(\x0b\x32\r.nokv.v1.Peer\x12#\n\x05state\x18\x06 \x01(\x0e\x32\x14.nokv.v1.RegionState\x12\x13\n\x0b\x64\x65stination\x18\x07 \x03(\x04\x12\x15\n\rformer_voters\x18\x08 \x03(\x04\x12#\n\x08\x62oundary\x18\t \x01(\x0e\x32\x11.nokv.v1.Boundary\"N\n\x05Store\x12\x10\n\x08store_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\"\n\x05state\x18\x03 \x01(\x0e\x32\x13.nokv.v1.StoreState\":\n\tRootToken\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\"<\n\x07Release\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x0f\n\x07\x66ormats\x18\x02 \x03(\t\x12\x0f\n\x07\x65nabled\x18\x03 \x03(\t*6\n\x08PeerRole\x12\x13\n\x0fPEER_ROLE_VOTER\x10\x00\x12\x15\n\x11PEER_ROLE_LEARNER\x10\x01*t\n\x0bRegionState\x12\x14\n\x10REGION_STATE_NEW\x10\x00\x12\x18\n\x14REGION_STATE_RUNNING\x10\x01\x12\x19\n\x15REGION_STATE_REMOVING\x10\x02\x12\x1a\n\x16REGION_STATE_TOMBSTONE\x10\x03*L\n\x08\x42oundary\x12\x16\n\x12\x42OUNDARY_AUTOMATIC\x10\x00\x12\x15\n\x11\x42OUNDARY_OPERATOR\x10\x01\x12\x11\n\rBOUNDARY_LOAD\x10\x02*T\n\nStoreState\x12\x12\n\x0eSTORE_STATE_UP\x10\x00\x12\x17\n\x13STORE_STATE_OFFLINE\x10\x01\x12\x19\n\x15STORE_STATE_TOMBSTONE\x10\x02\x42\x1f\n\x07nokv.v1B\tMetaProtoP\x01Z\x07nokv/pbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,22 +32,24 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'nokv.pb.meta_pb2', _globals
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\007nokv.v1B\tMetaProtoP\001Z\007nokv/pb'
-  _globals['_PEERROLE']._serialized_start=577
-  _globals['_PEERROLE']._serialized_end=631
-  _globals['_REGIONSTATE']._serialized_start=633
-  _globals['_REGIONSTATE']._serialized_end=749
-  _globals['_STORESTATE']._serialized_start=751
-  _globals['_STORESTATE']._serialized_end=835
+  _globals['_PEERROLE']._serialized_start=614
+  _globals['_PEERROLE']._serialized_end=668
+  _globals['_REGIONSTATE']._serialized_start=670
+  _globals['_REGIONSTATE']._serialized_end=786
+  _globals['_BOUNDARY']._serialized_start=788
+  _globals['_BOUNDARY']._serialized_end=864
+  _globals['_STORESTATE']._serialized_start=866
+  _globals['_STORESTATE']._serialized_end=950
   _globals['_REGIONEPOCH']._serialized_start=31
   _globals['_REGIONEPOCH']._serialized_end=83
   _globals['_PEER']._serialized_start=85
   _globals['_PEER']._serialized_end=159
   _globals['_REGION']._serialized_start=162
-  _globals['_REGION']._serialized_end=373
-  _globals['_STORE']._serialized_start=375
-  _globals['_STORE']._serialized_end=453
-  _globals['_ROOTTOKEN']._serialized_start=455
-  _globals['_ROOTTOKEN']._serialized_end=513
-  _globals['_RELEASE']._serialized_start=515
-  _globals['_RELEASE']._serialized_end=575
+  _globals['_REGION']._serialized_end=410
+  _globals['_STORE']._serialized_start=412
+  _globals['_STORE']._serialized_end=490
+  _globals['_ROOTTOKEN']._serialized_start=492
+  _globals['_ROOTTOKEN']._serialized_end=550
+  _globals['_RELEASE']._serialized_start=552
+  _globals['_RELEASE']._serialized_end=612
 # @@protoc_insertion_point(module_scope)

@@ -19,6 +19,12 @@ class RegionState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REGION_STATE_REMOVING: _ClassVar[RegionState]
     REGION_STATE_TOMBSTONE: _ClassVar[RegionState]
 
+class Boundary(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    BOUNDARY_AUTOMATIC: _ClassVar[Boundary]
+    BOUNDARY_OPERATOR: _ClassVar[Boundary]
+    BOUNDARY_LOAD: _ClassVar[Boundary]
+
 class StoreState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     STORE_STATE_UP: _ClassVar[StoreState]
@@ -30,6 +36,9 @@ REGION_STATE_NEW: RegionState
 REGION_STATE_RUNNING: RegionState
 REGION_STATE_REMOVING: RegionState
 REGION_STATE_TOMBSTONE: RegionState
+BOUNDARY_AUTOMATIC: Boundary
+BOUNDARY_OPERATOR: Boundary
+BOUNDARY_LOAD: Boundary
 STORE_STATE_UP: StoreState
 STORE_STATE_OFFLINE: StoreState
 STORE_STATE_TOMBSTONE: StoreState
@@ -53,7 +62,7 @@ class Peer(_message.Message):
     def __init__(self, peer_id: _Optional[int] = ..., store_id: _Optional[int] = ..., role: _Optional[_Union[PeerRole, str]] = ...) -> None: ...
 
 class Region(_message.Message):
-    __slots__ = ("region_id", "start_key", "end_key", "epoch", "peers", "state", "destination", "former_voters")
+    __slots__ = ("region_id", "start_key", "end_key", "epoch", "peers", "state", "destination", "former_voters", "boundary")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     START_KEY_FIELD_NUMBER: _ClassVar[int]
     END_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -62,6 +71,7 @@ class Region(_message.Message):
     STATE_FIELD_NUMBER: _ClassVar[int]
     DESTINATION_FIELD_NUMBER: _ClassVar[int]
     FORMER_VOTERS_FIELD_NUMBER: _ClassVar[int]
+    BOUNDARY_FIELD_NUMBER: _ClassVar[int]
     region_id: int
     start_key: bytes
     end_key: bytes
@@ -70,7 +80,8 @@ class Region(_message.Message):
     state: RegionState
     destination: _containers.RepeatedScalarFieldContainer[int]
     former_voters: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, region_id: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., epoch: _Optional[_Union[RegionEpoch, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., state: _Optional[_Union[RegionState, str]] = ..., destination: _Optional[_Iterable[int]] = ..., former_voters: _Optional[_Iterable[int]] = ...) -> None: ...
+    boundary: Boundary
+    def __init__(self, region_id: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., epoch: _Optional[_Union[RegionEpoch, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., state: _Optional[_Union[RegionState, str]] = ..., destination: _Optional[_Iterable[int]] = ..., former_voters: _Optional[_Iterable[int]] = ..., boundary: _Optional[_Union[Boundary, str]] = ...) -> None: ...
 
 class Store(_message.Message):
     __slots__ = ("store_id", "address", "state")

@@ -107,7 +107,7 @@ class HoldTimes(_message.Message):
     def __init__(self, readers_s: _Optional[int] = ..., watchers_s: _Optional[int] = ...) -> None: ...
 
 class RootEvent(_message.Message):
-    __slots__ = ("kind", "token", "time_ms", "author", "store", "region", "peer", "transition_id", "allocator", "fence", "holder", "era", "lease_until_ms", "id_frontier", "tso_frontier", "address", "lease_ttl_ms", "incarnation", "other", "folded", "cluster_id", "format_v3", "root", "start", "format_v4", "drains", "replicas", "holds")
+    __slots__ = ("kind", "token", "time_ms", "author", "store", "region", "peer", "transition_id", "allocator", "fence", "holder", "era", "lease_until_ms", "id_frontier", "tso_frontier", "address", "lease_ttl_ms", "incarnation", "other", "folded", "cluster_id", "format_v3", "root", "start", "format_v4", "drains", "replicas", "holds", "format_v5", "reason")
     KIND_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +136,8 @@ class RootEvent(_message.Message):
     DRAINS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     HOLDS_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V5_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     kind: RootEventKind
     token: _meta_pb2.RootToken
     time_ms: int
@@ -164,7 +166,9 @@ class RootEvent(_message.Message):
     drains: bool
     replicas: int
     holds: HoldTimes
-    def __init__(self, kind: _Optional[_Union[RootEventKind, str]] = ..., token: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., time_ms: _Optional[int] = ..., author: _Optional[str] = ..., store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., transition_id: _Optional[str] = ..., allocator: _Optional[str] = ..., fence: _Optional[int] = ..., holder: _Optional[str] = ..., era: _Optional[int] = ..., lease_until_ms: _Optional[int] = ..., id_frontier: _Optional[int] = ..., tso_frontier: _Optional[int] = ..., address: _Optional[str] = ..., lease_ttl_ms: _Optional[int] = ..., incarnation: _Optional[str] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., folded: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format_v3: bool = ..., root: _Optional[_Union[RootPeer, _Mapping]] = ..., start: _Optional[int] = ..., format_v4: bool = ..., drains: bool = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ...) -> None: ...
+    format_v5: bool
+    reason: str
+    def __init__(self, kind: _Optional[_Union[RootEventKind, str]] = ..., token: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., time_ms: _Optional[int] = ..., author: _Optional[str] = ..., store: _Optional[_Union[_meta_pb2.Store, _Mapping]] = ..., region: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., peer: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., transition_id: _Optional[str] = ..., allocator: _Optional[str] = ..., fence: _Optional[int] = ..., holder: _Optional[str] = ..., era: _Optional[int] = ..., lease_until_ms: _Optional[int] = ..., id_frontier: _Optional[int] = ..., tso_frontier: _Optional[int] = ..., address: _Optional[str] = ..., lease_ttl_ms: _Optional[int] = ..., incarnation: _Optional[str] = ..., other: _Optional[_Union[_meta_pb2.Region, _Mapping]] = ..., folded: _Optional[int] = ..., cluster_id: _Optional[str] = ..., format_v3: bool = ..., root: _Optional[_Union[RootPeer, _Mapping]] = ..., start: _Optional[int] = ..., format_v4: bool = ..., drains: bool = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ..., format_v5: bool = ..., reason: _Optional[str] = ...) -> None: ...
 
 class RootBatch(_message.Message):
     __slots__ = ("proposer", "request_id", "expected_revision", "events")
@@ -263,7 +267,7 @@ class StoreIncarnation(_message.Message):
     def __init__(self, store_id: _Optional[int] = ..., number: _Optional[int] = ..., token: _Optional[str] = ..., lost: bool = ..., drains: bool = ...) -> None: ...
 
 class RootState(_message.Message):
-    __slots__ = ("last", "cluster_epoch", "membership_epoch", "id_fence", "tso_fence", "lease", "stores", "regions", "pending", "sealed", "finished", "era", "pending_ranges", "cluster_id", "incarnations", "roots", "format_v3", "format_v4", "replicas", "holds")
+    __slots__ = ("last", "cluster_epoch", "membership_epoch", "id_fence", "tso_fence", "lease", "stores", "regions", "pending", "sealed", "finished", "era", "pending_ranges", "cluster_id", "incarnations", "roots", "format_v3", "format_v4", "replicas", "holds", "format_v5")
     LAST_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     MEMBERSHIP_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -284,6 +288,7 @@ class RootState(_message.Message):
     FORMAT_V4_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     HOLDS_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_V5_FIELD_NUMBER: _ClassVar[int]
     last: _meta_pb2.RootToken
     cluster_epoch: int
     membership_epoch: int
@@ -304,7 +309,8 @@ class RootState(_message.Message):
     format_v4: bool
     replicas: int
     holds: HoldTimes
-    def __init__(self, last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., cluster_epoch: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., id_fence: _Optional[int] = ..., tso_fence: _Optional[int] = ..., lease: _Optional[_Union[RootLease, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., pending: _Optional[_Iterable[_Union[PendingPeerChange, _Mapping]]] = ..., sealed: _Optional[_Union[RootLease, _Mapping]] = ..., finished: _Optional[_Iterable[_Union[FinishedTransition, _Mapping]]] = ..., era: _Optional[int] = ..., pending_ranges: _Optional[_Iterable[_Union[PendingRangeChange, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., incarnations: _Optional[_Iterable[_Union[StoreIncarnation, _Mapping]]] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., format_v3: bool = ..., format_v4: bool = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ...) -> None: ...
+    format_v5: bool
+    def __init__(self, last: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., cluster_epoch: _Optional[int] = ..., membership_epoch: _Optional[int] = ..., id_fence: _Optional[int] = ..., tso_fence: _Optional[int] = ..., lease: _Optional[_Union[RootLease, _Mapping]] = ..., stores: _Optional[_Iterable[_Union[_meta_pb2.Store, _Mapping]]] = ..., regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., pending: _Optional[_Iterable[_Union[PendingPeerChange, _Mapping]]] = ..., sealed: _Optional[_Union[RootLease, _Mapping]] = ..., finished: _Optional[_Iterable[_Union[FinishedTransition, _Mapping]]] = ..., era: _Optional[int] = ..., pending_ranges: _Optional[_Iterable[_Union[PendingRangeChange, _Mapping]]] = ..., cluster_id: _Optional[str] = ..., incarnations: _Optional[_Iterable[_Union[StoreIncarnation, _Mapping]]] = ..., roots: _Optional[_Iterable[_Union[RootPeer, _Mapping]]] = ..., format_v3: bool = ..., format_v4: bool = ..., replicas: _Optional[int] = ..., holds: _Optional[_Union[HoldTimes, _Mapping]] = ..., format_v5: bool = ...) -> None: ...
 
 class RootCheckpoint(_message.Message):
     __slots__ = ("state", "events", "applied_index", "applied_term", "membership")

@@ -35,6 +35,7 @@ class ControlPort(OraclePort, Protocol):
     """For each store that was declared lost, the incarnation below which it is refused."""
     format_v4: bool
     """True if an answer to the latest heartbeat has said that the format cluster-v4 is on."""
+    format_v5: bool
 
     @property
     def views(self) -> Mapping[str, str]:

@@ -204,7 +204,7 @@ class StoreNode:
         names = ", ".join(str(peer.region_id) for peer in leaderless[:PROBLEMS_SHOWN_MAX])
         if leaderless:
             return f"no leader in {len(leaderless)} of its regions: {names}"
-        behind = self.store.replicas.catching_up.regions()
+        behind = sorted({*self.store.replicas.catching_up.regions(), *self.store.storage.gaps.awaited})
         names = ", ".join(map(str, behind[:PROBLEMS_SHOWN_MAX]))
         if behind:
             return f"it is catching up in {len(behind)} of its regions: {names}"

@@ -24,6 +24,7 @@ from nokv.raftstore.hosting.sizes import RegionSizes
 from nokv.raftstore.kv.admission import Admission
 from nokv.raftstore.kv.checked_reads import CheckedReads
 from nokv.raftstore.locks.cleanup import CommitCleanup
+from nokv.raftstore.options import SizeLimits
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.runtime import Runtime
@@ -95,6 +96,9 @@ class RegionStore:
 
     def hosted(self) -> list[StorePeer]:
         return self.router.all_hosted()
+
+    def size_limits(self) -> SizeLimits:
+        return self.runtime.options.size_limits(format_v5=self.storage.meta.format_v5())
 
     def open(self, *, trusted: bool = True) -> None:
         """Check the store's identity, and start its replicas. `Replicas.open` explains `trusted`."""

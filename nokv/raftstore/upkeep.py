@@ -52,7 +52,7 @@ class Upkeep:
             if upkeep and (self._storage.raftlog.saves != saves or ticks % UPKEEP_IDLE_TICKS == 0):
                 saves = self._storage.raftlog.saves
                 store.cut_logs()
-                if logs_need_flush(store.hosted(), store.runtime.options) and (
+                if logs_need_flush(store.hosted(), self._storage.meta, store.runtime.options) and (
                     self._flushing is None or self._flushing.done()
                 ):
                     self._flushing = self._tasks.spawn(self._flush())

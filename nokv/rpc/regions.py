@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nokv.errors import UsageError
 from nokv.pb import meta_pb2
-from nokv.region import Peer, PeerRole, Region, RegionEpoch, RegionState, Store, StoreState
+from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch, RegionState, Store, StoreState
 
 __all__ = [
     "checked_text",
@@ -32,6 +32,7 @@ _REGION_STATE_TO_PB = {
     RegionState.TOMBSTONE: meta_pb2.REGION_STATE_TOMBSTONE,
 }
 _REGION_STATE_FROM_PB = {int(v): k for k, v in _REGION_STATE_TO_PB.items()}
+_BOUNDARY_FROM_PB = {int(boundary): boundary for boundary in Boundary}
 _STORE_STATE_TO_PB = {
     StoreState.UP: meta_pb2.STORE_STATE_UP,
     StoreState.OFFLINE: meta_pb2.STORE_STATE_OFFLINE,
@@ -77,6 +78,7 @@ def region_to_pb(region: Region) -> meta_pb2.Region:
         state=_REGION_STATE_TO_PB[region.state],
         destination=region.destination,
         former_voters=region.former_voters,
+        boundary=int(region.boundary),  # type: ignore[arg-type]
     )
 
 
@@ -86,6 +88,8 @@ def region_from_pb(message: meta_pb2.Region) -> Region:
     state = _REGION_STATE_FROM_PB.get(message.state)
     if state is None:
         raise UsageError(f"region {region_id}: unknown state {message.state}")
+    if (boundary := _BOUNDARY_FROM_PB.get(message.boundary)) is None:
+        raise UsageError(f"region {region_id}: unknown boundary {message.boundary}")
     if not region_id:
         raise UsageError("a region needs a region id")
     if len(start_key) > KEY_BYTES_MAX or len(end_key) > KEY_BYTES_MAX:
@@ -102,6 +106,7 @@ def region_from_pb(message: meta_pb2.Region) -> Region:
         state,
         tuple(destination) if destination else (),
         tuple(former_voters) if former_voters else (),
+        boundary,
     )
 
 

@@ -11,9 +11,9 @@ from nokv.pb import meta_pb2
 __all__ = ["formats_on", "own_release", "release_from_pb"]
 
 
-def formats_on(cluster_id: str, *, v3: bool, v4: bool) -> list[str]:
+def formats_on(cluster_id: str, *, v3: bool, v4: bool, v5: bool) -> list[str]:
     """Return the formats that are on for a process that knows this cluster id. An empty id means that it knows none."""
-    return list(FORMATS)[: 1 + v3 + v4] if cluster_id else []
+    return list(FORMATS)[: 1 + v3 + v4 + v5] if cluster_id else []
 
 
 def own_release(enabled: Collection[str]) -> meta_pb2.Release:

@@ -172,6 +172,5 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
             assert (one["release"], one["formats"]) == (nokv.__version__, list(FORMATS))
         off = [one["format"] for one in status["formats"] if not one["enabled"]]
         is_older = release.name in ("803c394", "48beb85", "a534cec", "df4a954", "f9b6f63a", "d869539e")
-        assert off == (
-            ["cluster-v4"] if is_older and want["shape"] == "cluster" else []
-        )  # A seed founds a new cluster.
+        lacking = ["cluster-v4", "cluster-v5"] if is_older else ["cluster-v5"]
+        assert off == (lacking if want["shape"] == "cluster" else [])  # A seed founds a new cluster.

@@ -28,7 +28,9 @@ REGIONS_MAX = 16
 class RegionChanges:
     """Makes random changes to regions. `borders` are the keys at which a region may be split."""
 
-    def __init__(self, cluster: LocalCluster, rng: random.Random, borders: Sequence[bytes]) -> None:
+    def __init__(
+        self, cluster: LocalCluster, rng: random.Random, borders: Sequence[bytes], *, joins: bool = False
+    ) -> None:
         self.cluster = cluster
         self.rng = rng
         self.borders = borders
@@ -38,7 +40,7 @@ class RegionChanges:
         self._failure: BaseException | None = None
         self._ending = threading.Event()
         self._table: dict[str, Callable[[], None]] = {
-            "split": self._split,
+            "split": self._divide if joins else self._split,
             "merge": self._merge,
             "move": self._move,
             "transfer": self._transfer,
@@ -103,6 +105,13 @@ class RegionChanges:
         if len(self.leaders()) >= REGIONS_MAX:
             raise PreconditionFailed("there are enough regions")
         split_region(list(self.cluster.coordinator_addresses), self.rng.choice(self.borders), 0, self._waiter())
+
+    def _divide(self) -> None:
+        """Split a region at several borders, as for a copy, so that the stores join the parts again."""
+        record, status = self._some_region()
+        with AdminClient(record.address) as store:
+            for key in sorted(filter(status.region.contains, self.borders), reverse=True)[:-1:2]:
+                store.split_region(status.region.region_id, key, WAIT_S, for_copy=True)
 
     def _merge(self) -> None:
         """Merge a random region with the next one."""

@@ -1,13 +1,14 @@
 """Records a history on a real cluster under faults, and checks that it is strictly serializable.
 
-    python -m tests.e2e.history [--minutes 10] [--seed 1] [--watch] [--keep DIR]
+    python -m tests.e2e.history [--minutes 10] [--seed 1] [--watch] [--join] [--keep DIR]
 
 Clients run plain writes, deletes, range deletes, `expect=`, transactions, gets, scans, snapshots and backups on the
 same four keys. Meanwhile stores and coordinators are killed, paused and cut off from the network, their wall clocks
 jump, and regions are split, merged and moved. The run fails unless each of these has happened. The seed determines the
 events, but not the scheduling of the processes. `--keep` saves the history in DIR/history.jsonl, for `nokv
 check-history --model strict`. With `--watch`, the replay of a watcher must equal a snapshot every half second. That
-is a run of its own, because a watcher turns the write leases off.
+is a run of its own, because a watcher turns the write leases off. With `--join`, the stores' limits are so small that
+regions join and are divided all the time.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from collections import Counter, deque
 from pathlib import Path
 from time import monotonic_ns
 from typing import Any
+from unittest.mock import patch
 
 import nokv
 from nokv.backup.create import create_from_cluster
@@ -46,6 +48,7 @@ CLIENTS = 6
 TIMEOUT_S = 3.0
 RESUME_S = 120.0
 BORDERS = [b"%d-" % number for number in range(1, 10)]
+JOINING = "write_buffer_bytes=65536,log_entries_max=60,log_entries_slack=10,part_bytes=4000,join_after_s=1"
 ROLES = ("store", "coordinator")
 OFFSETS_MS = (-3_600_000, -3_000, 3_000, 3_600_000)
 CLOCK_SHIM = '''
@@ -106,25 +109,26 @@ class RangeLoad(OrderedLoad):
 
 
 class History:
-    def __init__(self, directory: Path, seed: int, *, watch: bool = False) -> None:
+    def __init__(self, directory: Path, seed: int, *, watch: bool = False, joins: bool = False) -> None:
         self.seed = seed
         self.watch = watch
+        self.joins = joins
         self.rng = random.Random(seed)
         self.cluster = ShiftedCluster.create(directory, meta_roots=1, coordinators=1 + seed % 2, stores=4)
         self.machine = MachineTime()
         self.cluster.monotonic = self.machine.now
         self.load = RangeLoad()
-        self.changes = RegionChanges(self.cluster, random.Random(seed + 1), BORDERS)
+        self.changes = RegionChanges(self.cluster, random.Random(seed + 1), BORDERS, joins=joins)
         self.faults: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
         self._ending = threading.Event()
 
     def run(self, seconds: float) -> None:
         """Raise AssertionError if the history is not strictly serializable, or the cluster does not recover."""
-        with self.machine:
+        with self.machine, patch.dict(os.environ, {"NOKV_STORE_OPTIONS": JOINING} if self.joins else {}):
             try:
                 first_start(self.cluster, [(number, number * 100 + 1) for number in (1, 2, 3)])
-                for key in (b"2-", b"5-"):
+                for key in () if self.joins else (b"2-", b"5-"):
                     split_region(list(self.cluster.coordinator_addresses), key, 0, Waiter(RESUME_S, 0.05))
                 asyncio.run(self._run(seconds))
             finally:
@@ -254,12 +258,13 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--join", action="store_true")
     parser.add_argument("--watch", action="store_true", help="compare snapshots with the replay of a watcher")
     parser.add_argument("--keep", type=Path, help="a new directory for the cluster and the history")
     options = parser.parse_args(arguments)
     with contextlib.ExitStack() as stack:
         directory = options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="nokv-"))) / "c"
-        history = History(directory, options.seed, watch=options.watch)
+        history = History(directory, options.seed, watch=options.watch, joins=options.join)
         history.run(options.minutes * 60)
     print(f"seed {options.seed}: {history.load.done.total()} operations are strictly serializable")
     print(f"operations: {dict(history.load.done)}\nrefused or unknown: {dict(history.refused)}")

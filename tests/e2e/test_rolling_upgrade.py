@@ -170,7 +170,7 @@ class Machines:
         upgrade.wait_healthy(Waiter(120))
         status = until(partial(complete_status, upgrade), "every process answers")
         off = [one["format"] for one in status["formats"] if not one["enabled"]]
-        assert off == (["cluster-v4"] if self.lacks_v4 else [])
+        assert off == ["cluster-v4"] * self.lacks_v4 + ["cluster-v5"]
         return {one["release"] for one in status["processes"]}
 
     def add_store(self, node: int) -> None:
@@ -388,7 +388,7 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     """A cluster of 0.7.0 has `cluster-v4` from the start, so its stores swap voters with those of this release."""
     before, forward = blocks("A rolling upgrade")
     (back,) = blocks("Back to the release before")
-    ((enable,),) = blocks("Switching the new format on")
+    ((enable_v4, enable_v5),) = blocks("Switching the new format on")
     machines.run(before)
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
     upgrade = Upgrade(coordinators, load_tls("ca/admin"))
@@ -405,8 +405,7 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     ):
         assert roll(forward, 1, 2) == {previous, nokv.__version__}
         db.family("users", create=True).put(b"b", b"Ada")
-        if machines.lacks_v4:
-            assert f"runs release {previous}" in refusal(enable)
+        assert f"runs release {previous}" in refusal(enable_v4 if machines.lacks_v4 else enable_v5)
         machines.add_store(4)
         drain(3)
         assert roll(forward, 3) == {nokv.__version__}
@@ -421,15 +420,16 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
         assert roll(forward, *NODES) == {nokv.__version__}
         if machines.lacks_v4:
             assert "swap-begun" not in rooted_kinds()
-            machines.run([enable])
+            machines.run([enable_v4])
             ok("store", "drain", 4, "--undo")
             drain(3)
         assert {"swap-begun", "store-drain-set", "replicas-wanted", "holds-announced"} <= rooted_kinds()
+        machines.run([enable_v5])
+        until(lambda: "merge-committed" in rooted_kinds(), "the two regions join under the load", limit_s=120)
     check_replicas(coordinators)
     run_as_the_container_would(machines, upgrade)
-    if machines.lacks_v4:
-        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
-        assert "cluster-v4 is on" in machines.last_words(3, "nokv-store")
+    machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
+    assert "cluster-v5 is on" in machines.last_words(3, "nokv-store")
 
 
 def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:

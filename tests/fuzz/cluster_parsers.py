@@ -50,7 +50,7 @@ from nokv.raftstore.plans.merge import MergeEntry, MergeStep, RegionMerge, decod
 from nokv.raftstore.plans.split import RegionSplit, decode_split, encode_split, is_admin
 from nokv.raftstore.replica.parts import PartJoiner
 from nokv.raftstore.topology.snapshots import Staging
-from nokv.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
 from tests.fuzz import backup_lists, etcd_files, etcd_store, family_parsers, http2_parsers, redis_parsers, references
 from tests.fuzz.rdb_parser import rdb
@@ -79,7 +79,10 @@ def commands() -> list[bytes]:
         command.pack_batch(9, 100, [(5, groups[4]), (6, groups[1])]),
         command.pack_batch(1, 0, []),
         *command.pack_parts(9, 100, 5, groups[4], 100),
-        encode_split(RegionSplit(7, RegionEpoch(5, 2), b"middle", 302, ((1, 303), (2, 304))), 9),
+        *(
+            encode_split(RegionSplit(7, RegionEpoch(5, 2), b"middle", 302, ((1, 303), (2, 304)), one), 9)
+            for one in Boundary
+        ),
         *(encode_merge_entry(MergeEntry(step, MERGE, 70, 6), 9) for step in MergeStep),
     ]
 
@@ -441,7 +444,8 @@ MANIFEST = SnapshotManifest(REGION, 77, 6, 1 << 50, ConfState((101,), (201,)), {
 def snapshot_manifests() -> list[bytes]:
     linked = replace(MANIFEST, files=(replace(FILES[0], linked=True), *FILES[1:]))
     ingested = replace(MANIFEST, files=(replace(FILES[0], linked=True, ingested=True), *FILES[1:]))
-    return [encode_manifest(MANIFEST), encode_manifest(linked), encode_manifest(ingested)]
+    kept = replace(MANIFEST, region=replace(REGION, boundary=Boundary.OPERATOR))
+    return [encode_manifest(one) for one in (MANIFEST, linked, ingested, kept)]
 
 
 def seal_json(data: bytearray) -> None:

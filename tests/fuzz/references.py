@@ -243,8 +243,8 @@ def value_records(data: bytes) -> list[tuple[int, bytes, int, int, int]]:
 
 
 # -- command.md and mvcc.md -------------------------------------------------------------------------------------------
-def sealed_body(data: bytes, kind: int) -> Pieces:
-    if len(data) < 6 or data[:2] != bytes((1, kind)) or crc32c(data[:-4]) != struct.unpack("<I", data[-4:])[0]:
+def sealed_body(data: bytes, kind: int, version: int = 1) -> Pieces:
+    if len(data) < 6 or data[:2] != bytes((version, kind)) or crc32c(data[:-4]) != struct.unpack("<I", data[-4:])[0]:
         raise Refused
     return Pieces(data[2:-4])
 
@@ -280,11 +280,12 @@ def command_part(data: bytes) -> tuple[int, int, int, bytes]:
 
 def region_split(data: bytes) -> tuple[int, int, int, int, list[tuple[int, int]], bytes]:
     """Return (proposal id, conf_version, version, id of the new region, [(store, peer)], key)."""
-    pieces = sealed_body(data, 17)
+    version = 2 if data[:1] == b"\2" else 1
+    pieces, changes = sealed_body(data, 17, version), (6, 7) if version == 2 else (1,)
     proposal, change = pieces.fixed(8), pieces.fixed(1)
     conf_version, version, child = pieces.fixed(8), pieces.fixed(8), pieces.fixed(8)
     count, size = pieces.fixed(2), pieces.fixed(4)
-    if change != 1 or not 0 < count <= 1024 or size > 58_232 or child == 0:
+    if change not in changes or not 0 < count <= 1024 or size > 58_232 or child == 0:
         raise Refused
     peers = [(pieces.fixed(8), pieces.fixed(8)) for _ in range(count)]
     key = pieces.take(size)

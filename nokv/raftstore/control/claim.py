@@ -127,6 +127,8 @@ class StoreIdClaim:
             storage.db._set_table_format(None)
         if record.v4 and not storage.meta.format_v4():
             storage.meta.save_format_v4()
+        if record.v5 and not storage.meta.format_v5():
+            storage.meta.save_format_v5()
         self.done = self.allowed = True
         self.waits_for = ""
         for replica in lost:

@@ -142,6 +142,8 @@ class Heartbeats:
             store.storage.other_stores.learn_start(store_id, incarnation)
         if control.format_v4 and not store.storage.meta.format_v4():
             store.storage.meta.save_format_v4()
+        if control.format_v5 and not store.storage.meta.format_v5():
+            store.storage.meta.save_format_v5()
         self._operations.reported(len(report.outcomes))
         self._operations.run(operations)
         if not self._views.issuperset(control.views.values()):

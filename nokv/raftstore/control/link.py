@@ -71,7 +71,7 @@ class ControlLink:
         self._gate = TimestampGate(control, store.timestamps.heard, store.runtime.now_ns, store.runtime.lease_clock)
         store.timestamps.gate = self._gate
         self._cut_off = CutOffLeaders(store, self._gate, peers, interval_s)
-        self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, peers)
+        self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, peers, store.size_limits)
         self.registrar = Registrar(store, claim, heartbeats, cluster, refused)
 
     def start(self, tasks: StoreTasks, transport: RaftTransport) -> None:
@@ -108,6 +108,7 @@ class ControlLink:
             self._count_at_ns = store.runtime.now_ns() + self._interval_ns // 2
             self.claim.count_heartbeat(store.host.syncs)
         free_bytes, size_bytes = disk_space(store.storage.files, store.storage.db.path)
+        limits = store.size_limits()
         return StoreReport(
             Store(store.storage.store_id, self._store.storage.address),
             region_count=self._counted[1],
@@ -119,6 +120,7 @@ class ControlLink:
             problems=tuple(self._rebuilder.problems()),
             labels=self._labels,
             drains=self._store.storage.drains,
+            part_bytes=limits.part_bytes if limits.part_bytes < limits.join_bytes else 0,
             cpu_percent=self._processor.percent(),
             operations_per_s=store.loads.total(),
             disk_free_bytes=free_bytes,

@@ -9,12 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
+from nokv.admin.store import StoreCalls
 from nokv.control import ReplicaProblem
-from nokv.errors import NoKVError, RegionNotFound, Unavailable
+from nokv.errors import NoKVError, PreconditionFailed, RegionNotFound, Unavailable
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.hosting.replicas import Replicas
+from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S
+from nokv.raftstore.options import SizeLimits
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.plans.rebuild import LostReplica, RebuildStep, is_missed, next_step
 from nokv.raftstore.storage import Storage
@@ -28,11 +32,19 @@ PAUSE_S = 0.5
 
 
 class ReplicaRebuilder:
-    def __init__(self, storage: Storage, replicas: Replicas, truth: ControlPort, peers: PeerStores) -> None:
+    def __init__(
+        self,
+        storage: Storage,
+        replicas: Replicas,
+        truth: ControlPort,
+        peers: PeerStores,
+        limits: Callable[[], SizeLimits],
+    ) -> None:
         self._storage = storage
         self._replicas = replicas
         self._truth = truth
         self._peers = peers
+        self._limits = limits
         self._obstacles: dict[int, str] = {}  # for each region, the reason why its last step failed
 
     async def run(self, registered: asyncio.Event) -> None:
@@ -76,7 +88,7 @@ class ReplicaRebuilder:
         try:
             region, leader = await self._leader(region_id, known)
         except NoKVError:
-            if not await self._was_merged(region_id):
+            if not await self._was_merged(region_id, known):
                 raise
             self._replicas.leave(lost)
             logger.info("region %d has become a part of its neighbour: peer %d is not needed", region_id, lost.peer_id)
@@ -86,13 +98,18 @@ class ReplicaRebuilder:
         step = next_step(region, storage.store_id, lost, hosted_peer=hosted)
         match step:
             case RebuildStep.REMOVE:
+                await self._shrink(region_id, leader)
                 async with self._peers.at(leader) as other:
                     await other.remove_peer(region_id, lost.peer_id)
                 logger.info("region %d: peer %d, which forgot its log, has left", region_id, lost.peer_id)
             case RebuildStep.JOIN:
                 learner = Peer(await self._truth.alloc_id(), storage.store_id, PeerRole.LEARNER)
                 async with self._peers.at(leader) as other:
-                    await other.add_peer(region_id, learner, storage.address)
+                    # Parts may have joined since the removal. As a move, the copy can be divided again.
+                    stores = (
+                        [*region.voter_stores(), storage.store_id] if await self._is_large(region_id, other) else []
+                    )
+                    await other.add_peer(region_id, learner, storage.address, destination=sorted(stores))
                 logger.info("region %d: peer %d joins and gets the data", region_id, learner.peer_id)
             case RebuildStep.PROMOTE:
                 async with self._peers.at(leader) as other:
@@ -107,16 +124,25 @@ class ReplicaRebuilder:
             case RebuildStep.STUCK:
                 raise Unavailable("no other voter of the region has its data", hint="nokv region recover")
 
-    async def _was_merged(self, region_id: int) -> bool:
-        here = self._storage.meta.region(region_id)
-        if here is None:
-            return False
-        for peer in here.peers:
-            address = self._storage.other_stores.address_of(peer.store_id)
-            if peer.store_id != self._storage.store_id and address:
+    async def _shrink(self, region_id: int, leader: str) -> None:
+        """Have a large region halved while the lost peer is a member. Each new region is then rebuilt on its own."""
+        async with self._peers.at(leader) as other:
+            with suppress(PreconditionFailed):  # A region without a middle is copied in one piece.
+                while await self._is_large(region_id, other):
+                    await other.split_region(region_id, b"", CHANGE_TIMEOUT_S, for_copy=True)
+
+    async def _is_large(self, region_id: int, leader: StoreCalls) -> bool:
+        limits = self._limits()
+        return limits.join_bytes > 0 and (await leader.region_status(region_id)).used_bytes > limits.part_bytes
+
+    async def _was_merged(self, region_id: int, known: Region | None) -> bool:
+        here = self._storage.meta.region(region_id) or known
+        for store_id in self._storage.other_stores.ids() if here is None else sorted(here.stores()):
+            address = self._storage.other_stores.address_of(store_id)
+            if store_id != self._storage.store_id and address:
                 with suppress(NoKVError):  # another store may know
                     end = await self._peers.end_of(address, region_id)
-                    if end is not None and not here.epoch.is_recovered_since(end[0].epoch):
+                    if end is not None and not (here and here.epoch.is_recovered_since(end[0].epoch)):
                         return True
         return False
 

@@ -1,10 +1,11 @@
-"""Asks other stores about the membership of a region, in two cases.
+"""Asks other stores and the rooted log about the membership of regions, in three cases.
 
 - A local replica finds no leader. It may have been removed in the meantime, which it would not be told. If another
   member knows nothing of the region or was declared lost, the rooted log is asked too. The region may have other
   members by now, or a recovery may have undone the split that created it.
 - A message arrives for an unknown peer. If that peer is a learner, it is new. If it is a voter, it has voted and
   acknowledged entries that this directory does not know about, so its state was lost.
+- The store has missed splits, so it does not know which replicas it still lacks. It is not ready without them.
 
 This module decides when to ask and acts on the answers. peer_stores.py makes the calls. Everything runs on one event
 loop.
@@ -63,7 +64,8 @@ class StalePeerChecker:
             self._awake = awake
             silent = [peer for peer in self._router.all_hosted() if peer.leader is not None and peer.isolated]
             self._to_ask.update({peer.region_id: peer for peer in silent})
-        if self._to_ask and (self._asking is None or self._asking.done()):
+        checks_gaps = self._storage.gaps.awaited and self._ticks % LEADERLESS_TICKS_MAX == 1
+        if (self._to_ask or checks_gaps) and (self._asking is None or self._asking.done()):
             self._asking = self._tasks.spawn(self._ask_memberships())
 
     async def _ask_memberships(self) -> None:
@@ -71,6 +73,8 @@ class StalePeerChecker:
             peer = self._to_ask.pop(next(iter(self._to_ask)))
             if not peer.removed and peer.isolated:
                 await self._ask_membership(peer)
+        if self._storage.gaps.awaited:
+            await self._find_awaited()
 
     async def _ask_membership(self, peer: StorePeer) -> None:
         stores = [other.store_id for other in peer.region.peers if other.store_id != self._storage.store_id]
@@ -113,6 +117,24 @@ class StalePeerChecker:
             self._replicas.peer_was_merged(*end)
             if peer.removed:
                 logger.info("region %d was merged meanwhile, without its replica here", peer.region_id)
+
+    # -- replicas that have not arrived -------------------------------------------------------------------------------
+    async def _find_awaited(self) -> None:
+        """Note the regions in which this store votes, and whose range no local replica has yet."""
+        try:
+            async with asyncio.timeout(ASK_TIMEOUT_S):
+                known = await self._control.all_regions()
+        except (NoKVError, TimeoutError) as error:
+            logger.debug("the next round asks again which replicas are missing: %s", error)
+            return
+        gaps, hosted = self._storage.gaps, {peer.region_id: peer for peer in self._router.all_hosted()}
+        self._replicas.catching_up.add(hosted[region_id] for region_id in sorted(gaps.awaited & hosted.keys()))
+        gaps.awaited = {
+            region.region_id
+            for region in known
+            if self._storage.store_id in region.voter_stores()
+            and (region.region_id not in hosted or hosted[region.region_id].region.end_key != region.end_key)
+        }
 
     # -- peers that were not announced --------------------------------------------------------------------------------
     def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:

@@ -80,6 +80,8 @@ class Gaps:
         self._raftlog = raftlog
         self._removed = removed
         self._gaps = {gap.region_id: gap for gap in meta.gaps()}
+        self.awaited = set(self._gaps)
+        """The ids of the regions whose replicas may still have to arrive in a gap. control/stale_peers.py finds out."""
 
     def after_snapshot(self, before: Sequence[Region], after: Region) -> Region | None:
         """Return the gap that results when a snapshot replaces the regions `before` with `after`.
@@ -111,6 +113,7 @@ class Gaps:
     def add(self, gap: Region) -> None:
         """Register a gap whose record has just become durable, and delete the data in it."""
         self._gaps[gap.region_id] = gap
+        self.awaited.add(gap.region_id)
         self.clear()
 
     def clear(self) -> None:

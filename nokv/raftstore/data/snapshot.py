@@ -24,7 +24,7 @@ from nokv.raftstore.meta.collected import decode_kept, encode_kept, read_collect
 from nokv.raftstore.meta.localmeta import ApplyState, counts_versions
 from nokv.raftstore.meta.undated import Spans, joined
 from nokv.raftstore.plans.merge import Frozen, decode_frozen, encode_frozen
-from nokv.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 
 __all__ = ["MANIFEST_NAME", "SnapshotFile", "SnapshotManifest", "decode_manifest", "encode_manifest", "export_region"]
 
@@ -104,6 +104,8 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
             "voters_outgoing": list(conf.voters_outgoing),
             "learners_next": list(conf.learners_next),
         }
+    if region.boundary:
+        body["boundary"] = int(region.boundary)
     if manifest.collected_ts:
         body["collected_ts"] = manifest.collected_ts
     if manifest.kept:
@@ -124,6 +126,8 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
 
 
 def _format_of(body: dict[str, Any]) -> int:
+    if "boundary" in body:
+        return 5
     if "move" in body:
         return 4
     return 3 if "ingested" in body else 2 if "linked" in body else 1
@@ -174,6 +178,7 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
             tuple(Peer(_natural(p), _natural(s), PeerRole(role)) for p, s, role in region["peers"]),
             destination=move.get("destination", ()),
             former_voters=move.get("former_voters", ()),
+            boundary=Boundary(_natural(body.get("boundary", 0))),
         ),
         applied_index=_natural(body["applied_index"]),
         applied_term=_natural(body["applied_term"]),

@@ -2,13 +2,16 @@
 
 A log is never truncated above the index that the engine has flushed, because a crash loses the later changes and they
 must be replayed from the log.
+
+The budget for members that are away belongs to the store: a leader keeps their entries among the store's latest
+segments (`stale_index`). So one large region bridges as long an outage as many small ones with the same writes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from nokv.multiraft.retention import needed_index
+from nokv.multiraft.retention import awaits_member, needed_index
 from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.replica.peer import StorePeer
@@ -36,7 +39,7 @@ def cut_logs(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions,
 def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: Exported, *, crowded: bool) -> None:
     log = peer.log
     first, last = log.first_index(), log.last_index()
-    many, stale = last - first >= options.log_entries_max, log.stale_index()
+    many, stale = last - first >= _usual_entries(options), log.stale_index()
     if not (many or stale or log.live_bytes > options.log_bytes_max or (crowded and last > first)):
         return
     flushed = meta.flushed_applied(peer.region_id)
@@ -44,16 +47,32 @@ def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: 
         return
     target = flushed.index
     if not crowded:
-        kept = max(stale, peer.applied.index - options.log_entries_slack if many else first)
-        if log.live_bytes > options.log_bytes_max:
-            kept = max(kept, log.suffix_start(options.log_bytes_max // 2) - 1)
+        kept = stale
+        if last - first >= options.log_entries_max or not awaits_member(peer.raw.state, first):
+            if many:
+                kept = max(kept, peer.applied.index - options.log_entries_slack)
+            if log.live_bytes > options.log_bytes_max:
+                kept = max(kept, log.suffix_start(options.log_bytes_max // 2) - 1)
         needed = needed_index(peer.raw.state, first, exported(peer.region_id))
         target = min(target, kept, last if needed is None else needed)
     if target > first:
         log.compact(target, flushed.conf_state)
 
 
-def logs_need_flush(peers: Sequence[StorePeer], options: StoreOptions) -> bool:
-    """Return True if a log is so long that the memtable should be flushed to allow its truncation."""
-    entries, size = 2 * options.log_entries_max, 2 * options.log_bytes_max
-    return any(peer.log.last_index() - peer.log.first_index() > entries or peer.log.live_bytes > size for peer in peers)
+def logs_need_flush(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions) -> bool:
+    """Return True if so much of a log is unflushed that the memtable should be flushed to allow its truncation."""
+    entries, size = 2 * _usual_entries(options), 2 * options.log_bytes_max
+    for peer in peers:
+        log = peer.log
+        if log.last_index() - log.first_index() > entries or log.live_bytes > size:
+            flushed = meta.flushed_applied(peer.region_id)
+            if flushed is None or log.last_index() - flushed.index > entries:
+                return True
+            if log.suffix_start(size, after=flushed.index) > flushed.index + 1:
+                return True
+    return False
+
+
+def _usual_entries(options: StoreOptions) -> int:
+    """Return the length at which a log is truncated if no member needs it."""
+    return min(4 * options.log_entries_slack, options.log_entries_max)

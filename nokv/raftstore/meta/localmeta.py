@@ -75,6 +75,7 @@ _PROMISE_KEY = b"promise"
 _DRAINS_KEY = b"drains"
 _FORMAT_V3_KEY = b"format-v3"
 _FORMAT_V4_KEY = b"format-v4"
+_FORMAT_V5_KEY = b"format-v5"
 _REGION, _APPLIED, _ADDRESS, _EVENT = b"region/", b"applied/", b"address/", b"event/"
 _LOST, _STARTED, _GAP = b"lost/", b"started/", b"gap/"
 _FROZEN, _MERGED = b"frozen/", b"merged/"
@@ -390,6 +391,9 @@ class LocalMeta:
     def format_v4(self) -> bool:
         return self.family.get(_FORMAT_V4_KEY) is not None
 
+    def format_v5(self) -> bool:
+        return self.family.get(_FORMAT_V5_KEY) is not None
+
     def drains(self) -> bool:
         """Return True if this store has been told to give all its replicas away."""
         return self.family.get(_DRAINS_KEY) is not None
@@ -507,6 +511,9 @@ class LocalMeta:
 
     def save_format_v4(self) -> None:
         self._save({_FORMAT_V4_KEY: b""})
+
+    def save_format_v5(self) -> None:
+        self._save({_FORMAT_V5_KEY: b""})
 
     def save_drains(self, wanted: bool) -> None:
         self._save({_DRAINS_KEY: b"" if wanted else None})

@@ -27,6 +27,9 @@ class OtherStores:
         """The newest incarnation of each store that has connected here."""
 
     # -- addresses ----------------------------------------------------------------------------------------------------
+    def ids(self) -> list[int]:
+        return sorted(self._addresses)
+
     def address_of(self, store_id: int) -> str:
         """Return the address of a store, or "" if it is not known."""
         return self._address if store_id == self._store_id else self._addresses.get(store_id, "")

@@ -19,7 +19,7 @@ from nokv.control import StoreOperation
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.diagnostics import TopologyOutcome
-from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, EventPublisher
+from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, ON_REQUEST, EventPublisher
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MembershipChange, MembersMissing
 from nokv.raftstore.store import RegionStore
@@ -60,6 +60,7 @@ class MemberChanges:
         timeout_s: float = CHANGE_TIMEOUT_S,
         *,
         destination: Collection[int] = (),
+        reason: str = ON_REQUEST,
     ) -> Region:
         """Add `peer` to the region as a learner, and return the new descriptor, as `promote` and `remove` do.
 
@@ -74,29 +75,39 @@ class MemberChanges:
         except NoKVError as error:
             self._diagnostics.transition(change.transition_id, outcome=TopologyOutcome.REJECTED, detail=str(error))
             raise
-        return await self._carry_out(change, region_id, deadline)
+        return await self._carry_out(change, region_id, deadline, reason)
 
-    async def promote(self, region_id: int, peer_id: int, timeout_s: float = CHANGE_TIMEOUT_S) -> Region:
+    async def promote(
+        self, region_id: int, peer_id: int, timeout_s: float = CHANGE_TIMEOUT_S, *, reason: str = ON_REQUEST
+    ) -> Region:
         region = self._router.hosted(region_id).region
         peer = region.peer(peer_id)
         if peer is not None and peer.role is PeerRole.VOTER:
             return region  # the coordinator or an operator has already promoted it
         plan, deadline = self._topology.plan_promotion, _now() + timeout_s
         change = await self.heard(lambda: plan(region_id, peer_id), timeout_s)
-        return await self._carry_out(change, region_id, deadline)
+        return await self._carry_out(change, region_id, deadline, reason)
 
-    async def remove(self, region_id: int, peer_id: int, timeout_s: float = CHANGE_TIMEOUT_S) -> Region:
+    async def remove(
+        self, region_id: int, peer_id: int, timeout_s: float = CHANGE_TIMEOUT_S, *, reason: str = ON_REQUEST
+    ) -> Region:
         plan, deadline = self._topology.plan_removal, _now() + timeout_s
         change = await self.heard(lambda: plan(region_id, peer_id), timeout_s)
-        return await self._carry_out(change, region_id, deadline)
+        return await self._carry_out(change, region_id, deadline, reason)
 
     async def swap(
-        self, region_id: int, store_ids: Collection[int], conf_version: int, timeout_s: float = CHANGE_TIMEOUT_S
+        self,
+        region_id: int,
+        store_ids: Collection[int],
+        conf_version: int,
+        timeout_s: float = CHANGE_TIMEOUT_S,
+        *,
+        reason: str = ON_REQUEST,
     ) -> Region:
         """Begin to make the replicas on these stores the only voters, if the region still has this `conf_version`."""
         plan, deadline = self._topology.plan_swap, _now() + timeout_s
         change = await self.heard(lambda: plan(region_id, store_ids, conf_version), timeout_s)
-        return await self._carry_out(change, region_id, deadline)
+        return await self._carry_out(change, region_id, deadline, reason)
 
     async def step(self, operation: StoreOperation) -> None:
         """Carry out a membership operation of the coordinator.
@@ -115,13 +126,13 @@ class MemberChanges:
                     if not self._other_stores.address_of(store_id):
                         raise Unavailable(f"the address of store {store_id} has not come yet")
                     learner = Peer(await self._ids.alloc_id(), store_id, PeerRole.LEARNER)
-                    await self.add(region_id, learner, destination=operation.destination)
+                    await self.add(region_id, learner, destination=operation.destination, reason=operation.reason)
                 case "swap-voters":
-                    await self.swap(region_id, operation.destination, operation.conf_version)
+                    await self.swap(region_id, operation.destination, operation.conf_version, reason=operation.reason)
                 case "promote" if peer is None or peer.role is PeerRole.LEARNER:
-                    await self.promote(region_id, peer_id)
+                    await self.promote(region_id, peer_id, reason=operation.reason)
                 case "remove-peer" if peer is not None and peer.peer_id == peer_id:
-                    await self.remove(region_id, peer_id)
+                    await self.remove(region_id, peer_id, reason=operation.reason)
 
     async def heard(self, ask: Callable[[], _T], timeout_s: float) -> _T:
         """Return `ask()`. While it raises MembersMissing, retry for a short time."""
@@ -143,5 +154,5 @@ class MemberChanges:
             await target.prepare_target(region, peer, addresses)
         self._other_stores.learn_address(peer.store_id, address)
 
-    async def _carry_out(self, change: MembershipChange, region_id: int, deadline: float) -> Region:
-        return await self._publisher.carry_out(change, self._router.hosted(region_id).region, deadline - _now())
+    async def _carry_out(self, change: MembershipChange, region_id: int, deadline: float, reason: str) -> Region:
+        return await self._publisher.carry_out(change, self._router.hosted(region_id).region, deadline - _now(), reason)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 
 from nokv.errors import EpochNotMatch, Indeterminate, NoKVError, PreconditionFailed, RetryError, Unavailable
@@ -31,11 +32,13 @@ from nokv.raftstore.topology.changes import Change, RegionTopology
 from nokv.raftstore.topology.outbox import EventOutbox
 from nokv.region import Region
 
-__all__ = ["CHANGE_TIMEOUT_S", "EventPublisher"]
+__all__ = ["CHANGE_TIMEOUT_S", "ON_REQUEST", "EventPublisher"]
 
 logger = logging.getLogger("nokv.raftstore")
 
 CHANGE_TIMEOUT_S = 10.0
+ON_REQUEST = "it was requested"
+"""The reason of a change that has come through the admin service."""
 PLANNED_PUBLISH_TIMEOUT_S = 2.0
 PROPOSAL_SHARE = 0.9  # The rest of a timeout is left for the answer to the caller.
 RETRY_MIN_S = 0.1
@@ -103,18 +106,19 @@ class EventPublisher:
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RETRY_MAX_S)
 
-    async def carry_out(self, change: Change, region: Region, timeout_s: float) -> Region:
+    async def carry_out(self, change: Change, region: Region, timeout_s: float, reason: str) -> Region:
         """Publish the plan of a change of `region`, propose the change, and return the region's new descriptor.
 
         A change of the members goes ahead even if no coordinator answers, because the region's own log decides. A split
         or merge needs its plan, which is cancelled if it fails. The plan of a swap is its first entry. Any error
-        except Indeterminate means no change.
+        except Indeterminate means no change. The plan and the diagnostics record the `reason`.
         """
+        self._runtime.diagnostics.transition(change.transition_id, detail=reason)
         changes_range = not isinstance(change, MembershipChange)
         deadline_ns = self._runtime.now_ns() + int(timeout_s * PROPOSAL_SHARE * 1e9)
         try:
             if not (isinstance(change, MembershipChange) and change.kind is ChangeKind.BEGIN_SWAP):
-                await self.publish_planned(change, region, needed=changes_range)
+                await self.publish_planned(change, region, needed=changes_range, reason=reason)
             timeout_ms = max((deadline_ns - self._runtime.now_ns()) // 1_000_000, 1)
             return await outcome_of(partial(self._topology.propose, change, region.region_id, timeout_ms))
         except NoKVError as error:
@@ -123,7 +127,7 @@ class EventPublisher:
                 await self._cancel(change, region.region_id)
             raise
 
-    async def publish_planned(self, change: Change, region: Region, *, needed: bool) -> None:
+    async def publish_planned(self, change: Change, region: Region, *, needed: bool, reason: str = "") -> None:
         """Publish the plan of a change before the change is proposed.
 
         A refusal is raised and stops the change. If no coordinator answers, this raises Unavailable only if the plan is
@@ -132,16 +136,17 @@ class EventPublisher:
         """
         diagnostics = self._runtime.diagnostics
         try:
+            planned = replace(change.planned(region), reason=reason)
             late = "earlier events were not published"
             await wait_until(self._runtime.clock, lambda: not len(self._outbox), PLANNED_PUBLISH_TIMEOUT_S, late)
             async with asyncio.timeout(PLANNED_PUBLISH_TIMEOUT_S):
                 try:
-                    await self._control.publish(change.planned(region))
+                    await self._control.publish(planned)
                 except PreconditionFailed:
                     regions = (change.target, change.source) if isinstance(change, MergePlan) else (region,)
                     if not any([await self._take_back_plans(one.region_id) for one in regions]):
                         raise
-                    await self._control.publish(change.planned(region))
+                    await self._control.publish(planned)
         except (Unavailable, RetryError, TimeoutError) as error:
             detail = f"planned event not published: {str(error) or type(error).__name__}"
             diagnostics.transition(change.transition_id, publish=PublishState.BLOCKED, detail=detail, attempts=1)

@@ -17,11 +17,11 @@ from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, Preconditi
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.sizes import middle_key, region_size
 from nokv.raftstore.operations.hotkeys import NOTED_MIN, KeyNotes, load_middle
-from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, EventPublisher
+from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, ON_REQUEST, EventPublisher
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
-from nokv.region import Region
+from nokv.region import Boundary, Region
 
 __all__ = ["Splitter"]
 
@@ -30,6 +30,8 @@ logger = logging.getLogger("nokv.raftstore")
 CHECK_S = 1.0
 REST_NS = 60_000_000_000
 """A region that could not be split is tried again after this time."""
+DIVIDE_NS = 30_000_000_000
+"""A region that could not be divided for this long, for example without a coordinator, is copied in one piece."""
 BUSY_CHECKS = 5
 """A region must be busy in this many consecutive checks before it is split."""
 NOTE_S = 1.0
@@ -49,7 +51,14 @@ class Splitter:
         self._hot_until_ns: dict[int, int] = {}  # regions whose load cannot be divided
         self._one = asyncio.Lock()  # a region may be both large and busy, so automatic splits run one at a time
 
-    async def split(self, region_id: int, key: bytes, timeout_s: float = CHANGE_TIMEOUT_S) -> tuple[Region, Region]:
+    async def split(
+        self,
+        region_id: int,
+        key: bytes,
+        timeout_s: float = CHANGE_TIMEOUT_S,
+        boundary: Boundary = Boundary.OPERATOR,
+        reason: str = ON_REQUEST,
+    ) -> tuple[Region, Region]:
         """Split a region at `key`, and return its new descriptor and that of the child.
 
         An empty key splits the region into halves of equal size. Any error except Indeterminate means that the region
@@ -60,34 +69,65 @@ class Splitter:
         if not key:
             key = await self._tasks.in_thread(lambda: middle_key(self._store.storage.db, region))
         first_id = await self._ids.alloc_id(1 + len(region.peers))
-        split = topology.plan_split(region_id, key, first_id)
+        split = topology.plan_split(region_id, key, first_id, boundary)
         if split.epoch != region.epoch:
             raise Busy(f"region {region_id} has changed meanwhile")
-        await self._publisher.carry_out(split, region, timeout_s)
+        await self._publisher.carry_out(split, region, timeout_s, reason)
         children = [region for region in self._store.router.out_of(region_id) if region.region_id == split.child_id]
         if not children:
             raise Indeterminate(f"region {region_id} was split, and its other part is not here any more")
         return self._store.router.hosted(region_id).region, children[0]
 
-    # -- automatic splits ---------------------------------------------------------------------------------------------
-    async def split_large(self, above_bytes: int) -> None:
-        """Run forever, and halve the regions that are larger than `above_bytes`, one at a time."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            for peer in self._store.leaders.led():
-                if self._store.sizes.of(peer.region_id).used_bytes > above_bytes and self._may_grow_apart(peer):
-                    await self._split_if_large(peer, above_bytes)
+    # -- dividing for a copy ------------------------------------------------------------------------------------------
+    async def split_for_copy(
+        self, region_id: int, key: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S
+    ) -> tuple[Region, Region]:
+        """Like `split`, but the two regions may join again."""
+        return await self.split(region_id, key, timeout_s, Boundary.AUTOMATIC, "the region is copied in parts")
 
-    async def shrink(self, region_id: int, above_bytes: int) -> None:
-        """Halve a region until it has at most `above_bytes`, so that a new replica gets its data in parts."""
+    async def shrink(self, region_id: int) -> bool:
+        """Halve a region until it is small enough to be copied. Return False if it cannot become that small."""
         store = self._store
-        while region_size(store.storage.db, store.router.hosted(region_id).region, quick=True).used_bytes > above_bytes:
+
+        def is_large() -> bool:
+            size = region_size(store.storage.db, store.router.hosted(region_id).region, quick=True)
+            return 0 < store.size_limits().part_bytes < size.used_bytes
+
+        while is_large():
             try:
                 async with self._one:
-                    await self.split(region_id, b"")
+                    if is_large():
+                        await self.split_for_copy(region_id)
             except (PreconditionFailed, NotSupported) as error:
                 logger.warning("region %d is replicated in one piece: %s", region_id, error)
-                return
+                return False
+        return True
+
+    async def _divide_oversized(self) -> None:
+        """Shrink the regions whose snapshots wait for that. The new regions come here when their own turn comes."""
+        snapshots = self._store.snapshots
+        for peer, since_ns in list(snapshots.oversized.items()):
+            try:
+                goes_whole = peer.is_leader and not await self.shrink(peer.region_id)
+            except NoKVError as error:
+                if self._store.runtime.now_ns() - since_ns < DIVIDE_NS:
+                    continue
+                logger.warning("region %d is replicated in one piece: %s", peer.region_id, error)
+                goes_whole = True
+            snapshots.oversized.pop(peer, None)
+            if goes_whole and peer.is_leader and peer.applier.frozen is None:
+                snapshots.start_export(peer)
+
+    # -- automatic splits ---------------------------------------------------------------------------------------------
+    async def split_large(self) -> None:
+        """Run forever, and halve the regions that are too large to serve or to be copied, one at a time."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            await self._divide_oversized()
+            above_bytes = self._store.size_limits().split_bytes
+            for peer in self._store.leaders.led():
+                if 0 < above_bytes < self._store.sizes.of(peer.region_id).used_bytes and self._may_grow_apart(peer):
+                    await self._split_if_large(peer, above_bytes)
 
     def _may_grow_apart(self, peer: StorePeer) -> bool:
         """Return True if the region may be split automatically now.
@@ -104,7 +144,7 @@ class Splitter:
         size = await self._tasks.in_thread(lambda: region_size(db, region))  # the cached size may be outdated
         if size.used_bytes <= above_bytes:
             return
-        await self._split_by_itself(peer, region, b"", f"{size.used_bytes // 1_000_000} MB")
+        await self._split_by_itself(peer, region, b"", Boundary.AUTOMATIC, f"{size.used_bytes // 1_000_000} MB")
 
     async def split_busy(self, above_ops: int) -> None:
         """Run forever, and split the regions with more than `above_ops` operations per second, one at a time."""
@@ -138,15 +178,17 @@ class Splitter:
             text = "region %d has %s, and a split would not help: %s; `nokv hot` lists its busiest keys"
             logger.warning(text, region.region_id, operations, problem)
         else:
-            await self._split_by_itself(peer, region, key, operations)
+            await self._split_by_itself(peer, region, key, Boundary.LOAD, operations)
 
-    async def _split_by_itself(self, peer: StorePeer, region: Region, key: bytes, what: str) -> None:
+    async def _split_by_itself(
+        self, peer: StorePeer, region: Region, key: bytes, boundary: Boundary, what: str
+    ) -> None:
         """Make an automatic split and log its result. `what` describes the region's size or load for the log."""
         async with self._one:
             if not self._may_grow_apart(peer) or peer.region.epoch != region.epoch:
                 return
             try:
-                _, child = await self.split(region.region_id, key)
+                _, child = await self.split(region.region_id, key, boundary=boundary, reason=f"the region has {what}")
             except NoKVError as error:
                 self._rests_until_ns[region.region_id] = self._store.runtime.now_ns() + REST_NS
                 logger.warning("region %d has %s and cannot be split now: %s", region.region_id, what, error)

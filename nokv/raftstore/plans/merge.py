@@ -166,7 +166,8 @@ def after_merge(target: Region, source: Region) -> Region:
     """
     start, end = union(target, source)
     epoch = replace(target.epoch, version=max(target.epoch.version, source.epoch.version) + 1)
-    return replace(target, start_key=start, end_key=end, epoch=epoch)
+    lower = target if target.start_key == start else source
+    return replace(target, start_key=start, end_key=end, epoch=epoch, boundary=lower.boundary)
 
 
 def gone(source: Region) -> Region:

@@ -15,13 +15,14 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.metaroot.events import RegionSplitCommitted, RegionSplitPlanned, split_id
 from nokv.raft import ConfState
-from nokv.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 
 __all__ = ["RegionSplit", "decode_split", "encode_split", "is_admin", "members_of"]
 
-_VERSION = 1
 _ADMIN_BATCH = 17
-_SPLIT = 1
+_CODES = {Boundary.AUTOMATIC: (1, 1), Boundary.OPERATOR: (2, 6), Boundary.LOAD: (2, 7)}
+"""The version and the command of the entry that makes each kind of boundary. Version 2 needs cluster-v5."""
+_BOUNDARIES = {code: boundary for boundary, code in _CODES.items()}
 _HEAD = struct.Struct("<BBQBQQQHI")
 _PEER = struct.Struct("<QQ")
 _PEERS_MAX = 1024
@@ -39,16 +40,17 @@ class RegionSplit:
     key: bytes
     child_id: int
     peers: tuple[tuple[int, int], ...]
+    boundary: Boundary = Boundary.AUTOMATIC
 
     @classmethod
-    def of(cls, region: Region, key: bytes, first_id: int) -> RegionSplit:
+    def of(cls, region: Region, key: bytes, first_id: int, boundary: Boundary = Boundary.AUTOMATIC) -> RegionSplit:
         """Plan a split of `region` at `key`. Raises UsageError if the key does not divide the region.
 
         The unused ids from `first_id` on go to the child and to each of its peers.
         """
         check_key(region, key)
         peers = tuple((peer.store_id, first_id + at) for at, peer in enumerate(region.peers, 1))
-        return cls(region.region_id, region.epoch, key, first_id, peers)
+        return cls(region.region_id, region.epoch, key, first_id, peers, boundary)
 
     @property
     def transition_id(self) -> str:
@@ -65,7 +67,15 @@ class RegionSplit:
             return None
         epoch = replace(region.epoch, version=region.epoch.version + 1)
         peers = tuple(Peer(peer_id, store_id, roles[store_id]) for store_id, peer_id in self.peers)
-        child = Region(self.child_id, self.key, region.end_key, epoch, peers, destination=region.destination)
+        child = Region(
+            self.child_id,
+            self.key,
+            region.end_key,
+            epoch,
+            peers,
+            destination=region.destination,
+            boundary=self.boundary,
+        )
         return replace(region, end_key=self.key, epoch=epoch), child
 
     def planned(self, region: Region) -> RegionSplitPlanned:
@@ -87,7 +97,11 @@ def check_key(region: Region, key: bytes) -> None:
         raise UsageError(f"a key has at most {WRITE_KEY_MAX:,} bytes, not {len(key):,}")
     if not divides(region, key):
         where = "begins there already" if key == region.start_key else "does not hold this key"
-        raise UsageError(f"region {region.region_id} {where}: nothing to split")
+        may_go = key and key == region.start_key and region.boundary is not Boundary.OPERATOR
+        advice = (
+            ". To keep stores from removing this boundary, merge the regions at it and split again" if may_go else ""
+        )
+        raise UsageError(f"region {region.region_id} {where}: nothing to split{advice}")
 
 
 def members_of(region: Region) -> ConfState:
@@ -104,11 +118,12 @@ def is_admin(payload: bytes) -> bool:
 
 
 def encode_split(split: RegionSplit, proposal_id: int) -> bytes:
+    version, admin = _CODES[split.boundary]
     head = _HEAD.pack(
-        _VERSION,
+        version,
         _ADMIN_BATCH,
         proposal_id,
-        _SPLIT,
+        admin,
         split.epoch.conf_version,
         split.epoch.version,
         split.child_id,
@@ -124,7 +139,8 @@ def decode_split(region_id: int, payload: bytes) -> RegionSplit | None:
     if len(payload) < _HEAD.size + 4 or struct.unpack("<I", payload[-4:])[0] != crc32c(payload[:-4]):
         return None
     version, kind, _, admin, conf_version, range_version, child_id, count, key_size = _HEAD.unpack_from(payload)
-    if (version, kind, admin) != (_VERSION, _ADMIN_BATCH, _SPLIT) or not 0 < count <= _PEERS_MAX:
+    boundary = _BOUNDARIES.get((version, admin))
+    if kind != _ADMIN_BATCH or boundary is None or not 0 < count <= _PEERS_MAX:
         return None
     if key_size > WRITE_KEY_MAX or len(payload) != _HEAD.size + count * _PEER.size + key_size + 4:
         return None
@@ -133,4 +149,4 @@ def decode_split(region_id: int, payload: bytes) -> RegionSplit | None:
     if len(stores) != count or len(ids) != count or 0 in ids or child_id == 0:
         return None
     key = payload[-4 - key_size : -4]
-    return RegionSplit(region_id, RegionEpoch(conf_version, range_version), key, child_id, peers)
+    return RegionSplit(region_id, RegionEpoch(conf_version, range_version), key, child_id, peers, boundary)

@@ -158,8 +158,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def SplitRegion(self, request: admin_pb2.SplitRegionRequest, context: Any) -> admin_pb2.SplitRegionResponse:
+        splitter = self._operations.splitter
+        for_copy = request.for_copy if request.HasField("for_copy") else not request.key  # as `expand` of 0.7.0 asks
+        split = splitter.split_for_copy if for_copy else splitter.split
         async with self._members.lock(request.region_id):
-            region, child = await self._operations.splitter.split(request.region_id, request.key, _timeout_s(context))
+            region, child = await split(request.region_id, request.key, _timeout_s(context))
         return admin_pb2.SplitRegionResponse(region=region_to_pb(region), child=region_to_pb(child))
 
     async def MergeRegions(self, request: admin_pb2.MergeRegionsRequest, context: Any) -> admin_pb2.MembershipResponse:

@@ -53,6 +53,7 @@ def region_status(store: RegionStore, region_id: int, mode: str) -> admin_pb2.Re
         mode=mode,
         used_bytes=size.used_bytes,
         keys=size.keys,
+        operations_per_s=sum(store.loads.of(region_id)),
         format_v4=store.storage.meta.format_v4(),
     )
     active = {member.peer_id: member.active for member in members_seen_by(peer)}
@@ -74,7 +75,8 @@ def execution_status(
     diagnostics = store.runtime.diagnostics
     response = admin_pb2.ExecutionStatusResponse(store_id=store.storage.store_id, mode=link.mode)
     response.cluster_id = link.cluster_id
-    enabled = formats_on(link.cluster_id, v3=store.storage.meta.format_v3(), v4=store.storage.meta.format_v4())
+    meta = store.storage.meta
+    enabled = formats_on(link.cluster_id, v3=meta.format_v3(), v4=meta.format_v4(), v5=meta.format_v5())
     response.release.CopyFrom(own_release(enabled))
     response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
     response.problems.extend(filter(None, [*link.problems(), link.heartbeats.problem]))

@@ -30,7 +30,7 @@ from nokv.raftstore.replica.leadership import members_seen_by, transfer_leader
 from nokv.raftstore.replica.peer import ChangeDone, StorePeer
 from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.topology.merges import Merges
-from nokv.region import Peer, PeerRole, Region
+from nokv.region import Boundary, Peer, PeerRole, Region
 
 __all__ = ["Change", "RegionTopology"]
 
@@ -106,10 +106,13 @@ class RegionTopology:
         return change
 
     # -- splits -------------------------------------------------------------------------------------------------------
-    def plan_split(self, region_id: int, key: bytes, first_id: int) -> RegionSplit:
+    def plan_split(
+        self, region_id: int, key: bytes, first_id: int, boundary: Boundary = Boundary.AUTOMATIC
+    ) -> RegionSplit:
         """Plan a split at `key`. The unused ids from `first_id` on go to the new region and to each of its peers."""
+        recorded = boundary if self._meta.format_v5() else Boundary.AUTOMATIC
         with self._admitting(region_id):
-            split = RegionSplit.of(self._unchanging(region_id).region, key, first_id)
+            split = RegionSplit.of(self._unchanging(region_id).region, key, first_id, recorded)
         self._diagnostics.transition(split.transition_id, kind="split", region_id=region_id)
         return split
 

@@ -87,6 +87,7 @@ class Merges:
                 self._end(run, error)
             else:
                 run.gather_until_ns = min(run.deadline_ns, self._now_ns() + GATHER_NS)
+                source.host.tell_commit(merge.source_id)  # A busy leader has sent the entry only to a quorum so far.
                 self._gather(run, source.host)
 
         source = self._router.hosted(merge.source_id)

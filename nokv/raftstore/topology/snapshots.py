@@ -2,6 +2,10 @@
 
 A snapshot is exported, staged and verified, and then published with one atomic ingest. A crash before `publish` leaves
 only a staging directory, which the next start removes. Everything runs on the store's thread, unless stated.
+
+A leader has to keep its log from the export until the member has caught up, and the log's budget is small beside a
+large region. So such a region is divided first (operations/splitter.py), and each part is exported only shortly before
+its turn to be sent.
 """
 
 from __future__ import annotations
@@ -143,6 +147,10 @@ class _Staged:
 
 
 STAGED_MAX = 8
+MAJORITY_NS = 2_000_000_000
+"""A split needs a majority. If there is none after this time, the region takes no writes, and is sent in one piece."""
+UNSENT_MIN, UNSENT_MAX = 2, 32
+"""Between these numbers, the exports that wait for their first transfer to one store are limited to a part's size."""
 EXPORT_TICKS_MAX = 3_000
 """An unused export, or a staged snapshot that Raft did not accept, is deleted after this many ticks."""
 SECOND_LEARNER_TICKS, SECOND_LEARNER_BYTES = 8, 32 << 20
@@ -167,7 +175,10 @@ class RegionSnapshots:
         self._arriving: dict[str, int] = {}  # staging directory -> the size of the snapshot that it is receiving
         self._rewrite: set[int] = set()  # the regions whose next export links no tables
         self._waited: dict[int, int] = {}  # region id -> the ticks since a snapshot was first asked for
+        self._unsent: dict[int, tuple[set[int], int]] = {}  # region id -> the stores that await its export, its size
         self._sequence = 0
+        self.oversized: dict[StorePeer, int] = {}
+        """The leaders whose region must be divided before it is sent, and since when. The splitter removes them."""
         self.exports = 0
         self.installs = 0
 
@@ -192,11 +203,37 @@ class RegionSnapshots:
         ):
             ready.ticks_left = EXPORT_TICKS_MAX
             return ready.snapshot
-        waits = len(peer.region.peers) == 2 and self._waited.setdefault(peer.region_id, 0) < SECOND_LEARNER_TICKS
-        due = not waits or region_size(self._db, peer.region, quick=True).used_bytes < SECOND_LEARNER_BYTES
-        if due and peer.applier.frozen is None:  # a frozen region sends no snapshot; a lagging replica blocks its merge
-            self.start_export(peer)
+        # A frozen region sends no snapshot. A lagging replica blocks its merge.
+        if peer.applier.frozen is None and peer.region_id not in self._running:
+            self._prepare(peer)
         raise SnapshotTemporarilyUnavailable
+
+    def _prepare(self, peer: StorePeer) -> None:
+        """Start an export, unless the region has to wait for its turn, for a second learner or to be divided."""
+        region, (following, lagging) = peer.region, _stores_by_progress(peer)
+        self._unsent.pop(region.region_id, None)
+        may_divide = self._may_divide(peer, following)
+        if (may_divide and peer in self.oversized) or (lagging and all(map(self._has_backlog, lagging))):
+            return
+        size = region_size(self._db, region, quick=True).used_bytes
+        limits = self._runtime.options.size_limits(format_v5=self._storage.meta.format_v5())
+        if may_divide and limits.join_bytes and size > limits.part_bytes:
+            self.oversized[peer] = self._runtime.now_ns()
+            return
+        waits = len(region.peers) == 2 and self._waited.setdefault(region.region_id, 0) < SECOND_LEARNER_TICKS
+        if not waits or size < SECOND_LEARNER_BYTES:
+            self._unsent[region.region_id] = (lagging, size)
+            self.start_export(peer)
+
+    def _may_divide(self, peer: StorePeer, following: set[int]) -> bool:
+        region, now_ns = peer.region, self._runtime.now_ns()
+        if not region.destination and not all(map(region.may_have_voted, region.peers)):
+            return False  # Without a recorded move, the learners of the new regions would never get their votes.
+        return region.has_majority(following) or now_ns - self.oversized.get(peer, now_ns) < MAJORITY_NS
+
+    def _has_backlog(self, store_id: int) -> bool:
+        sizes = [size for stores, size in self._unsent.values() if store_id in stores]
+        return len(sizes) >= (UNSENT_MIN if sum(sizes) >= self._runtime.options.part_bytes else UNSENT_MAX)
 
     def exported(self, region_id: int) -> int | None:
         """Return the applied index of the region's newest export, which may still be running, or None."""
@@ -211,6 +248,7 @@ class RegionSnapshots:
         region_id = peer.region_id
         if region_id in self._running or not peer.hosted:
             return
+        self.oversized.pop(peer, None)
         self._running[region_id] = peer.applied.index
         directory = self.export_directory(peer)
         view = self._db.snapshot()  # at exactly the applied index: apply runs on this thread
@@ -263,6 +301,7 @@ class RegionSnapshots:
 
         def close() -> None:
             ready.sending -= 1
+            self._unsent.pop(region_id, None)  # An export that is refused again and again must not hold up the others.
             if ready.sending == 0 and self._ready.get(region_id) is not ready:
                 self._remove_later(directory)
 
@@ -423,6 +462,10 @@ class RegionSnapshots:
             peer = self._router.find(region_id)
             if peer is None or not ready.is_useful(peer) or (ready.ticks_left <= 0 and ready.sending == 0):
                 self._retire(region_id)
+        for region_id in list(self._unsent):
+            peer = self._router.find(region_id)
+            if peer is None or not peer.is_leader or self.exported(region_id) is None:
+                del self._unsent[region_id]
         for key, staged in list(self._staged.items()):
             staged.ticks_left -= 1
             if staged.ticks_left <= 0:
@@ -438,3 +481,15 @@ class RegionSnapshots:
             remove_copies(self._files, directory, MANIFEST_NAME, MANIFEST_START)
         except FileNotFoundError:
             return
+
+
+def _stores_by_progress(leader: StorePeer) -> tuple[set[int], set[int]]:
+    """Return the stores of the live members that can follow the leader's log, and of those that need a snapshot."""
+    following, lagging = set(), set()
+    for member in leader.region.peers:
+        progress = leader.raw.state.progress.get(member.peer_id)
+        if member.peer_id == leader.peer_id:
+            following.add(member.store_id)
+        elif progress is not None and (progress.recent_active or progress.was_active):
+            (lagging if progress.next < leader.log.first_index() else following).add(member.store_id)
+    return following, lagging

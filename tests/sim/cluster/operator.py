@@ -38,6 +38,7 @@ class Operator:
         self.rng = rng
         self.done: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
+        self.splits_for_copy = 0
         self._ids = CoordinatorClient(
             sim.coordinator_addresses,
             timeout_s=TIMEOUT_S,
@@ -91,7 +92,10 @@ class Operator:
             await self.split(store, peer.region, key if peer.region.contains(key) else b"")
 
     async def split(self, store: StoreProcess, region: Region, key: bytes) -> None:
-        await self.call(store, "SplitRegion", admin_pb2.SplitRegionRequest(region_id=region.region_id, key=key))
+        request = admin_pb2.SplitRegionRequest(region_id=region.region_id, key=key)
+        request.for_copy = self.sim.joins and self.rng.random() < 0.8
+        await self.call(store, "SplitRegion", request)
+        self.splits_for_copy += request.for_copy
 
     async def _merge(self, store: StoreProcess, peer: StorePeer) -> None:
         """Merge the region with an adjacent one that is on the same stores."""

@@ -77,7 +77,7 @@ class RepairSim(ClusterSim):
     @contextmanager
     def founded(self) -> Iterator[None]:
         def all_support(name: str, _answers: object) -> bool:
-            return self.format_v4 or name != FORMAT_V4
+            return self.format_v4 or name < FORMAT_V4
 
         with patch("nokv.metaroot.membership._all_support", all_support), super().founded():
             yield

@@ -19,6 +19,7 @@ import asyncio
 import gc
 import random
 import zlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -74,6 +75,10 @@ OPERATOR = 60
 JUDGE = 61
 FIRST_CLIENT = 70
 STORES = 4
+SMALL_PARTS = StoreOptions(log_entries_max=20, log_entries_slack=4, part_bytes=1_500)
+EAGER_JOINS = {"raftstore.operations.joiner.WRITTEN_CHECKS": 1, "raftstore.operations.joiner.REST_CHECKS": 2}
+JOINING_FROM = 1_000
+"""With the odd seeds from here on, the limits are so small that regions join and are divided all the time."""
 
 
 @dataclass(slots=True)
@@ -142,6 +147,7 @@ class ClusterSim:
         self.drift = draw.choice((0.0, DRIFT, DRIFT))
         self.small_logs = draw.random() < 0.5
         self.small_buffers = draw.random() < 0.5
+        self.joins = self.seed >= JOINING_FROM and self.seed % 2 == 1
         self.only_ordered = self.seed % 5 == 2 and self.client_type is SimClient
         """Clients run only the load of ordered.py, and the faults are those that concern timestamps."""
         self.change_pause_s = draw.choice((0.1, 0.3, 1.0))
@@ -232,7 +238,14 @@ class ClusterSim:
     def founded(self) -> Iterator[None]:
         """Start the cluster and create its first regions, without clients. Tear it down when the block ends."""
         gc.disable()  # The timing of finalizers must not depend on what ran before.
-        with self.loop.running(), watched_log(self.loop.problems), checked_commits():
+        for store in self.stores if self.joins else ():
+            store.config.options = replace(SMALL_PARTS, join_after_s=8 * store.config.tick_interval_s)
+        with (
+            self.loop.running(),
+            watched_log(self.loop.problems),
+            checked_commits(),
+            knobs(EAGER_JOINS if self.joins else {}),
+        ):
             try:
                 self._found()
                 for process in self.processes.values():
@@ -394,6 +407,9 @@ class ClusterSim:
         )
         self.faults.counts["lost_messages"] = self.links.lost + self.network.lost
         self.faults.counts["late_messages"] = self.links.late
+        reasons = Counter(getattr(record.event, "reason", "") for record in self.checker.records)
+        self.faults.counts["joins"] = reasons["both regions are being written"]
+        self.faults.counts["divisions"] = reasons["the region is copied in parts"] - self.operator.splits_for_copy
         return ClusterReport(
             self.seed,
             trace,

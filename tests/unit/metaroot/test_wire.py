@@ -80,7 +80,7 @@ def test_what_the_release_before_can_read_is_written_as_it_did() -> None:
     machine.apply_entry(1, 1, encode_batch(RootBatch(1, 2, [ClusterNamed("c")])))
     assert encode_checkpoint(machine.checkpoint())[0] == 2
     with pytest.raises(Corruption, match="unknown version"):
-        decode_batch(b"\x04" + SAMPLE[1:])
+        decode_batch(b"\x05" + SAMPLE[1:])
 
 
 SAMPLE = encode_batch(

@@ -64,7 +64,7 @@ class MemoryControl:
         self.timestamp = 1_000_000 << 18
         self.safe_point = self.timestamp_fence = 0
         self.lost_starts = {}
-        self.format_v4 = False
+        self.format_v4 = self.format_v5 = False
         self.horizon = Horizon()
         self.views = {"": "1"}
         self.addresses: dict[int, str] = {}

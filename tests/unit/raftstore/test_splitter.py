@@ -117,7 +117,7 @@ async def test_large_regions_are_halved_by_themselves(cluster: NodeCluster, monk
     whole = first.store.sizes
     await first.wait_until(lambda: whole.of(1).used_bytes > 0, 10, "the size is not known")
     above = whole.of(1).used_bytes // 2 + 5_000
-    first._tasks.loop(first.operations.splitter.split_large(above))
+    first.store.runtime.options = replace(first.store.runtime.options, split_above_bytes=above)
     await first.wait_until(lambda: len(first.regions()) > 1, 20, "nothing is split")
     sizes = [region.end_key for region in first.regions()]
     assert len(sizes) >= 2

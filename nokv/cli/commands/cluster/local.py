@@ -83,6 +83,12 @@ def cluster() -> None:
     "--auto-split", type=click.IntRange(1), metavar="MIB", help="Split regions that are larger than this many MiB."
 )
 @click.option(
+    "--auto-join",
+    type=click.IntRange(0),
+    metavar="SECONDS",
+    help="Join neighbouring regions that have both been written for this long. 0 turns this off.",
+)
+@click.option(
     "--auto-split-busy",
     type=click.IntRange(100),
     metavar="OPS",

@@ -79,6 +79,7 @@ def split(
     """Split a region in two, while clients keep working.
 
     The region keeps the keys below --key, and a new region on the same stores gets the rest. No data is moved.
+    The boundary stays until `nokv region merge` removes it.
     With --family, and with neither --key nor --region, the new region begins where that family begins.
     """
     from nokv.operator.leader import Waiter

@@ -75,8 +75,10 @@ def peer_text(peer: PeerRow) -> str:
 def regions_text(rows: list[RegionRow]) -> str:
     if not rows:
         return "no regions"
+    shows_boundaries = any(r["boundary"] != "automatic" for r in rows)
     return table(
-        ["region", "start", "end", "epoch", "state", "reads/s", "writes/s", "leader", "replicas"],
+        ["region", "start", "end", "epoch", "state", "reads/s", "writes/s", "leader", "replicas"]
+        + ["start kept for"] * shows_boundaries,
         [
             (
                 r["id"],
@@ -88,6 +90,7 @@ def regions_text(rows: list[RegionRow]) -> str:
                 _rate(r.get("writes_per_s")),
                 f"store-{r['leader']['store_id']}" if r["leader"] else "-",
                 ", ".join(map(peer_text, r["peers"])),
+                *["-" if r["boundary"] == "automatic" else r["boundary"]] * shows_boundaries,
             )
             for r in rows
         ],

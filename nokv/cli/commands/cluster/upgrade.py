@@ -155,7 +155,7 @@ def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, wait
 
     \b
     Example:
-      nokv upgrade enable cluster-v4 --db 10.0.0.1:2379
+      nokv upgrade enable cluster-v5 --db 10.0.0.1:2379
     """
 
     def agreed() -> bool:

@@ -407,8 +407,7 @@ async def _coordinator(
     "--auto-split",
     "split_mib",
     type=click.IntRange(0),
-    default=512,
-    show_default=True,
+    show_default="12288, or 512 if regions do not join",
     metavar="MIB",
     help="Split regions that are larger than this many MiB. 0 turns this off.",
 )
@@ -420,6 +419,15 @@ async def _coordinator(
     show_default=True,
     metavar="SECONDS",
     help="Merge small neighbouring regions that have not been written for this long. 0 turns this off.",
+)
+@click.option(
+    "--auto-join",
+    "join_s",
+    type=click.IntRange(0),
+    default=30,
+    show_default=True,
+    metavar="SECONDS",
+    help="Join neighbouring regions that have both been written for this long. 0 turns this off.",
 )
 @click.option(
     "--auto-split-busy",
@@ -465,8 +473,9 @@ def serve(
     election_tick: int,
     heartbeat_tick: int,
     read_lease: bool,
-    split_mib: int,
+    split_mib: int | None,
     merge_s: int,
+    join_s: int,
     split_ops: int | None,
     labels: tuple[str, ...],
     rate_mib: int | None,
@@ -502,7 +511,9 @@ def serve(
     options: dict[str, Any] = {"tick_interval_s": tick_ms / 1000, "read_lease": read_lease}
     options |= {"election_ticks": election_tick, "heartbeat_ticks": heartbeat_tick}
     options |= {"labels": parse_labels(labels), "snapshot_bytes_per_s": (rate_mib or 0) << 20}
-    splits = {"split_above_bytes": split_mib << 20, "merge_after_s": merge_s, "split_above_ops": split_ops or 0}
+    splits = {"merge_after_s": merge_s, "join_after_s": join_s, "split_above_ops": split_ops or 0}
+    if split_mib is not None:
+        splits["split_above_bytes"] = split_mib << 20
     memory = {"block_cache_bytes": cache_mib, "write_buffer_bytes": write_buffer_mib}
     options["engine_options"] = {name: mib << 20 for name, mib in memory.items() if mib is not None}
     daemon = settle(addr, workdir)

@@ -1,0 +1,158 @@
+"""Chooses the automatic merges of a store, which merger.py carries out. Everything runs on one event loop.
+
+Every region that is being written has its own Raft entries, and a transaction across regions needs locks. So written
+neighbours *join* into a large region, which is divided again only to be copied. Regions without writes cost nothing,
+and need no copy after an outage, so those are merged only if they are small.
+
+Each store finds the same groups among its own replicas, and the leader of a group's first region takes in the others.
+Only regions on the same stores are merged. The coordinator keeps neighbours together (coordinator/replicas.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Sequence
+
+from nokv.errors import Busy, DeadlineExceeded, NoKVError
+from nokv.raftstore.data.sizes import region_size
+from nokv.raftstore.operations.merger import Merger
+from nokv.raftstore.peer_stores import PeerStores
+from nokv.raftstore.replica.leadership import members_seen_by
+from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.store import RegionStore
+from nokv.raftstore.tasks import StoreTasks
+from nokv.region import SMALL_REGION_BYTES, Boundary, Region
+
+__all__ = ["Joiner"]
+
+logger = logging.getLogger("nokv.raftstore")
+
+IDLE_CHECKS, WRITTEN_CHECKS = 10, 3
+"""A region counts as idle or as written once this many consecutive checks have found it so."""
+REST_CHECKS = 60
+"""A merge that has timed out has held up its clients, so its regions are left out of this many checks."""
+
+
+class Joiner:
+    def __init__(self, store: RegionStore, peers: PeerStores, tasks: StoreTasks, merger: Merger) -> None:
+        self._store = store
+        self._peers = peers
+        self._tasks = tasks
+        self._merger = merger
+
+    async def merge_idle(self, after_s: float) -> None:
+        """Run forever, and merge the small neighbours whose logs have had no entry for `after_s`."""
+        streaks = _Streaks(IDLE_CHECKS, written=False)
+        while True:
+            await asyncio.sleep(after_s / IDLE_CHECKS)
+            streaks.check(self._store.hosted())
+            size_max = min(SMALL_REGION_BYTES, self._store.size_limits().split_bytes // 4 or SMALL_REGION_BYTES)
+            await self._merge_all(streaks, size_max, "both regions are small and idle")
+
+    async def join_written(self, after_s: float) -> None:
+        """Run forever, and join the neighbours that have been written for `after_s`, with no copy beside them."""
+        streaks = _Streaks(WRITTEN_CHECKS, written=True)
+        while True:
+            await asyncio.sleep(after_s / WRITTEN_CHECKS)
+            if size_max := self._store.size_limits().join_bytes:
+                streaks.check(self._store.hosted())
+                await self._merge_all(streaks, size_max, "both regions are being written")
+
+    async def _merge_all(self, streaks: _Streaks, size_max: int, reason: str) -> None:
+        for run in _runs(streaks.due()):
+            target, total = run[0], await self._size_of(run[0].region)
+            for source in run[1:]:
+                size = await self._size_of(source.region)
+                try:
+                    if total + size > size_max or await self._are_busy(target, source):
+                        target, total = source, 0
+                    elif _is_followed_by_all(target) and streaks.is_due(source) and _may_merge(target, source):
+                        await self._merger.merge(target.region_id, source.region_id, reason=reason)
+                        logger.info("region %d has taken in region %d: %s", target.region_id, source.region_id, reason)
+                except NoKVError as error:
+                    logger.info("regions %d and %d cannot be merged now: %s", target.region_id, source.region_id, error)
+                    if isinstance(error, DeadlineExceeded):
+                        streaks.rest(run)
+                    break
+                total += size
+
+    async def _size_of(self, region: Region) -> int:
+        return (await self._tasks.in_thread(lambda: region_size(self._store.storage.db, region))).used_bytes
+
+    async def _are_busy(self, *neighbours: StorePeer) -> bool:
+        """Return True if the regions have so much load that they might soon be split for it again."""
+        split_above_ops, load = self._store.runtime.options.split_above_ops, 0
+        for peer in neighbours if split_above_ops else ():
+            if not (address := peer.address_of(peer.leader)):
+                raise Busy(f"region {peer.region_id} has no leader now")
+            async with self._peers.at(address) as leader:
+                load += (await leader.region_status_message(peer.region_id)).operations_per_s
+        return 2 * load > split_above_ops
+
+
+class _Streaks:
+    """Counts the consecutive checks in which each replica's log has advanced or, unless `written`, has not."""
+
+    def __init__(self, checks: int, *, written: bool) -> None:
+        self._checks = checks
+        self._written = written
+        self._seen: dict[StorePeer, tuple[int, Region]] = {}  # the applied index and the descriptor at the last check
+        self._counts: dict[StorePeer, int] = {}
+
+    def check(self, hosted: Sequence[StorePeer]) -> None:
+        before, self._seen = self._seen, {peer: (peer.applied_index, peer.region) for peer in hosted}
+        counts, self._counts = self._counts, {}
+        copying: set[frozenset[int]] = set()  # the old and the new voters of the regions that are being copied
+        for peer, (index, region) in before.items():
+            if peer not in self._seen:
+                continue
+            if (peer.applied_index > index) is self._written:
+                self._counts[peer] = counts.get(peer, 0) + 1
+            if self._written and _is_copied(peer, region):
+                copying |= {region.voter_stores(), peer.region.voter_stores(), frozenset(peer.region.destination)}
+        # The other regions of those voters may be parts that wait for their turn.
+        for peer in self._counts if copying else ():
+            if peer.region.voter_stores() in copying:
+                self._counts[peer] = min(self._counts[peer], 0)
+
+    def due(self) -> list[StorePeer]:
+        return sorted(filter(self.is_due, self._counts), key=lambda peer: peer.region.start_key)
+
+    def is_due(self, peer: StorePeer) -> bool:
+        return self._counts[peer] >= self._checks and (self._written or peer.applied_index == self._seen[peer][0])
+
+    def rest(self, peers: Sequence[StorePeer]) -> None:
+        self._counts.update(dict.fromkeys(peers, -REST_CHECKS))
+
+
+def _runs(replicas: Sequence[StorePeer]) -> Iterator[list[StorePeer]]:
+    """Return the sequences in which each replica could be merged with the next, if this store leads any."""
+    runs: list[list[StorePeer]] = []
+    for peer in replicas:
+        if not runs or not _may_merge(runs[-1][-1], peer):
+            runs.append([])
+        runs[-1].append(peer)
+    return (run for run in runs if any(peer.is_leader for peer in run[:-1]))
+
+
+def _may_merge(lower: StorePeer, upper: StorePeer) -> bool:
+    left, right = lower.region, upper.region
+    if left.end_key != right.start_key or right.boundary is Boundary.OPERATOR:
+        return False
+    return left.stores() == left.voter_stores() == right.voter_stores() == right.stores()
+
+
+def _is_copied(peer: StorePeer, before: Region) -> bool:
+    """Return True if the region has other members than `before`, or still lacks a replica."""
+    region = peer.region
+    if region.peers != before.peers or not 1 < len(region.voters()) == len(region.peers):
+        return True
+    return peer.is_leader and not peer.raw.quiet and not _is_followed_by_all(peer)
+
+
+def _is_followed_by_all(peer: StorePeer) -> bool:
+    """Return True if the replica leads, and all members are alive and have its data."""
+    if not peer.is_leader or any(one.match + 1 < peer.log.first_index() for one in peer.raw.state.progress.values()):
+        return False
+    return all(member.ready for member in members_seen_by(peer))
