@@ -11,10 +11,10 @@ checksums with one cut-off time.
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from nokv.admin.blocking import AdminClient
@@ -62,13 +62,34 @@ def check_regions(
     regions = [region for region in facts.regions if region_id in (0, region.region_id)]
     if not regions:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
-    sizes = [facts.sizes.get(region.region_id, (0, 0))[0] for region in regions]
-    found, done, total = [], 0, sum(sizes)
-    for region, size in zip(regions, sizes, strict=True):
-        show("checked", done, total)
-        found.append(_check(facts, region, tls))
-        done += size
+    found: list[RegionCheck] = []
+    done, total = 0, sum(facts.sizes.get(region.region_id, (0, 0))[0] for region in regions)
+    end, pending = regions[-1].end_key, deque(regions)
+    while pending:
+        show("checked", min(done, total), total)
+        region = pending.popleft()
+        result = _check(facts, region, tls)
+        if (
+            _has_other_range(facts, region, result, tls)
+            and region not in (facts := gather(coordinators, tls=tls)).regions
+        ):
+            rest = Region(0, region.start_key, end)  # The digests may not have covered all keys of the region.
+            pending = deque(one for one in facts.regions if one.overlaps(rest))
+            again = {one.region_id for one in pending}
+            found = [one for one in found if one["state"] != "equal" or one["id"] not in again]
+        else:
+            found.append(result)
+            done += facts.sizes.get(region.region_id, (0, 0))[0]
     return {"ok": all(one["state"] == "equal" for one in found), "regions": found}
+
+
+def _has_other_range(facts: Facts, region: Region, result: RegionCheck, tls: Tls | None) -> bool:
+    """Return True if a store says that the region has been split or merged. One that gave a digest is asked first."""
+    for replica in sorted(result["replicas"], key=lambda replica: replica["digest"] is None):
+        with suppress(NoKVError), AdminClient(facts.stores[replica["store_id"]].address, tls=tls) as store:
+            now = store.region_status(region.region_id)
+            return now.region.epoch.version > region.epoch.version if now.region else bool(now.merged_into)
+    return False  # The result has the errors of the stores.
 
 
 @dataclass(slots=True)

@@ -2,12 +2,16 @@
 
 Each step is chosen from the region's current state, so repeating an interrupted move continues it. With
 cluster-v4 the coordinator takes the same steps, so it finishes the move even without the command.
+
+The leader divides a large region for the copy. Its parts inherit the move, and the command merges them again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Set
+from contextlib import suppress
 from dataclasses import replace
+from itertools import dropwhile, takewhile
 
 from nokv.admin.blocking import AdminClient, ask_coordinators
 from nokv.admin.store import RegionStatus
@@ -32,9 +36,10 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.operator.facts import Facts, gather
-from nokv.operator.leader import Waiter, leader_among
+from nokv.operator.leader import Waiter, leader_among, route_of
 from nokv.operator.meter import CopyMeter, ShowProgress
-from nokv.region import PeerRole, Region
+from nokv.raftstore.plans.membership import MembersMissing
+from nokv.region import Boundary, PeerRole, Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["ELECTION_S", "check_room", "disk_of", "gather_led", "led_region", "move_region", "take_next_step"]
@@ -53,7 +58,13 @@ def move_region(
 ) -> Region:
     """Move the region until it has a voter on each of `stores` and no other replica, and return it."""
     facts = gather_led(coordinators, {region_id}, waiter, tls)
-    region, address = led_region(facts, region_id), facts.leaders[region_id].address
+    region = whole = led_region(facts, region_id)
+    address = facts.leaders[region_id].address
+    for part in dropwhile(lambda one: one.start_key <= region.start_key, facts.regions):
+        if part.boundary is not Boundary.AUTOMATIC or stores not in (part.voter_stores(), set(part.destination)):
+            break
+        if part.destination:  # An interrupted call has left this part.
+            whole = replace(whole, end_key=part.end_key)
     _check_stores(facts, region, stores, tls)
     addresses = {number: store.address for number, store in facts.stores.items()}
 
@@ -69,9 +80,24 @@ def move_region(
             region, address = status.region, status.address
             with leader:
                 step = take_next_step(leader, status, stores, waiter.left(), new_peer)
+                return step.reason if step is not None else finish_parts(leader)
         except (NotLeader, Busy, EpochNotMatch, RegionNotFound) as error:
             return str(error)
-        return "" if step is None else step.reason
+
+    def finish_parts(leader: AdminClient) -> str:
+        nonlocal region
+        parts = [region]
+        while parts[-1].end_key and whole.contains(parts[-1].end_key):
+            part, _ = route_of(coordinators, parts[-1].end_key, tls)
+            if part.start_key != parts[-1].end_key or part.destination or part.former_voters:
+                return f"the part in region {part.region_id} is still moving"
+            if part.stores() != stores:
+                raise PreconditionFailed(f"the part in region {part.region_id} has not moved", hint="move it too")
+            parts.append(part)
+        with suppress(MembersMissing):  # The data has moved, and the stores join the parts that are written.
+            for part in takewhile(lambda part: part.boundary is Boundary.AUTOMATIC, parts[1:]):
+                region = leader.merge_regions(region_id, part.region_id, waiter.left())
+        return ""
 
     targets = [addresses[number] for number in stores - region.voter_stores()]
     meter = CopyMeter(targets, len(targets) * facts.leaders[region_id].used_bytes, show, tls)

@@ -30,7 +30,7 @@ from nokv.operator.move import ELECTION_S
 from nokv.operator.probes import HOLD_MS
 from nokv.operator.reports import Repaired
 from nokv.operator.witness import ClusterState, Witness
-from nokv.region import Region
+from nokv.region import PART_BYTES, Region
 
 __all__ = ["Goal", "Progress", "Repair", "assess", "default_replicas"]
 
@@ -71,7 +71,9 @@ def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progres
         if region.peer_on(leaving) is None and len(region.voters()) >= request.replicas and not region.former_voters:
             continue
         try:
-            _check_possible(route, candidates, request)
+            parts = route.size[0] // PART_BYTES + 1  # They need not all go to the same store.
+            for _ in range(parts):
+                _check_possible(region, route.size[0] // parts, candidates, request)
         except PreconditionFailed as error:
             progress.obstacles[route.region.region_id] = error
         else:
@@ -108,9 +110,8 @@ def _has_majority(region: Region, candidates: dict[int, Candidate]) -> bool:
     return region.has_majority({store_id for store_id in region.stores() if candidates[store_id].live})
 
 
-def _check_possible(route: Route, candidates: dict[int, Candidate], request: RepairRequest) -> None:
+def _check_possible(region: Region, size: int, candidates: dict[int, Candidate], request: RepairRequest) -> None:
     """Raise PreconditionFailed unless the region can get its replicas. Their room is reserved in `candidates`."""
-    region, size = route.region, route.size[0]
     if not _has_majority(region, candidates):
         raise PreconditionFailed(
             f"region {region.region_id} has no leader, so its replicas cannot be changed",

@@ -185,7 +185,9 @@ class Verification:
     def _await_index(self, store: AdminClient, region_id: int, index: int) -> None:
         """Wait until the replica has applied `index`. Raise Busy if it stops advancing."""
         seen, deadline = -1, 0.0
-        while (applied := store.region_status(region_id).applied_index) < index:
+        while (applied := (status := store.region_status(region_id)).applied_index) < index:
+            if status.merged_into:
+                raise EpochNotMatch(f"region {region_id} has just joined its neighbour")
             if applied > seen:
                 seen, deadline = applied, time.monotonic() + self._wait_s
             if time.monotonic() > deadline or self._cancelled.wait(CATCH_UP_POLL_S):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ import pytest
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
+from nokv.admin.blocking import AdminClient
 from nokv.client import AsyncClusterClient
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
@@ -23,8 +25,8 @@ from nokv.mvcc import FAMILY_WRITE
 from nokv.mvcc.requests import (
     Prewrite,
 )
-from nokv.operator import views
-from nokv.operator.leader import Waiter
+from nokv.operator import check, views
+from nokv.operator.leader import Waiter, route_of
 from nokv.operator.merge import merge_regions, regions_at
 from nokv.operator.truth import read_truth
 from nokv.promotion.demo import Ledger, Writer, verify_entries
@@ -218,3 +220,34 @@ def test_transactions_go_on_over_regions_that_come_and_go(cluster: LocalCluster)
             for thread in threads:
                 thread.join()
             assert not errors, errors
+
+
+@pytest.mark.long(ci=True)
+def test_commands_cover_all_parts_of_a_region(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("NOKV_STORE_OPTIONS", "part_bytes=300000")
+    cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, stores=4)
+    coordinators, where = cluster.coordinator_addresses, ("--db", tmp_path / "c")
+    try:
+        first_start(cluster, [(1, 101), (2, 201), (3, 301)])
+        with nokv.connect(coordinators, timeout_s=30.0) as db:
+            db.put_many({b"k%03d" % number: os.urandom(1000) for number in range(1000)})
+            db.compact()
+        ok("region", "split", "--key", "a", *where)
+        region_id = route_of(coordinators, b"k", None)[0].region_id
+        ok("region", "move", region_id, 2, 3, 4, *where)
+        assert "the region is copied in parts" in ok("root", "log", *where)
+        (moved,) = until(lambda: [one for one in [route_of(coordinators, b"k", None)[0]] if not one.end_key])
+        assert (moved.region_id, moved.stores()) == (region_id, {2, 3, 4})
+        assert ok("regions", *where).splitlines()[-1].endswith("operator")
+
+        def divide_once(*_progress: object) -> None:
+            region, address = route_of(coordinators, b"k", None)
+            if not region.end_key:
+                with AdminClient(address) as leader:
+                    leader.split_region(region_id, b"k500", 30, for_copy=True)
+                until(lambda: route_of(coordinators, b"k", None)[0].end_key)
+
+        checked = check.check_regions(coordinators, region_id, show=divide_once)
+        assert checked["ok"] and [one["replicas"][0]["keys"] for one in checked["regions"]] == [500, 500]
+    finally:
+        cluster.stop_all()

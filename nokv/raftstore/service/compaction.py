@@ -15,13 +15,20 @@ from nokv.region import Region
 
 __all__ = ["compact"]
 
+PASSES_MAX = 3
+"""Regions that change in each of these passes are left to the sweeps in the background."""
+
 
 async def compact(store: RegionStore, start: bytes, end: bytes) -> None:
     """Sweep the replicas that overlap the raw range [start, end) up to the safe point, then compact its tables."""
     span = Region(0, start, end)
-    for peer in store.hosted():
-        if peer.hosted and peer.region.overlaps(span):
-            await outcome_of(partial(_sweep, store, peer))
+    swept: set[tuple[int, int]] = set()  # A split or a merge ends a sweep early, and changes the range's version.
+    for _ in range(PASSES_MAX):
+        for peer in store.hosted():
+            version = (peer.region_id, peer.region.epoch.version)
+            if peer.hosted and peer.region.overlaps(span) and version not in swept:
+                swept.add(version)
+                await outcome_of(partial(_sweep, store, peer))
     work = partial(_compact, store.storage.db, span)
     await outcome_of(lambda done: store.runtime.background(work, lambda result, error: done(error, result), Lane.JOBS))
     store.cut_logs()

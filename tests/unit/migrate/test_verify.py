@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
-from nokv.errors import Busy, DeadlineExceeded
+from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch
 from nokv.migrate import oversize
 from nokv.migrate.init import init
 from nokv.migrate.original import keep_original, open_original
@@ -97,7 +97,12 @@ def test_a_lagging_replica_is_awaited_while_it_advances(monkeypatch) -> None:
     verification, polls = verify.Verification(None, None, 10.0, print), itertools.count()
     monkeypatch.setattr(verify, "CATCH_UP_POLL_S", 0)
     monkeypatch.setattr(verify, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-    store = SimpleNamespace(address="a:1", region_status=lambda _: SimpleNamespace(applied_index=min(next(polls), 50)))
+    store = SimpleNamespace(
+        address="a:1", region_status=lambda _: SimpleNamespace(applied_index=min(next(polls), 50), merged_into=0)
+    )
     verification._await_index(store, 1, 50)
     with pytest.raises(Busy, match="is behind"):
+        verification._await_index(store, 1, 51)
+    store.region_status = lambda _: SimpleNamespace(applied_index=0, merged_into=7)
+    with pytest.raises(EpochNotMatch, match="joined"):
         verification._await_index(store, 1, 51)
