@@ -6,7 +6,7 @@ Each decision depends only on the current state: the region's members and what i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Container, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from itertools import product
 
@@ -18,6 +18,7 @@ __all__ = [
     "Move",
     "balancing_move",
     "best_target",
+    "following_move",
     "gathering_move",
     "host_of",
     "may_replace",
@@ -96,15 +97,16 @@ def needed_move(
     *,
     weight: int = 0,
     successor: int = 0,
+    preferred: Container[int] = (),
     automatic: bool = True,
     settled: bool = True,
     abandoned: bool = True,
 ) -> Move | None:
     """Return the move towards `wanted` voters in different zones, on stores that stay, or None.
 
-    `weight` is the region's size in bytes. `successor` is passed to `best_target`. Unless placement is `automatic`, the
-    move only carries out an operator's decision: it adds missing voters, and removes none except from the stores that
-    leave.
+    `weight` is the region's size in bytes. `successor` and `preferred` are passed to `best_target`. Unless placement is
+    `automatic`, the move only carries out an operator's decision: it adds missing voters, and removes none except from
+    the stores that leave.
 
     Automatic placement waits for operators. `settled` says that the last change was the coordinator's own or is some
     time ago. `abandoned` says that the region has been left to the coordinator, although it lacks replicas.
@@ -121,7 +123,7 @@ def needed_move(
     leaving = {one for one in voters if candidates[one].leaves or (automatic and not candidates[one].stays)}
     stores = set(voters) | {one for one in learners if not _obstacle(candidates[one], weight, automatic=automatic)}
     while len(stores - leaving) < wanted:
-        target = best_target(stores - leaving, candidates, weight, successor=successor)
+        target = best_target(stores - leaving, candidates, weight, successor=successor, preferred=preferred)
         if target is None or target.store_id in stores:
             break
         stores.add(target.store_id)
@@ -176,6 +178,27 @@ def balancing_move(region: Region, weight: int, candidates: Mapping[int, Candida
     return Move.of_replica(region, giver, taker, reason)
 
 
+def following_move(
+    region: Region, weight: int, stores: Set[int], candidates: Mapping[int, Candidate], mean: int, slack: int
+) -> Move | None:
+    """Return the move of one replica that puts the region on its neighbour's `stores`, or None.
+
+    The move must bring both stores closer to the `mean` load, so that no data has to move again for the balance.
+    """
+    members = region.voter_stores()
+    if len(members - stores) != 1 or len(stores - members) != 1:
+        return None
+    (source,), (target,) = members - stores, stores - members
+    above, below = candidates[source].load - mean, mean - candidates[target].load
+    if 2 * min(above, below) <= weight or above + below < max(slack, 3 * weight // 2):
+        return None
+    if not may_replace(members, source, target, candidates, weight):
+        return None
+    return Move.of_replica(
+        region, source, target, f"store {target} has its neighbour, and less data than store {source}"
+    )
+
+
 def gathering_move(
     region: Region, neighbour: Region, candidates: Mapping[int, Candidate], weight: int = 0
 ) -> Move | None:
@@ -195,12 +218,19 @@ def may_replace(members: Set[int], source: int, target: int, candidates: Mapping
 
 
 def best_target(
-    members: Set[int], candidates: Mapping[int, Candidate], weight: int, *, replaced: int = 0, successor: int = 0
+    members: Set[int],
+    candidates: Mapping[int, Candidate],
+    weight: int,
+    *,
+    replaced: int = 0,
+    successor: int = 0,
+    preferred: Container[int] = (),
 ) -> Candidate | None:
     """Return the best store for a new replica of a region on the stores `members`, or None if no store can take it.
 
     `replaced` is the member whose place the new replica takes, if there is one. `successor` is a store that an operator
     has named. It is the only choice unless it is a member, and may fill more of its disk than other stores.
+    Among the stores that spread the region equally well, the `preferred` ones come before the emptiest.
     """
     if successor and successor not in members:
         named = candidates.get(successor)
@@ -208,8 +238,9 @@ def best_target(
     staying = members - {replaced}
     free = [one for one in candidates.values() if one.has_room(weight) and one.store_id not in members]
 
-    def rank(candidate: Candidate) -> tuple[tuple[int, int], int, int]:
-        return _crowding(candidates, [*staying, candidate.store_id]), candidate.load, candidate.store_id
+    def rank(candidate: Candidate) -> tuple[tuple[int, int], bool, int, int]:
+        store_id = candidate.store_id
+        return _crowding(candidates, [*staying, store_id]), store_id not in preferred, candidate.load, store_id
 
     return min(free, key=rank, default=None)
 

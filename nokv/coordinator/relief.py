@@ -3,7 +3,8 @@
 The *work* of a store is the load of all regions of which it has a replica, whichever store leads them. A replica moves
 only to a store that then has clearly less work than its source had, so the moves come to an end under a steady load.
 
-Only whole regions move. A split can make transactions much more expensive, so it is the operator's decision.
+Only whole regions move, though a large one goes part by part. A lasting split can make transactions much more
+expensive, so it is the operator's decision.
 
 `plan_relief` decides. `Relief` remembers the decisions until they are carried out, and replicas.py makes the moves.
 """
@@ -11,7 +12,7 @@ Only whole regions move. A split can make transactions much more expensive, so i
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from nokv.coordinator.gathering import GATHERED_PERCENT, SATURATED_PERCENT
@@ -61,6 +62,8 @@ class Relocation:
 
     region: Region
     moves: tuple[tuple[int, int], ...]
+    whole: Relocation | None = None
+    """The planned relocation, if this is what remains to be done for one of its parts."""
 
 
 def plan_relief(
@@ -150,10 +153,12 @@ class Relief:
         weights: Mapping[int, int],
         movable: Set[int],
         now_ns: int,
+        joining: Set[int] = frozenset(),
     ) -> list[Move]:
         """Return the moves to begin. Call this every few seconds.
 
         `movable` are the regions that have no other change to make. A move is repeated until it has begun.
+        `joining` are parts that are about to become one region, and must not be scattered.
         """
         fresh = 1 - math.exp(-min(1, (now_ns - self._observed_ns) / SMOOTHING_NS))
         self._observed_ns = now_ns
@@ -162,7 +167,7 @@ class Relief:
         if any(percent >= SATURATED_PERCENT for percent in self._percent.values()):
             self._saturated_ns = now_ns
             if not self._running and now_ns >= self._plan_at_ns:
-                self._plan(view, candidates, weights, movable, now_ns)
+                self._plan(view, candidates, weights, movable - joining, now_ns)
         elif now_ns - self._saturated_ns >= KEEP_NS:
             self.placed.clear()
         if self._running:
@@ -227,7 +232,7 @@ class Relief:
             if relocation is None:
                 continue
             region_id = relocation.region.region_id
-            self.placed.add(region_id)
+            self.placed.update(part.region_id for part in _parts(relocation, view))
             if relocation != before or any(peer.role is PeerRole.LEARNER for peer in relocation.region.peers):
                 self._running.append((relocation, now_ns))
             elif now_ns - progress_ns < STUCK_NS:
@@ -238,11 +243,16 @@ class Relief:
 
 def _remainder(relocation: Relocation, view: ClusterView) -> Relocation | None:
     """Return the part of a relocation that is still to be done, or None."""
-    region = view.truth.region(relocation.region.region_id)
-    if region is None:
-        return None
-    moves = tuple(move for move in relocation.moves if region.peer_on(move[0]) is not None)
-    return Relocation(region, moves) if moves else None
+    whole = relocation.whole or relocation
+    for part in _parts(whole, view):
+        if moves := tuple(move for move in whole.moves if part.peer_on(move[0]) is not None):
+            return Relocation(part, moves, whole)
+    return None
+
+
+def _parts(relocation: Relocation, view: ClusterView) -> Iterable[Region]:
+    planned = (relocation.whole or relocation).region
+    return view.truth.ranges.overlapping(planned.start_key, planned.end_key)
 
 
 def _next_move(relocation: Relocation, candidates: Mapping[int, Candidate], weights: Mapping[int, int]) -> Move | None:

@@ -4,6 +4,10 @@ Pure; times and the view are passed in. `placement.py` chooses the stores of one
 lead there. This module looks at all regions: it adds up each store's load, enforces the limits, and notices where an
 operator may be at work. With cluster-v4, a region's descriptor records its move, so this planner also finishes the
 moves that an earlier coordinator or an interrupted command has begun.
+
+Neighbours on the same stores form a *run*, which those stores can join into one region. Fewer regions are faster, so
+the planner keeps runs long. A leader that is asked to add a learner first cuts its region down to the lowest part. Data
+therefore moves part by part, from the beginning of a run, for as long as the reason for the move holds.
 """
 
 from __future__ import annotations
@@ -11,6 +15,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import pairwise
 
 from nokv.control import STORE_SILENT_MS
 from nokv.coordinator.disks import Disk
@@ -19,6 +25,7 @@ from nokv.coordinator.placement import (
     Candidate,
     Move,
     balancing_move,
+    following_move,
     gathering_move,
     host_of,
     needed_move,
@@ -28,7 +35,7 @@ from nokv.coordinator.placement import (
 from nokv.coordinator.relief import Relief
 from nokv.coordinator.repairs import RepairRequest, ReplicaCount, voter_counts, wanted_replicas
 from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
-from nokv.region import SMALL_REGION_BYTES, Region, StoreState
+from nokv.region import SMALL_REGION_BYTES, Boundary, Region, StoreState
 
 __all__ = ["PlannedStep", "ReplicaPlanner"]
 
@@ -36,6 +43,8 @@ REGION_BYTES = 1 << 20
 """The weight of a region without data, so that empty regions are spread over the stores as well."""
 SLACK = 0.03
 """Differences below this fraction of the mean load of a store are not balanced."""
+RUN_SLACK = 0.15
+"""A smaller difference is not worth cutting a run in two."""
 HANDS_OFF_MS = 30_000
 """A region that an operator has changed is left alone for this long."""
 MOVES_MAX, ARRIVING_MAX = 8, 3
@@ -62,13 +71,36 @@ class _Round:
     view: ClusterView
     now_ns: int
     candidates: dict[int, Candidate]
-    weights: dict[int, int]
+    weights: dict[int, int]  # region -> the bytes that its next move copies
+    lower: dict[int, Region] = field(
+        default_factory=dict
+    )  # region -> its lower neighbour, unless the two can never join
+    large: set[int] = field(default_factory=set)  # the regions that move in several parts
+    planned: dict[int, Set[int]] = field(default_factory=dict)  # moving region -> its stores afterwards
     copying: int = 0  # the regions that get new replicas
     arriving: Counter[int] = field(default_factory=Counter)  # store -> its new replicas
+
+    def find_parts(self, regions: list[Region]) -> None:
+        """Fill in `lower` and `large`, and reduce the weight of each large region to that of its first part."""
+        live = {one.store_id for one in self.candidates.values() if one.live}
+        reports = [seen.report for store_id, seen in self.view.stores.items() if store_id in live]
+        if not (part_bytes := min((report.part_bytes for report in reports), default=0)):
+            return
+        self.lower = {
+            upper.region_id: lower for lower, upper in pairwise(regions) if upper.boundary is Boundary.AUTOMATIC
+        }
+        for region in regions:
+            region_id = region.region_id
+            while self.weights[region_id] > REGION_BYTES + part_bytes:
+                if region.destination and self.view.is_measured(region_id):
+                    break  # An operator moves all of it.
+                self.weights[region_id] = (self.weights[region_id] + REGION_BYTES) // 2
+                self.large.add(region_id)
 
     def count(self, region: Region, stores: Set[int]) -> None:
         """Count the move of a region to `stores`."""
         weight = self.weights[region.region_id]
+        self.planned[region.region_id] = stores
         for store_id in stores - region.stores():
             self.candidates[store_id].receive(weight)
         for store_id in region.stores() - stores:
@@ -76,6 +108,21 @@ class _Round:
         if new := stores - region.voter_stores():
             self.copying += 1
             self.arriving.update(new)
+
+    def stores_below(self, region: Region) -> Set[int]:
+        """Return the stores on which the region could join its lower neighbour, once that has moved."""
+        lower = self.lower.get(region.region_id)
+        return frozenset() if lower is None else self.planned.get(lower.region_id) or lower.voter_stores()
+
+    def in_runs(self, regions: list[Region]) -> set[int]:
+        """Return the ids of the regions that have the same stores as their lower neighbour, and of those neighbours."""
+        upper = {region.region_id for region in regions if self.stores_below(region) == region.voter_stores()}
+        return upper | {self.lower[region_id].region_id for region_id in upper}
+
+    def mean_load(self) -> int:
+        """Return the load that each store would have if those that take replicas shared all data evenly."""
+        stores = self.candidates.values()
+        return sum(one.load for one in stores) // max(1, sum(one.takes for one in stores))
 
 
 class ReplicaPlanner:
@@ -126,6 +173,7 @@ class ReplicaPlanner:
             return []
         regions = list(view.truth.ranges.overlapping(b"", b""))
         now = _Round(view, now_ns, candidates, self._weigh(regions, view, candidates))
+        now.find_parts(regions)
         running = self._follow_moves(now, under_way)
         resting = [one for one in regions if one.region_id not in running and one.region_id not in under_way]
         odd = self._misplaced(resting, candidates) if self._is_automatic else self._to_repair(resting, candidates)
@@ -202,7 +250,10 @@ class ReplicaPlanner:
 
     def _repair(self, now: _Round, odd: list[Region], wanted: int) -> None:
         was_recovered = any(not now.candidates[store_id].removed for store_id in now.view.lost_starts())
+        mean, chosen = now.mean_load(), frozenset[int]()
         for region in odd:
+            # Parts follow each other to the same store until that has its share, even if they have to wait for it.
+            beside = now.stores_below(region) | chosen if region.region_id in now.lower else ()
             is_ours = self._ours.get(region.region_id) == region.epoch.conf_version
             idle_ns = self._unchanged_ns(region, now.now_ns)
             move = needed_move(
@@ -211,10 +262,12 @@ class ReplicaPlanner:
                 wanted,
                 weight=now.weights[region.region_id],
                 successor=self._request.successor if self._request else 0,
+                preferred={store_id for store_id in beside if now.candidates[store_id].load < mean},
                 automatic=self._is_automatic,
                 settled=is_ours or idle_ns >= self.hands_off_ns,
                 abandoned=was_recovered or is_ours or idle_ns >= self.grace_ns,
             )
+            chosen = chosen if move is None else move.stores
             self._begin(now, move)
 
     def _improve(self, now: _Round, regular: list[Region], odd: list[Region]) -> None:
@@ -223,7 +276,11 @@ class ReplicaPlanner:
         if not self._knows_all(now.view, now.candidates, now.now_ns):
             return
         movable = {region.region_id for region in regular}
-        for move in self.relief.moves(now.view, now.candidates, now.weights, movable, now.now_ns):
+        written = [
+            one for one in regular if one.region_id in now.view.regions and now.view.regions[one.region_id].load[1]
+        ]
+        joining = now.in_runs(written) & {one.region_id for one in written} - now.large
+        for move in self.relief.moves(now.view, now.candidates, now.weights, movable, now.now_ns, joining):
             self._begin(now, move)
         for first, *others in runs:
             for region in others:
@@ -353,7 +410,7 @@ class ReplicaPlanner:
             if report is None or now_ns - since_ns < DORMANT_NS:
                 room = -1
                 continue
-            if report.size[0] > room:
+            if report.size[0] > room or region.boundary is Boundary.OPERATOR:
                 runs.append([])
                 room = SMALL_REGION_BYTES
             runs[-1].append(region)
@@ -368,23 +425,69 @@ class ReplicaPlanner:
             return  # every store has every region
         # An unmeasured region may be as large as any other. It stays, and so does a difference that it could explain.
         unmeasured = {region_id for region_id in weights if not now.view.is_measured(region_id)}
-        slack = int(SLACK * sum(candidate.load for candidate in staying) / len(staying))
-        slack += 2 * len(unmeasured) * max(weights.values(), default=0)
-        for region in sorted(regular, key=lambda region: -weights[region.region_id]):
+        if unmeasured and now.lower:
+            return  # It may have many times the weight of a part.
+        mean = now.mean_load()
+        slack = int(SLACK * mean) + 2 * len(unmeasured) * max(weights.values(), default=0)
+        engaged = self._extend_runs(now, regular, slack)
+        in_runs, movable = now.in_runs(regular) | now.large, {region.region_id for region in regular}
+
+        def begins_run(region: Region) -> bool:
+            return (
+                now.stores_below(region) != region.voter_stores()
+                or now.lower[region.region_id].region_id not in movable
+            )
+
+        @cache
+        def widest_gap(members: frozenset[int]) -> int:
+            others = [one.load for one in staying if one.store_id not in members]
+            return max(candidates[store_id].load for store_id in members) - min(others)
+
+        def urgency(region: Region) -> tuple[int, int]:
+            return widest_gap(region.stores()), weights[region.region_id]
+
+        for region in sorted(filter(begins_run, regular), key=urgency, reverse=True):
             weight = weights[region.region_id]
             fullest = max(candidate.load for candidate in staying)
             emptiest = min((one.load for one in staying if one.has_room(REGION_BYTES)), default=fullest)
             widest = fullest - emptiest
             if now.copying >= MOVES_MAX or widest < max(slack, 3 * REGION_BYTES // 2):
                 break
-            if 2 * widest < 3 * weight or region.region_id in unmeasured:
+            if 2 * widest < 3 * weight or region.region_id in unmeasured or engaged & region.stores():
                 continue
             open_places = {
                 candidate.store_id: candidate
                 for candidate in candidates.values()
-                if region.peer_on(candidate.store_id) is not None or self._may_receive(now, candidate.store_id)
+                if region.peer_on(candidate.store_id) is not None
+                or (candidate.store_id not in engaged and self._may_receive(now, candidate.store_id))
             }
-            self._begin(now, balancing_move(region, weight, open_places, slack))
+            cuts_run = region.region_id in in_runs
+            move = balancing_move(region, weight, open_places, int(RUN_SLACK * mean) if cuts_run else slack)
+            if move is not None and engaged and not _approaches(mean, move, now):
+                continue  # The engaged stores may offer a better move afterwards.
+            self._begin(now, move)
+            if cuts_run and region.region_id in now.planned:
+                engaged |= region.stores() | now.planned[region.region_id]
+
+    def _extend_runs(self, now: _Round, regular: list[Region], slack: int) -> set[int]:
+        """Let regions follow their lower neighbours where that helps the balance, and return the stores involved.
+
+        Those stores cut no other run meanwhile, so that their next move can use the same boundaries.
+        """
+        engaged: set[int] = set()
+        with_upper = {lower.region_id for lower in now.lower.values()}
+        for region_id in now.planned.keys() & (with_upper | now.large):
+            engaged |= now.view.truth.regions[region_id].stores() | now.planned[region_id]
+        mean = now.mean_load()
+        for region in regular:
+            lower = now.lower.get(region.region_id)
+            if lower is None or (lower.region_id in now.large and lower.region_id in now.planned):
+                continue  # The rest of that neighbour comes first.
+            weight, stores = now.weights[region.region_id], now.stores_below(region)
+            if move := following_move(region, weight, stores, now.candidates, mean, slack):
+                self._begin(now, move)
+                engaged |= region.stores() | stores
+        return engaged
 
     # -- remembered state ---------------------------------------------------------------------------------------------
     def _since(self, region_id: int, state: object, now_ns: int) -> int:
@@ -400,6 +503,13 @@ class ReplicaPlanner:
         kept |= view.truth.pending.keys() | view.truth.pending_ranges.keys()
         self._odd_since = {key: since for key, since in self._odd_since.items() if abs(key) in kept}
         self._ours = {region_id: version for region_id, version in self._ours.items() if region_id in kept}
+
+
+def _approaches(mean: int, move: Move, now: _Round) -> bool:
+    """Return True if the move of one replica takes neither of its stores past the mean load."""
+    (source,), (target,) = move.region.stores() - move.stores, move.stores - move.region.stores()
+    weight = now.weights[move.region.region_id]
+    return now.candidates[source].load - weight >= mean >= now.candidates[target].load + weight
 
 
 def _running_move(region: Region, own: Move | None, *, is_requested: bool) -> Move | None:
