@@ -32,6 +32,7 @@ ARGUMENTS = {
     "grpc_data": "--seconds 0.1 --rounds 1",
     "hot_paths": "--entries=1000",
     "interpreters": "{python} --rounds 1",
+    "joining": "--steady 5",
     "promotion": "--records 30000",
     "real_data": "--only counters --rounds 1",
     "redis_gateway": "always",

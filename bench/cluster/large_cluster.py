@@ -294,8 +294,8 @@ class Run:
             with AdminClient(store.address, timeout_s=STUCK_S) as admin:
 
                 def behind() -> int:
-                    ids = wanted.keys() & {region.region_id for region in self._placement.on(store)}
-                    return sum(admin.region_status(number).applied_index < wanted[number] for number in ids)
+                    ids = [region.region_id for region in self._placement.on(store)]  # with the parts of large ones
+                    return sum(admin.region_status(number).applied_index < wanted.get(number, 1) for number in ids)
 
                 self._wait(lambda: not behind(), behind)
             step.seconds = time.monotonic() - began
@@ -307,9 +307,11 @@ class Run:
         numbers = range(0, self._records, RUN_KEYS)
         inside = ((n for n in numbers if region.contains(spaces[family(n)].wrap(key(n) + b"-"))) for region in regions)
         chosen = [number for found in inside for number in islice(found, 1)]
+        options = StoreOptions()
+        each_bytes = max(options.log_bytes_max, options.logs_bytes_max // len(chosen))
         for number in chosen + chosen[:1]:  # The last writes cause the flush that a truncation waits for.
             handle = self._db.family(family(number))
-            for _ in range(StoreOptions().log_bytes_max // len(FILLER) + 2):
+            for _ in range(each_bytes // len(FILLER) + 2):
                 handle.put(key(number) + b"-", FILLER)
             handle.delete(key(number) + b"-")
 
