@@ -188,7 +188,9 @@ def test_systemd_accepts_the_unit_wherever_the_folder_is() -> None:
     assert unit.read_text().count(r'/my 100%%n \x22$$HOME\x22\x0a\x5c\xc3\xa9"') == 1
     units = [shutil.copy(unit, "."), "site/node-2/nokv-node-2.service"]
     done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
-    assert done.returncode == 0 and "nokv-" not in done.stderr, done.stderr
+    # A unit names the user who runs the tests, and systemd advises against the user `nobody`.
+    remarks = [line for line in done.stderr.splitlines() if "nokv-" in line and "Special user nobody" not in line]
+    assert done.returncode == 0 and not remarks, done.stderr
     unit.write_text("mine")
     assert refresh_unit(LocalCluster.load(folder)).read_text() == "mine"
 
