@@ -447,7 +447,7 @@ def test_a_local_cluster(old: Path) -> None:
     subprocess.run([old / "bin/nokv", "cluster", "up", "--dir", "c", "--coordinators", "2", "--detach"], check=True)
     try:
         with load(old, LocalCluster.load("c").coordinator_addresses):
-            assert "format cluster-v4 is on" in ok("upgrade", "restart", "--dir", "c")
+            assert "format cluster-v5 is on" in ok("upgrade", "restart", "--dir", "c")
         ok("cluster", "kill", "store-3", "--dir", "c")
         assert call("upgrade", "prepare", "store-1", "--dir", "c", "--wait", 1).returncode == 5
     finally:

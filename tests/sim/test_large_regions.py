@@ -13,8 +13,6 @@ from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.topology import snapshots
 from nokv.region import Boundary, Peer, PeerRole
 from nokv.rpc.regions import peer_to_pb
-from nokv.testing.faults import FaultFiles
-from nokv.testing.files import CrashFiles
 from tests.sim.cluster.checks import covers_all
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import JOINING_FROM, ClusterSim
@@ -167,8 +165,7 @@ def test_a_large_region_is_copied_once_in_parts_which_join_again(cause, sizes) -
         hold_snapshots(sim.network, 0.7)
         leader, target = sim.stores[0], sim.stores[3] if cause == "move" else await sim.outage()
         if cause == "empty disk":
-            target.disk = CrashFiles(seed=1)
-            target.files = FaultFiles(target.disk)
+            target.replace_disk()
         if cause == "move":
             leader.node.db.flush()
             learner = Peer(await sim.operator._ids.alloc_id(), target.node_id, PeerRole.LEARNER)
@@ -191,11 +188,10 @@ def test_a_large_region_is_copied_once_in_parts_which_join_again(cause, sizes) -
 @pytest.mark.long(ci=True)
 def test_a_rebuild_finishes_if_its_parts_join_while_the_store_is_down() -> None:
     async def script(sim: LargeRegion) -> None:
-        for key in KEYS[80::80]:
+        for key in KEYS[50::50]:
             await sim.split(key, for_copy=True)
         emptied = await sim.outage()
-        emptied.disk = CrashFiles(seed=1)
-        emptied.files = FaultFiles(emptied.disk)
+        emptied.replace_disk()
         emptied.start()
         while any(region.peer_on(emptied.node_id) for region in sim.regions()):
             await asyncio.sleep(0.01)

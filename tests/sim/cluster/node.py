@@ -345,6 +345,11 @@ class StoreProcess(Process):
         self.files = SlowFiles(self.disk, self._block)
         self.crash_mode = "process"
 
+    def replace_disk(self) -> None:
+        """Give a store that is down an empty disk."""
+        self.disk = CrashFiles(seed=1)
+        self.files = SlowFiles(self.disk, self._block)
+
     def end(self) -> None:
         self.kill()
         for life in self.past:
