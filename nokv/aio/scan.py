@@ -18,6 +18,7 @@ from typing import Any, Generic, TypeVar
 
 from nokv._ext.read.iterator import Iterator
 from nokv.aio.threads import Host, outcome
+from nokv.api.arguments import as_bytes
 from nokv.env.ports import Buffer
 from nokv.errors import NoKVError, UsageError
 
@@ -191,11 +192,11 @@ class AsyncIterator:
 
     async def seek(self, key: Buffer) -> bool:
         """Move to the first entry whose key is >= `key`."""
-        return await self._move(functools.partial(self._inner.seek, key))
+        return await self._move(functools.partial(self._inner.seek, as_bytes(key)))
 
     async def seek_for_prev(self, key: Buffer) -> bool:
         """Move to the last entry whose key is <= `key`."""
-        return await self._move(functools.partial(self._inner.seek_for_prev, key))
+        return await self._move(functools.partial(self._inner.seek_for_prev, as_bytes(key)))
 
     async def next(self) -> bool:
         return self._step_ahead(reverse=False) or await self._step(reverse=False)

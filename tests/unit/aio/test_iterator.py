@@ -72,3 +72,16 @@ async def test_damage_is_reported_after_the_readable_entries(tmp_path: Path) -> 
             assert await cursor.next() and cursor.key == key
         with pytest.raises(nokv.Corruption):
             await cursor.next()
+
+
+@pytest.mark.parametrize("seek", ["seek", "seek_for_prev"])
+async def test_a_refused_seek_skips_no_entries(tmp_path, seek):
+    async with await nokv.aio.open(tmp_path) as db:
+        await db.put_many({bytes([number]): b"" for number in range(20)})
+        async with await db.iterator() as iterator:
+            await iterator.seek_first()
+            for _ in range(4):
+                await iterator.next()
+            with pytest.raises(nokv.UsageError):
+                await getattr(iterator, seek)("text")
+            assert await iterator.next() and iterator.key == bytes([5])
