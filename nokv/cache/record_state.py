@@ -17,10 +17,11 @@ import json
 import marshal
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from datetime import datetime, time, tzinfo
+from datetime import date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from itertools import chain
 from operator import attrgetter
+from types import ModuleType
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -33,8 +34,10 @@ __all__ = ["argument_parts", "key_json", "supplement", "with_supplement"]
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
 _SETS = (set, frozenset)
+_SHOWN_BY_REPR = frozenset({bytes, date, timedelta, Decimal, UUID, ModuleType})
 _UNSET = "-"  # No field has this name.
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
+_extra = attrgetter("__pydantic_extra__")
 _fields_set = attrgetter("__pydantic_fields_set__")
 _zone = attrgetter("tzinfo")
 
@@ -92,7 +95,7 @@ def with_supplement(value: Any, stored: Any) -> Any:
 
 def key_json(value: Any, data: bytes, decode: Callable[[bytes], Any]) -> bytes:
     """Return the record's JSON `data` in a form that is the same in every process, because its sets are sorted."""
-    if b"[" not in data or not (sizes := set(_sizes_of_shuffled_sets([value]))):
+    if b"[" not in data or not (sets := list(_shuffled_sets([value]))):
         return data
     tree = json.loads(data)
 
@@ -118,17 +121,27 @@ def key_json(value: Any, data: bytes, decode: Callable[[bytes], Any]) -> bytes:
     levels = [[tree]]
     while inner := [item for node in levels[-1] for item in _items(node) if isinstance(item, (dict, list))]:
         levels.append(inner)
-    for level in reversed(levels):  # The order of a set's items depends on that of the sets inside them.
-        sort_sets([node for node in level if isinstance(node, list) and len(node) in sizes])
+    lists_by_level = [[node for node in level if isinstance(node, list)] for level in levels]
+    # A wrong candidate costs several trials. So only a set whose items are not found is looked for by its size.
+    found = set(map(_plain_items, sets)).intersection(map(_plain_items, chain(*lists_by_level))) - {None}
+    sizes = {len(each) for each in sets if _plain_items(each) not in found}
+    for lists in reversed(lists_by_level):  # The order of a set's items depends on that of the sets inside them.
+        sort_sets([each for each in lists if len(each) in sizes or _plain_items(each) in found])
     return encode_if_equal() or data
 
 
-def _sizes_of_shuffled_sets(values: list[Any]) -> Iterator[int]:
+def _plain_items(items: Iterable[Any]) -> frozenset[Any] | None:
+    """Return the items as JSON usually has them, or None unless all are plain values or enums of such."""
+    values = [item.value if isinstance(item, enum.Enum) else item for item in items]
+    return frozenset(values) if _PLAIN.issuperset(map(type, values)) else None
+
+
+def _shuffled_sets(values: list[Any]) -> Iterator[Any]:
     for kind, group in _by_class(values).items():
         if issubclass(kind, _SETS):
-            yield from map(len, filter(_is_shuffled, group))
+            yield from filter(_is_shuffled, group)
         for column in _columns(kind, group):
-            yield from _sizes_of_shuffled_sets(column)
+            yield from _shuffled_sets(column)
 
 
 def _is_shuffled(items: Any) -> bool:
@@ -149,8 +162,8 @@ def argument_parts(value: Any, data: bytes) -> list[Any]:
     outline = _Outline()
     outline.add([value], _Known.IN_JSON)
     if outline.has_shuffled_sets:  # The JSON then differs between processes.
-        data, outline = b"", _Outline()
-        outline.add([value], _Known.DERIVED)
+        data = b""
+        outline.replace_json()
     # Later versions of this format depend on which objects are shared or interned.
     return [hashlib.sha256(marshal.dumps([data, outline.plain], 2)).hexdigest(), *outline.others]
 
@@ -172,6 +185,17 @@ class _Outline:
         self.plain: list[Any] = []
         self.others: list[Any] = []  # the objects that neither the JSON nor `==` covers
         self.has_shuffled_sets = False
+        self._left_to_json: list[list[Any]] = []  # groups of objects whose values only the JSON has
+
+    def replace_json(self) -> None:
+        """Add the values that `add` has left to the JSON."""
+        for group in self._left_to_json:
+            if type(group[0]) in _SHOWN_BY_REPR:
+                self.plain.append(list(map(repr, group)))
+            elif isinstance(group[0], enum.Enum):
+                self.add([member._value_ for member in group], _Known.DERIVED)
+            else:
+                self.add(group, _Known.DERIVED)
 
     def add(self, values: list[Any], known: _Known) -> None:
         groups = _by_class(values)
@@ -188,7 +212,9 @@ class _Outline:
         if issubclass(kind, (datetime, time)):
             self._add_zones(list(map(_zone, group)))
             self.plain.append([each.fold for each in group])
-            if known is not _Known.IN_JSON:
+            if known is _Known.IN_JSON:
+                self._left_to_json.append(group)
+            else:
                 self.plain.append([each.isoformat() for each in group])
         elif issubclass(kind, _CONTAINERS):
             self.plain.append(list(map(len, group)))
@@ -200,7 +226,9 @@ class _Outline:
             if _is_model(kind):
                 known = known if _compares_all(kind) else _Known.NOTHING
                 self._add_model_state(kind, group, known)
-        elif known is not _Known.IN_JSON:
+        elif known is _Known.IN_JSON:
+            self._left_to_json.append(group)
+        else:
             self._add_opaque(kind, group)
         for column in _columns(kind, group):
             self.add(column, known)
@@ -250,8 +278,11 @@ class _Outline:
             self._add_others(private)
         else:
             self.add(private, _Known.DERIVED)
-        if known is not _Known.IN_JSON and any(extra := [model.model_extra for model in models]):
-            self.add(extra, known)
+        if any(extra := list(map(_extra, models))):
+            if known is _Known.IN_JSON:
+                self._left_to_json.append([{len(self.plain): extra}])  # The position says whose they are.
+            else:
+                self.add(extra, known)
 
     def _add_others(self, objects: Iterable[Any]) -> None:
         self.plain.append(len(self.others))

@@ -278,6 +278,34 @@ def test_a_key_is_not_decoded_once_for_each_of_its_sets():
     assert len(decoded) <= 2
 
 
+@pytest.mark.parametrize("tags", [{"a", "b"}, {Mode.read, "b"}])
+def test_a_key_is_not_decoded_for_each_list_that_is_as_long_as_its_set(tags):
+    value, decoded = (tags, [[9, number] for number in range(100)]), []
+
+    def decode(data):
+        decoded.append(data)
+        return msgspec.json.decode(data, type=tuple[set[str], list[list[int]]])
+
+    data = msgspec.json.encode([sorted(tags, reverse=True), value[1]])
+    assert key_json(value, data, decode) == msgspec.json.encode([sorted(tags), value[1]])
+    assert len(decoded) <= 2
+
+
+def test_a_set_does_not_make_an_argument_pickle_its_other_fields(cache, monkeypatch):
+    class Task(Tagged):
+        module: pydantic.ImportString = os
+        level: enum.Enum("Level", "low high") | None = None
+        at: datetime | None = None
+        parent: Tagged = Tagged()
+
+    monkeypatch.setattr("nokv.cache.stable_pickle.stable_pickle", lambda *_: pytest.fail("a field was pickled"))
+    tasks = [Task(module="re"), Task(module="io"), Task(level=1), Task(level=2), Task(days=[date.min])]
+    tasks += [Task(at=datetime.min), Task(at=datetime.max), Task(parent=Tagged(), x=1), Task(parent=Tagged(x=1))]
+    numbers = iter(range(len(tasks)))
+    number_of = cache.memoize()(lambda _: next(numbers))
+    assert [number_of(each) for each in 2 * tasks] == 2 * [*range(len(tasks))]
+
+
 class Slotted:
     """Has what msgspec and the cache look for in a class of attrs."""
 
