@@ -6,12 +6,14 @@ They use only public interfaces, because they also run on earlier releases. Only
 import contextlib
 import ctypes
 import gc
+import itertools
 import json
 import os
 import re
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
@@ -197,6 +199,15 @@ def order(*, as_model: bool = False) -> Any:
     return Order(lines=[Line(article=f"article-{number}", price=1.5) for number in range(200)])
 
 
+def open_cache() -> Any:
+    """Open a cache whose clock advances by 10 us with each reading, as it does in a loop of calls at full speed.
+
+    A cache records its reads every 20 ms. Under valgrind, that work would otherwise grow with the machine's load. The
+    clock begins a day ahead, so that compiled code, which reads the real one, finds no work overdue."""
+    time.monotonic = itertools.count(time.monotonic() + 86_400, 10e-6).__next__
+    return nokv.Cache("cache", **NO_TIMER)
+
+
 def store_and_read(mapping: Any, value: object, count: int) -> None:
     mapping["first"] = value
     with measured():
@@ -206,7 +217,7 @@ def store_and_read(mapping: Any, value: object, count: int) -> None:
 
 
 def memoized_hits(argument: object, count: int) -> None:
-    with nokv.Cache("cache", **NO_TIMER) as cache:
+    with open_cache() as cache:
         function = cache.memoize(name="function")(lambda _: rng.random())
         first = function(argument)
         with measured():
@@ -222,19 +233,19 @@ def typed_structs() -> None:
 
 @program
 def cached_dicts() -> None:
-    with nokv.Cache("cache", **NO_TIMER) as cache:
+    with open_cache() as cache:
         store_and_read(cache, {"user": "ada", "roles": ["reader", "writer"]}, 500)
 
 
 @program
 def cached_structs() -> None:
-    with nokv.Cache("cache", **NO_TIMER) as cache:
+    with open_cache() as cache:
         store_and_read(cache, order(), 10)
 
 
 @program
 def cached_models() -> None:
-    with nokv.Cache("cache", **NO_TIMER) as cache:
+    with open_cache() as cache:
         store_and_read(cache, order(as_model=True), 10)
 
 
