@@ -16,7 +16,7 @@ EACH_SIDE = 3
 AGREEING_MIN = 3
 """Minimum number of rows that must share a shape before a put is doubted."""
 COMPARED_BYTES_MAX = 64 << 10
-"""A larger value is not decoded, and no further neighbour is read after it."""
+"""The check of a put decodes no larger value, and reads no further neighbour after one."""
 RESPELLED_BYTES_MAX = 200
 
 
@@ -43,35 +43,40 @@ class Neighbours:
             found += scan(None, key, reverse=True, limit=EACH_SIDE, values=False, **self._options)
         return [one for one in found if owner_of(one) is None]
 
-    @cached_property
-    def values(self) -> list[bytes]:
-        """The values of those `keys` that are of the same kind as `key`, up to the first large one."""
-        found = []
-        for key in self.keys:
-            if self._mixed and _kind_of(key) != _kind_of(self._key):
-                continue
-            if (value := self._keyspace.get(key, **self._options)) is not None:
-                if len(value) > COMPARED_BYTES_MAX:
-                    break
-                found.append(value)
-        return found
+    def expected_shapes(self) -> list[str]:
+        """Return the shapes that decide whether a value such as int(4) is typed. Rows of any size count.
 
-    def expects(self, shape: str) -> bool:
-        """Return True if the old value has this shape, or if the neighbours do and no old value has another type."""
-        shapes = list(map(value_shape, self.values))
-        if self._key not in self.keys or not shapes:
-            return shared_shape(shapes) == shape
-        old, *others = shapes
-        return old == shape or (old in (TEXT, BYTES) and len(others) > 1 and set(others) == {shape})
+        The old value decides alone, unless it has no type and several neighbours agree on one."""
+        old = self._keyspace.get(self._key, **self._options)
+        own = [] if old is None else [value_shape(old)]
+        if own and own[0] not in (TEXT, BYTES):
+            return own
+        keys = [key for key in self._related_keys() if key != self._key]
+        found = self._keyspace.get_many(keys, **self._options) if keys else []
+        others = [value_shape(value) for value in found if value is not None]
+        return others if not own or (len(others) > 1 and len(set(others)) == 1) else own
 
     def doubts(self, value: bytes) -> list[str]:
         """Return a sentence for the key, and one for this value of it, if it lacks the shape of the stored ones."""
         is_new = self._key not in self.keys
         found = [_compare("key", self._key, self.keys) if is_new else None]
-        if len(value) <= COMPARED_BYTES_MAX and self.values:
-            keeps_shape = not is_new and value_shape(self.values[0]) == value_shape(value)
-            found.append(None if keeps_shape else _compare("value", value, self.values))
+        if len(value) <= COMPARED_BYTES_MAX and (values := self._small_values()):
+            keeps_shape = not is_new and value_shape(values[0]) == value_shape(value)
+            found.append(None if keeps_shape else _compare("value", value, values))
         return list(filter(None, found))
+
+    def _related_keys(self) -> list[bytes]:
+        return [key for key in self.keys if not self._mixed or _kind_of(key) == _kind_of(self._key)]
+
+    def _small_values(self) -> list[bytes]:
+        """Return the values of the related keys, up to the first large one."""
+        found = []
+        for key in self._related_keys():
+            if (value := self._keyspace.get(key, **self._options)) is not None:
+                if len(value) > COMPARED_BYTES_MAX:
+                    break
+                found.append(value)
+        return found
 
 
 def _kind_of(key: bytes) -> bytes | str:

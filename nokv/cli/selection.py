@@ -17,7 +17,7 @@ from nokv.cli.host import at_prompt, current_host
 from nokv.cli.neighbours import Neighbours
 from nokv.cli.notation import Word, key_text, key_word, typed_choice, typed_reading
 from nokv.cli.output import counted, note
-from nokv.cli.shapes import INT, value_shape
+from nokv.cli.shapes import INT, shared_shape, value_shape
 from nokv.cli.target import Target, open_data
 from nokv.errors import Corruption, NoKVError, NotFound, NotSupported, PreconditionFailed, UsageError
 from nokv.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
@@ -182,10 +182,9 @@ class Selection:
             return word.plain
         if word.is_certain:
             return word.typed
-        neighbours = self._neighbours(key)
-        if neighbours.expects(value_shape(word.typed)):
+        shapes = self._neighbours(key).expected_shapes()
+        if shared_shape(shapes) == value_shape(word.typed):
             return word.typed
-        shapes = list(map(value_shape, neighbours.values))
         if value_shape(word.typed) == INT and (not shapes or INT in shapes):
             note(f"warning  {word.plain.decode()} is taken as text: --typed makes it a number")
         return word.plain
@@ -221,7 +220,10 @@ class Selection:
         """Warn if `key` is text, and the keys around it, or around its typed reading, are mostly typed."""
         if not is_text(key):
             return
-        keys = self._neighbours(typed_reading(key.decode(), self.family) or key, **options).keys
+        reading = typed_reading(key.decode(), self.family)
+        if reading is None and self.family in (None, PLAIN_NAME) and not at_prompt():
+            return  # Text is usual here, and two scans for each put would slow a script down.
+        keys = self._neighbours(reading or key, **options).keys
         if 2 * len(typed := list(filter(typed_text, keys))) > len(keys):
             note(
                 f"warning  --no-typed stores the key {key.decode()[:80]} as text, among typed keys such as "

@@ -130,10 +130,26 @@ def test_large_values_are_not_decoded_and_only_one_is_read(monkeypatch):
         assert spy.get.call_count == 1 and not decoded
 
 
+def test_a_large_neighbour_does_not_turn_a_number_into_text(script):
+    family = family_of(script)
+    family.put_many({key: parse_typed("int(1)") for key in (b"a", b"b", b"e")})
+    family.put(b"d", b"x" * (neighbours.COMPARED_BYTES_MAX + 1))
+    script("put c int(4) --family f")
+    assert family_of(script).get(b"c") == parse_typed("int(4)")
+
+
+def test_replacing_a_number_reads_only_its_old_value(script, monkeypatch):
+    family_of(script).put(b"a", parse_typed("int(1)"))
+    monkeypatch.setattr(Neighbours, "keys", None)
+    script("put a int(4) --family f")
+    assert family_of(script).get(b"a") == parse_typed("int(4)")
+
+
 def test_scripts_and_commands_read_no_neighbours(script, monkeypatch, capsys):
     monkeypatch.setattr("nokv.cli.selection.Neighbours", None)
     script("put order:2 hello")
     script("put a 1 --family f")
+    script("put order:2 hello --no-typed")
     script("\\writemode off")
     assert not call("put", "order:3", "hello", *AT).stderr and not call("txn", "put order:4 hello", *AT).stderr
     assert len(stored()) == 4 and not capsys.readouterr().err
