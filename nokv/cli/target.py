@@ -325,7 +325,8 @@ def coordinators_at(text: str) -> list[str]:
     """Return the coordinators of the cluster that `text` names, in any form that `--db` takes."""
     kind, address, _ = use_target(text)
     if kind == "workdir":
-        raise UsageError(f"{text} is not a cluster", hint="give a coordinator's HOST:PORT")
+        problem = f"{text} is not a cluster" if os.path.exists(address) else f"there is no folder {text}"
+        raise UsageError(problem, hint="name a folder that `nokv cluster init` wrote, or a coordinator's HOST:PORT")
     return coordinators_of((address,), address if kind == "directory" else None)
 
 

@@ -125,6 +125,7 @@ def test_a_name_works_in_the_shell_and_with_each_alias(script, monkeypatch):
     assert script("count") == ok("count", "--db", "@dev") == ok("count", "--workdir", "@dev") == "1\n"
     assert "@prod is an address" in call("check", "--workdir", "@prod").stderr
     assert "@dev is not a cluster" in call("stores", "--coordinator", "@dev").stderr
+    assert "there is no folder source" in call("migrate", "run", "--db", "@dev", "--to", "source").stderr
     assert offered(script, "\\connect @p") == offered(script, "copy data @p") == ["@prod"]
     assert offered(script, "count --db @") == ["@dev", "@gone", "@prod"]
     assert "@prod" not in offered(script, "put a @p")
