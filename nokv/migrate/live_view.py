@@ -13,10 +13,9 @@ from nokv.migrate.remaining import StoreRegions
 from nokv.migrate.reports import Member, RegionMembers, membership
 
 if TYPE_CHECKING:
-    from nokv.admin.blocking import AdminClient
     from nokv.rpc.tls import Tls
 
-__all__ = ["NO_REGION", "ClusterView", "cluster_view", "view_at", "view_through"]
+__all__ = ["NO_REGION", "ClusterView", "view_at", "view_through"]
 
 NO_REGION = "the cluster has no region yet"
 
@@ -43,23 +42,26 @@ class ClusterView:
     """What the last command has left to do in the other regions."""
 
 
-def cluster_view(client: AdminClient, region_id: int, stage: str = "", cluster: str = "COORDINATOR") -> ClusterView:
+def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | None) -> ClusterView:
     """Ask the store for its state. If it does not answer, the error is part of the result.
 
     `stage` is that of the last rollout, and `cluster` the value of --db in commands.
     """
-    try:
-        found = client.region_status(region_id)
-        store = StoreRegions.ask(client, cluster)
-    except NoKVError as error:
-        return ClusterView(client.address, region_id, error=str(error))
+    from nokv.admin.blocking import AdminClient
+
+    with AdminClient(address, tls=tls) as client:
+        try:
+            found = client.region_status(region_id)
+            store = StoreRegions.ask(client, cluster)
+        except NoKVError as error:
+            return ClusterView(address, region_id, error=str(error))
     peers = found.region.peers if found.region is not None else ()
     remaining = store.after_removal(region_id) if stage.startswith("remove-peer") or not found.hosted else ""
     remaining = remaining or store.after_expansion()
     if stage.startswith("transfer-leader"):
         remaining = remaining or store.after_transfer(found.leader_store_id)
     return ClusterView(
-        address=client.address,
+        address=address,
         region_id=region_id,
         leader_peer=found.leader_peer_id,
         leader_store=found.leader_store_id,
@@ -76,14 +78,6 @@ def cluster_view(client: AdminClient, region_id: int, stage: str = "", cluster: 
         ),
         remaining=remaining,
     )
-
-
-def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | None) -> ClusterView:
-    """Return the `cluster_view` of the store at `address`."""
-    from nokv.admin.blocking import AdminClient
-
-    with AdminClient(address, tls=tls) as store:
-        return cluster_view(store, region_id, stage, cluster)
 
 
 def view_through(coordinators: list[str], region_id: int | None, tls: Tls | None) -> ClusterView:

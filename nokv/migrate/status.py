@@ -193,7 +193,9 @@ class Report:
 def report(now: Status, *, files: Files | None = None) -> Report:
     """Return the report for a directory or a cluster with this status. Raises the errors of `plan`."""
     workdir, cluster = now.workdir, now.cluster
+    has_left = now.rollout is not None and now.rollout["last_finished"] == LEFT
     found: Plan | None = None
+    steps = [now.resume_hint]
     if now.mode == "standalone":
         found = plan(workdir, files=files)
         stage = "standalone-ready" if found.eligible else "standalone-blocked"
@@ -204,15 +206,14 @@ def report(now: Status, *, files: Files | None = None) -> Report:
         stage, summary = "seed-preparing", f"promotion interrupted after {now.milestone}"
         if now.milestone == ROLLBACK_STARTED:
             summary = "rollback interrupted"
-        steps = [now.resume_hint]
     elif now.mode == "seeded":
         stage, summary = "seed-ready", f"a valid seed of region {now.region_id} on store {now.store_id}"
-        steps = [now.resume_hint]
     else:
         stage, summary = "cluster-active", f"store {now.store_id} of a cluster" if now.store_id else "a cluster"
-        steps = [now.resume_hint]
-    if cluster is None and now.mode == "cluster" and workdir:
-        steps.append(f"check the other regions too: nokv migrate report --db {quote(workdir)} --addr STORE_ADDR")
+        if has_left:
+            summary = f"store {now.store_id}, which has left its cluster"
+        elif cluster is None and workdir:
+            steps.append(f"check the other regions too: nokv migrate report --db {quote(workdir)} --addr STORE_ADDR")
     if cluster is not None and cluster.error:
         steps.append(f"the store at {cluster.address} does not answer: {cluster.error}")
         steps += [f"if the cluster is lost: {collapse_command(workdir)}"] if workdir and now.mode == "cluster" else []
@@ -222,7 +223,7 @@ def report(now: Status, *, files: Files | None = None) -> Report:
         stage=stage,
         summary=summary,
         ready_for_init=stage in ("standalone-ready", "seed-preparing"),
-        ready_for_serve=now.mode in ("seeded", "cluster"),
+        ready_for_serve=now.mode in ("seeded", "cluster") and not has_left,
         resume_hint=now.resume_hint,
         next_steps=steps,
         plan=found,

@@ -6,6 +6,7 @@ They cover the order of the steps, reruns, checkpoints, and whether an error nam
 from __future__ import annotations
 
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,17 +14,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nokv.admin.blocking import AdminClient
 from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
-from nokv.migrate.checkpoint import load_checkpoint
+from nokv.migrate.checkpoint import LEFT, Rollout, load_checkpoint
 from nokv.migrate.expand import expand
 from nokv.migrate.failpoints import FailpointHit, parse_failpoints
-from nokv.migrate.live_view import cluster_view
+from nokv.migrate.live_view import view_at
 from nokv.migrate.peer_changes import PeerRequest, remove_peer, transfer_leader
 from nokv.migrate.rollout import RolloutLog, Target, format_target, parse_target
-from nokv.migrate.status import status, with_view
+from nokv.migrate.status import report, status, with_view
 from nokv.operator.leader import NoLeader, Waiter
 from nokv.region import Peer, PeerRole, Region
 
@@ -400,8 +400,16 @@ def test_status_of_a_finished_rollout_tells_a_region_without_a_leader(picture: A
     write_mode(workdir, ModeRecord("cluster", 1, 1, 101), OsFiles())
     run_expand(picture, log=RolloutLog(workdir))
     picture.faults.add("electing")
-    with AdminClient(picture.stores[1].address) as store:
-        assert "region 1 has no leader" in with_view(status(workdir), cluster_view(store, 1)).resume_hint
+    ask = partial(view_at, picture.stores[1].address, 1, "", "COORDINATOR", None)
+    assert "region 1 has no leader" in with_view(status(workdir), ask()).resume_hint
+
+
+def test_the_report_of_a_store_that_has_left_does_not_offer_to_serve_it(workdir: str) -> None:
+    write_mode(workdir, ModeRecord("cluster", 1, 1, 101), OsFiles())
+    RolloutLog(workdir).write(Rollout("remove-peer-finished", 0, "again", last_finished=LEFT))
+    found = report(status(workdir))
+    assert not found.ready_for_serve and "has left" in found.summary
+    assert found.next_steps == [found.resume_hint]
 
 
 def test_status_does_not_repeat_what_was_refused_or_is_done(picture: Any, workdir: str) -> None:
@@ -409,12 +417,12 @@ def test_status_does_not_repeat_what_was_refused_or_is_done(picture: Any, workdi
     write_mode(workdir, ModeRecord("cluster", 1, 1, 101), OsFiles())
     with pytest.raises(FailpointHit):
         remove(picture, 301, log=RolloutLog(workdir, failpoints=parse_failpoints("remove-peer-started:error")))
-    with AdminClient(picture.stores[1].address) as store:
-        view = cluster_view(store, 1)
-        assert "run `again` again" in with_view(status(workdir), view).resume_hint
-        picture.region = picture.region.with_peers(picture.region.peers[:2])  # the removal took effect after all
-        picture.stores[1].hosted = picture.region
-        assert "is done" in with_view(status(workdir), cluster_view(store, 1)).resume_hint
+    ask = partial(view_at, picture.stores[1].address, 1, "", "COORDINATOR", None)
+    view = ask()
+    assert "run `again` again" in with_view(status(workdir), view).resume_hint
+    picture.region = picture.region.with_peers(picture.region.peers[:2])  # the removal took effect after all
+    picture.stores[1].hosted = picture.region
+    assert "is done" in with_view(status(workdir), ask()).resume_hint
     with pytest.raises(FailpointHit):
         transfer(picture, log=RolloutLog(workdir, failpoints=parse_failpoints("transfer-leader-started:error")))
     assert "run `again` again" in status(workdir).resume_hint
