@@ -137,7 +137,7 @@ class MembershipChange:
             return changed.destination if is_progress else tuple(sorted(voters))
         return changed.destination if store_id in changed.destination else tuple(sorted(voters | {store_id}))
 
-    def planned(self, region: Region) -> RootEvent:
+    def planned(self, region: Region) -> PeerAdditionPlanned | PeerRemovalPlanned:
         target = self.apply_to(region)
         if self.kind is ChangeKind.REMOVE:
             return PeerRemovalPlanned(self.transition_id, self.peer, target)

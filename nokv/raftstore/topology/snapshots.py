@@ -485,7 +485,8 @@ class RegionSnapshots:
 
 def _stores_by_progress(leader: StorePeer) -> tuple[set[int], set[int]]:
     """Return the stores of the live members that can follow the leader's log, and of those that need a snapshot."""
-    following, lagging = set(), set()
+    following: set[int] = set()
+    lagging: set[int] = set()
     for member in leader.region.peers:
         progress = leader.raw.state.progress.get(member.peer_id)
         if member.peer_id == leader.peer_id:
