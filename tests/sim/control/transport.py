@@ -164,8 +164,13 @@ class RpcServer:
         self._network.servers[self._address] = self
 
     async def stop(self, grace: float | None = None) -> None:
+        """Stop listening, and give the running calls `grace` seconds to finish, as the real server does."""
         if self._network.servers.get(self._address) is self:
             del self._network.servers[self._address]
+        now = self._network.loop.time
+        ends_at = now() + (grace or 0)
+        while self.open_calls and now() < ends_at:
+            await asyncio.sleep(0.005)
         self.reset()
 
     def reset(self) -> None:
