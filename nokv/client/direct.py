@@ -25,7 +25,15 @@ from nokv.client.routing.retry import judge
 from nokv.client.routing.sender import ANSWER_BYTES, SILENCE_S
 from nokv.client.routing.succession import WRITE_DOUBT_S
 from nokv.client.routing.waves import NOT_SENT
-from nokv.client.transport import BATCH_PATH, CONNECT_TIMEOUT_S, HANGS_S, IDLE_S, LAST_READ, MESSAGE_BYTES_MAX
+from nokv.client.transport import (
+    BATCH_HEADERS,
+    BATCH_PATH,
+    CONNECT_TIMEOUT_S,
+    HANGS_S,
+    IDLE_S,
+    LAST_READ,
+    MESSAGE_BYTES_MAX,
+)
 from nokv.errors import Closed
 from nokv.rpc.cluster import CLUSTER_KEY
 from nokv.rpc.http2.blocking_stream import BlockingStream, StreamBroken
@@ -230,7 +238,7 @@ class DirectCalls:
             stream = BlockingStream(
                 split_address(address),
                 BATCH_PATH,
-                ((CLUSTER_KEY, cluster),) if cluster else (),
+                (*BATCH_HEADERS, (CLUSTER_KEY, cluster)) if cluster else BATCH_HEADERS,
                 message_bytes_max=MESSAGE_BYTES_MAX,
                 context=None if tls is None else tls.client_context,
                 timeout_s=min(CONNECT_TIMEOUT_S, left_s),

@@ -41,6 +41,7 @@ PIECE_BYTES = 1 << 20
 WHOLE_BYTES = PIECE_BYTES + (64 << 10)  # the groups of `put_many` stay in one piece
 DIRECT_BYTES = 64 << 10
 BATCH_PATH = "/nokv.v1.Kv/Batch"
+BATCH_HEADERS = (("nokv-resumes-scans", "1"),)
 LAST_READ = "nokv-last-read"
 CONNECT_TIMEOUT_S = 1.0
 TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure
@@ -273,7 +274,7 @@ class StoreStream:
             self.connected = True
             call = self._channel.stream_stream(
                 BATCH_PATH, request_serializer=bytes, response_deserializer=decode_response
-            )()
+            )(metadata=BATCH_HEADERS)
             reader = asyncio.create_task(self._read(call), name=f"nokv replies of {self.address}")
             reader.add_done_callback(lambda _: self._wake.set())
             await self._write_until_ended(call, reader)

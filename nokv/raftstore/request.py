@@ -33,6 +33,8 @@ class Outlet(Protocol):
 
     client: str
     """The name of the client, for diagnostics."""
+    resumes_scans: bool
+    """True if the client takes a key to continue from as the result of a scan, as it does since release 0.8.0."""
     unsent_bytes: int
     """The size of the unsent answers. A reader adds the answers that it holds back, and subtracts them to reply."""
     watching: int
@@ -168,7 +170,7 @@ class Tracer:
         """The Raft log is about to be written."""
 
     def saved(self, items: Sequence[SaveItem]) -> None:
-        """These items are in the Raft log. They are synced too, unless another thread does the syncs."""
+        """These items are in the Raft log, and synced if they need to be."""
 
     def applying(self) -> None:
         """Committed entries of one region are about to be applied."""

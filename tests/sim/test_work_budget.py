@@ -13,7 +13,7 @@ from nokv.engine.handles import Family, Snapshot, SnapshotFamily
 from nokv.mvcc import ranges
 from nokv.raftstore.data import scans
 from tests.sim.cluster.node import SimTasks
-from tests.sim.cluster.stage import Stage, play
+from tests.sim.cluster.stage import Stage, Tap, play
 from tests.sim.control.host import VirtualLoop
 
 ROWS = 100
@@ -136,6 +136,42 @@ def test_a_scan_jumps_over_a_deleted_range(rewritten: int, monkeypatch: pytest.M
             assert [key async for key, _ in db.scan(reverse=reverse)] == sorted(again, reverse=reverse)
         assert meter.total < ROWS or rewritten > ranges.REWRITES_MAX
         assert [key async for key, _ in held.scan(b"3-", b"3-a")] == KEYS
+
+    play(script)
+
+
+@pytest.mark.parametrize("client", ["current", "0.7.0"])
+def test_a_scan_over_invisible_keys_may_take_longer_than_its_timeout(
+    client: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scans, "ROWS_PER_STEP", 2)
+    timeout_s = 0.3
+    if client == "0.7.0":  # It gets no answer without a pair, so it needs more time.
+        monkeypatch.setattr("nokv.client.transport.BATCH_HEADERS", ())
+        timeout_s = 5
+
+    def in_slow_steps(step: Any) -> None:
+        if step():
+            asyncio.get_running_loop().call_later(0.01, in_slow_steps, step)
+
+    async def script(stage: Stage) -> None:
+        db, visible = await stage.client(), [KEYS[100], KEYS[117], KEYS[135]]
+        await db.put_many(dict.fromkeys(visible, b"old"))
+        snapshot = await db.snapshot()
+        await db.put_many(dict.fromkeys(KEYS[:240], b"new"))
+        monkeypatch.setattr(stage.leader().node.store.runtime, "in_steps", in_slow_steps)
+        db.backend.deadlines.timeout_s = timeout_s
+        tap = Tap(db)
+        assert [key async for key, _ in snapshot.scan(prefix=b"3-0", limit=1)] == visible[:1]
+        assert (len(tap.requests) == 1) == (client == "0.7.0")
+        for reverse in (False, True):
+            assert [key async for key, _ in snapshot.scan(prefix=b"3-0", reverse=reverse)] == sorted(
+                visible, reverse=reverse
+            )
+        cursor = await snapshot.iterator(prefix=b"3-0")
+        assert await cursor.seek_first() and cursor.key == visible[0]
+        await asyncio.gather(*map(db.delete, KEYS[:239]))
+        assert [key async for key, _ in db.scan(prefix=b"3-0", limit=1)] == [KEYS[239]]
 
     play(script)
 

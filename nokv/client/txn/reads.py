@@ -154,7 +154,8 @@ class Reader:
         low, high, reverse, left, values, follower = scan
         limit = min(left or 0, sys.maxsize)
 
-        async def read(route: Route) -> tuple[list[Pair], bool, Route]:
+        async def read(route: Route) -> tuple[list[Pair], bytes | None, Route]:
+            """The second result is the last key that was read, or None if the region has no more."""
             nonlocal follower
             region = route.region
             first = max(low, region.start_key)
@@ -164,16 +165,19 @@ class Reader:
             answer = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
             follower = False  # if it has met a lock, only the leader can hurry the clean-up of a commit
             (result,) = results_of(answer[1], 1)
+            if isinstance(result, bytes):  # All keys up to this one are deleted, expired or newer.
+                return [], result, route
             if not isinstance(result, tuple):
                 raise Corruption(f"a scan was answered with {type(result).__name__}")
-            return result[0], result[1], route
+            pairs, more = result
+            if more and not pairs:
+                raise Corruption("a scan stopped early without a pair")
+            return pairs, pairs[-1][0] if more else None, route
 
         before = high if reverse else None
-        pairs, more, route = await self._sender.at(low, read, deadline, before=before, read_ts=read_ts)
-        if more and not pairs:
-            raise Corruption("a scan stopped early without a pair")
+        pairs, stop, route = await self._sender.at(low, read, deadline, before=before, read_ts=read_ts)
         if reverse:
-            new_high = pairs[-1][0] if more else route.region.start_key
+            new_high = route.region.start_key if stop is None else stop
             return _Page(pairs, low, new_high, not new_high or new_high <= low)
-        new_low = pairs[-1][0] + b"\0" if more else route.region.end_key
+        new_low = route.region.end_key if stop is None else stop + b"\0"
         return _Page(pairs, new_low, high, not new_low or bool(high and new_low >= high))

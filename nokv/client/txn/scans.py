@@ -320,6 +320,7 @@ class AsyncClusterIterator:
             async for page in backend.pages(Scan(*bounds, reverse, step), hold, self._timeout_s):
                 if page:
                     low, high = sorted((page[0][0], page[-1][0]))
+                    deadline = backend.deadlines.deadline(self._timeout_s)  # Many empty pages may have come first.
                     expiries = await backend.expiries(low, high + b"\0", hold, deadline)
                     rows = [(space.unwrap(key), value, expiries.get(key)) for key, value in page]
                     break

@@ -6,6 +6,7 @@ pauses after `ROWS_PER_STEP` rows. If it has found a pair by then it answers, an
 
 from __future__ import annotations
 
+import itertools
 import sys
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING
@@ -31,6 +32,8 @@ UNDIVIDED_BYTES_MAX = (64 << 20) + (64 << 10)
 """Maximum size of an answer to an older client, which needs it in one message."""
 ROWS_PER_STEP = 16_384
 """Maximum number of stored rows that a scan reads in one event-loop iteration. That takes a few milliseconds."""
+EMPTY_STEPS_MAX = 8
+"""After this many steps without a pair, a client is told where to resume. A large region would outlast its timeout."""
 SCAN_GROUP_MAX = 8
 """Maximum number of commands in a group that has a scan, because each of them may fill an answer."""
 
@@ -40,11 +43,19 @@ def wants_versions(reads: Sequence[bytes | Scan]) -> bool:
 
 
 def run_scan(
-    view: ReadView, reader: MvccReader, command: Scan, ts: int, passing: Sequence[int], lifetimes: Lifetimes
+    view: ReadView,
+    reader: MvccReader,
+    command: Scan,
+    ts: int,
+    passing: Sequence[int],
+    lifetimes: Lifetimes,
+    *,
+    client_resumes: bool = False,
 ) -> Generator[None, None, PackedResult]:
     """Return the result in the form that `pack_results` takes. A lock fails only this scan, not its group.
 
-    It yields after each step that has found nothing. Only a caller whose view is a snapshot may resume it.
+    It yields after each step that has found nothing. Only a caller whose view is a snapshot may resume it. With
+    `client_resumes`, the result may be the last key that it has stepped over.
     """
     start, end, limit, flags = command
     if flags == SCAN_LOCK_OWNERS:
@@ -52,7 +63,7 @@ def run_scan(
     if flags & LOCKS:
         return _locks(view, start, end, limit)
     keys_only, reverse = bool(flags & KEYS_ONLY), bool(flags & REVERSE)
-    while True:
+    for steps in itertools.count(1):
         budget = Budget(ROWS_PER_STEP)
         try:
             pairs, more = reader.scan_packed(
@@ -77,6 +88,8 @@ def run_scan(
             more = False
         if pairs or not more:
             break
+        if client_resumes and steps == EMPTY_STEPS_MAX:
+            return stop
         yield
     if flags & VERSIONS:
         now_ms = lifetimes.now_ms

@@ -430,12 +430,14 @@ def _run_commands(
 ) -> Generator[None, None, bytes]:
     """Return the packed results of a group that has a scan. It yields whenever `run_scan` does."""
     ts = request.read_ts or TS_MAX
+    resumes = request.outlet is not None and request.outlet.resumes_scans
     results: list[PackedResult] = []
     for command in request.reads:
         if isinstance(command, bytes):
             results.append(reader.get_many([command], ts, passing=request.passing, lifetimes=lifetimes)[0])
         else:
-            results.append((yield from run_scan(view, reader, command, ts, request.passing, lifetimes)))
+            steps = run_scan(view, reader, command, ts, request.passing, lifetimes, client_resumes=resumes)
+            results.append((yield from steps))
             if wants_versions((command,)):
                 request.commit_ts = present_stamp(view, command[0], lifetimes.now_ms, ts)
     return pack_results(results)

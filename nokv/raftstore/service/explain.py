@@ -58,6 +58,7 @@ class _Get(Tracer):
         self.full, self.unsent_bytes = True, 0
         self.watching = 0
         self.client = ""
+        self.resumes_scans = False
         self.steps: list[ExplainedStep] = []
         self.value: bytes | None = None
         self.error: NoKVError | None = None

@@ -39,6 +39,7 @@ UPLOAD_BYTES_MAX = 80 << 20
 """Maximum number of bytes that one stream may buffer for groups whose pieces are still arriving."""
 LAST_READ = "nokv-last-read"
 """The trailer that holds the id of a stream's last request. Requests with a greater id never reached the store."""
+RESUMES_SCANS = "nokv-resumes-scans"
 PIECES = (("nokv-pieces", "1"),)  # clients of 0.2.0 and 0.3.0 send a large group in pieces only if they see this
 
 _Batch = tuple[list[RegionCommands], list[int]]
@@ -132,6 +133,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             return
         replies = ReplyBuffer(lambda ready: context.write_now(encode_response(ready, True)))
         replies.client = client_of(context)
+        replies.resumes_scans = RESUMES_SCANS in dict(context.invocation_metadata())
         reading = self._streams[replies] = asyncio.create_task(self._read(request_iterator, replies, context))
         try:
             while ready := await replies.take():

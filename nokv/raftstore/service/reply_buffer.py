@@ -40,6 +40,7 @@ class ReplyBuffer:
         """`send_now(replies)` sends a message if it can do so without waiting, and returns whether it did."""
         self._send_now = send_now
         self.client = ""
+        self.resumes_scans = False
         self.unanswered = 0
         self.watching = 0
         self.unsent_bytes = 0

@@ -303,6 +303,9 @@ class _Served:
     def auth_context(self) -> dict[str, Any]:
         return {}
 
+    def invocation_metadata(self) -> Any:
+        return self._metadata or ()
+
     def peer(self) -> str:
         return "simulated"
 

@@ -401,7 +401,7 @@ def test_a_step_that_needs_the_disk_keeps_its_place_and_loads_only_once(leader, 
 def test_a_read_that_needs_the_disk_is_checked_again_after_its_load(leader, monkeypatch, kind, then):
     settled(leader, leader.put(b"a"))
     held = []
-    outlet = SimpleNamespace(full=False, hold=lambda _request, resume: held.append(resume))
+    outlet = SimpleNamespace(full=False, resumes_scans=True, hold=lambda _request, resume: held.append(resume))
     miss_once(monkeypatch, reads)
     fields = {"deadline_ns": 5, "outlet": outlet}
     request = leader.get(b"a", **fields) if kind == "get" else leader.scan(b"", b"", **fields)
