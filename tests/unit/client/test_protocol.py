@@ -452,9 +452,9 @@ async def the_younger_of_two_writers_gives_way(t):
 async def a_writer_waits_for_a_younger_transaction(t):
     async def lock_for_a_while():
         start_ts = await t.lock(b"z")
-        asyncio.get_running_loop().call_later(
-            0.15, lambda: asyncio.ensure_future(t.step(StepKind.ROLL_BACK, start_ts, b"z"))
-        )
+        for _ in range(4):
+            t.once("PREWRITE z", lambda send: send())
+        t.before("PREWRITE z", partial(t.step, StepKind.ROLL_BACK, start_ts, b"z"))
 
     await once(t, change("az", "az", lock_for_a_while))
 
