@@ -5,6 +5,7 @@ Each script's requests and answers are compared with its section of tests/data/c
 """
 
 import asyncio
+import operator
 from functools import partial
 from pathlib import Path
 
@@ -452,9 +453,14 @@ async def the_younger_of_two_writers_gives_way(t):
 async def a_writer_waits_for_a_younger_transaction(t):
     async def lock_for_a_while():
         start_ts = await t.lock(b"z")
-        for _ in range(4):
-            t.once("PREWRITE z", lambda send: send())
-        t.before("PREWRITE z", partial(t.step, StepKind.ROLL_BACK, start_ts, b"z"))
+
+        async def release_after(send):
+            answer = await send()
+            await t.step(StepKind.ROLL_BACK, start_ts, b"z")
+            return answer
+
+        for fault in (operator.call, operator.call, release_after):
+            t.once("CHECK_STATUS z", fault)
 
     await once(t, change("az", "az", lock_for_a_while))
 
