@@ -39,6 +39,8 @@ class Operator:
         self.done: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
         self.splits_for_copy = 0
+        self.keeps_boundaries = True
+        """If False, stores may remove the boundary of every split, as they do with their own."""
         self._ids = CoordinatorClient(
             sim.coordinator_addresses,
             timeout_s=TIMEOUT_S,
@@ -93,7 +95,7 @@ class Operator:
 
     async def split(self, store: StoreProcess, region: Region, key: bytes) -> None:
         request = admin_pb2.SplitRegionRequest(region_id=region.region_id, key=key)
-        request.for_copy = self.sim.joins and self.rng.random() < 0.8
+        request.for_copy = not self.keeps_boundaries or (self.sim.joins and self.rng.random() < 0.8)
         await self.call(store, "SplitRegion", request)
         self.splits_for_copy += request.for_copy
 

@@ -106,6 +106,7 @@ def test_a_hung_store_costs_one_timeout_for_all_its_regions():
 @pytest.mark.long(ci=True)
 def test_small_neighbours_merge_unless_they_are_written():
     sim = ClusterSim(1)
+    sim.operator.keeps_boundaries = False
     sim.borders = [b"2", b"4", b"6"]
     for store in sim.stores:
         store.config.options = replace(store.config.options, merge_after_s=4)
