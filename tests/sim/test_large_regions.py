@@ -158,6 +158,20 @@ def test_a_store_that_was_away_briefly_catches_up_from_the_log() -> None:
     LargeRegion(log_entries_max=1_000).play(script)
 
 
+@pytest.mark.long(ci=True)
+def test_a_store_that_is_away_takes_only_a_part_of_the_budget_for_logs() -> None:
+    async def script(sim: LargeRegion) -> None:
+        await sim.outage()
+        store, (leader,) = sim.stores[0].node.store, sim.stores[0].hosted()
+        log, runtime = leader.log, store.runtime
+        entries = log.last_index() - log.first_index()
+        runtime.options = replace(runtime.options, logs_bytes_max=2 * log.live_bytes)
+        store.cut_logs()
+        assert log.last_index() - log.first_index() == pytest.approx(entries / 2, abs=2)
+
+    LargeRegion(log_entries_max=1_000).play(script)
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("cause", ["outage", "empty disk", "move"])
 def test_a_large_region_is_copied_once_in_parts_which_join_again(cause, sizes) -> None:

@@ -3,8 +3,8 @@
 A log is never truncated above the index that the engine has flushed, because a crash loses the later changes and they
 must be replayed from the log.
 
-The budget for members that are away belongs to the store: a leader keeps their entries among the store's latest
-segments (`stale_index`). So one large region bridges as long an outage as many small ones with the same writes.
+The budget for members that are away belongs to the store, and its logs share it in proportion to their sizes. So one
+large region can use all of it.
 """
 
 from __future__ import annotations
@@ -18,6 +18,9 @@ from nokv.raftstore.replica.peer import StorePeer
 
 __all__ = ["cut_logs", "logs_need_flush"]
 
+OUTAGE_SHARE = 0.25
+"""The part of `logs_bytes_max` that members that are away may take. The rest is for those that are catching up."""
+
 Exported = Callable[[int], int | None]
 """Returns the applied index of the outgoing snapshot of a region, or None if it has none."""
 
@@ -27,16 +30,20 @@ def cut_logs(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions,
 
     If all logs together exceed their limit, the longest are truncated first, and keep no entries for followers.
     """
-    excess = sum(peer.log.live_bytes for peer in peers) - options.logs_bytes_max
+    total = sum(peer.log.live_bytes for peer in peers)
+    excess, share = total - options.logs_bytes_max, OUTAGE_SHARE * options.logs_bytes_max / max(total, 1)
     if excess > 0:
         peers = sorted(peers, key=lambda peer: peer.log.live_bytes, reverse=True)
     for peer in peers:
         before = peer.log.live_bytes
-        _cut_log(peer, meta, options, exported, crowded=excess > 0)
+        _cut_log(peer, meta, options, exported, share, crowded=excess > 0)
         excess -= before - peer.log.live_bytes
 
 
-def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: Exported, *, crowded: bool) -> None:
+def _cut_log(
+    peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: Exported, share: float, *, crowded: bool
+) -> None:
+    """Truncate one log. It may keep this `share` of its entries for a member that is away."""
     log = peer.log
     first, last = log.first_index(), log.last_index()
     many, stale = last - first >= _usual_entries(options), log.stale_index()
@@ -47,14 +54,13 @@ def _cut_log(peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: 
         return
     target = flushed.index
     if not crowded:
-        kept = stale
-        if last - first >= options.log_entries_max or not awaits_member(peer.raw.state, first):
-            if many:
-                kept = max(kept, peer.applied.index - options.log_entries_slack)
-            if log.live_bytes > options.log_bytes_max:
-                kept = max(kept, log.suffix_start(options.log_bytes_max // 2) - 1)
+        kept = peer.applied.index - options.log_entries_slack if many else 0
+        if log.live_bytes > options.log_bytes_max:
+            kept = max(kept, log.suffix_start(options.log_bytes_max // 2) - 1)
+        if last - first < options.log_entries_max and awaits_member(peer.raw.state, first):
+            kept = min(kept, last - int(share * (last - first)))
         needed = needed_index(peer.raw.state, first, exported(peer.region_id))
-        target = min(target, kept, last if needed is None else needed)
+        target = min(target, max(kept, stale), last if needed is None else needed)
     if target > first:
         log.compact(target, flushed.conf_state)
 
