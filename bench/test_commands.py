@@ -26,7 +26,7 @@ LEFT_OUT = {
 }
 # A command that is not listed here runs with its defaults.
 ARGUMENTS = {
-    "beyond_memory": "--records 20000 --seconds 0.2 --rounds 1",
+    "beyond_memory": "--records 20000 --seconds 0.2 --rounds 1 --settle 1",
     "cache": "--seconds 0.1 --processes 2",
     "cold_reads": "--rounds 1 --directory {scratch}",
     "grpc_data": "--seconds 0.1 --rounds 1",
@@ -42,8 +42,8 @@ ARGUMENTS = {
     "slow_recovery": "--regions 10 --share 0.5",
     "space": "--mb 20 --stores NoKV",
     "startup": "--runs 1",
-    "steady": "--scale 0.01",
-    "throughput": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread",
+    "steady": "--scale 0.01 --rounds 1",
+    "throughput": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread --settle 1",
     "watch": "--rounds 1 --puts 3",
     "zstd_cache": "--only counters --rounds 1",
 }

@@ -2,10 +2,12 @@
 
     python -m bench.cluster.beyond_memory --memory 2500
 
-A directory is promoted to three stores, and 32 tasks use random keys. The rows `cached` have all data in the page
-cache. For `restarted`, the stores start again with none of it there. For `limited`, another process first takes all of
-the machine's memory except --memory MB. `library` reads a copy of the data from 8 threads, under the same limit. Gets
-are measured twice in a row. These cases take turns, and each figure is the median of the rounds.
+A directory is promoted to three stores, and 32 tasks use random keys. They first put for --settle seconds, in which the
+parts of the promotion join. The rows `cached` have as much data in the page cache as fits. For `restarted`, the stores
+start again with none of it there. For `limited`, another process first takes all of the machine's memory except
+--memory MB. `library` reads a copy of the data from 8 threads, under the same limit. `small` is another cluster, with a
+hundredth of the records. Gets are measured twice in a row. These cases take turns, and each figure is the median of the
+rounds.
 
 It needs Linux, an otherwise idle machine, and 1 GB of disk for each million records.
 """
@@ -24,7 +26,7 @@ import subprocess
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -61,9 +63,10 @@ def evict(folder: Path) -> None:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def warm(folder: Path) -> None:
-    for path in folder.rglob("*.sst"):
-        path.read_bytes()
+def warm(*folders: Path) -> None:
+    for folder in folders:
+        for path in folder.rglob("*.sst"):
+            path.read_bytes()
 
 
 def occupy(free_mb: int) -> None:
@@ -85,10 +88,10 @@ class Measurements:
         self._records, self._seconds = records, seconds
         self._samples: dict[tuple[str, str], list[list[float]]] = defaultdict(list)
 
-    def of_cluster(self, case: str, cluster: LocalCluster) -> None:
+    def of_cluster(self, case: str, cluster: LocalCluster, works: Sequence[str] = (*GETS, PUT, TRANSACTION)) -> None:
         try:
             cluster.start_all()
-            for work in (*GETS, PUT, TRANSACTION):
+            for work in works:
                 asyncio.run(self.call_stores(case, work, cluster))
         finally:
             cluster.stop_all()
@@ -126,12 +129,11 @@ class Measurements:
                 with self._sample("library", work, [os.getpid()]) as (end, times):
                     list(threads.map(reader, range(THREADS)))
 
-    def table(self) -> str:
-        rows = (
+    def rows(self) -> list[list[str]]:
+        return [
             [*names, *(shown("", statistics.median(column)) for column in zip(*samples, strict=True))]
             for names, samples in self._samples.items()
-        )
-        return markdown([f"{self._records:,} records", "work", *COLUMNS], rows)
+        ]
 
     def _key(self) -> bytes:
         return key_of(random.randrange(self._records))
@@ -151,28 +153,41 @@ class Measurements:
         self._samples[case, work].append([rate, p99_s * 1e3, *costs])
 
 
+def fill(path: Path, records: int) -> Path:
+    with nokv.open(path) as db:
+        for first in range(0, records, 10_000):
+            numbers = range(first, min(first + 10_000, records))
+            db.put_many((key_of(number), random.randbytes(VALUE_BYTES)) for number in numbers)
+    return path
+
+
+def promote(path: Path) -> LocalCluster:
+    """Promote a directory, and return its cluster, which is stopped."""
+    command = [*NOKV, "migrate", "run", "--db", path, "--meta-roots", "1"]
+    subprocess.run(command, cwd=path.parent, stdout=subprocess.DEVNULL, check=True)
+    return LocalCluster.load(path.with_suffix(".cluster"))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--records", type=int, default=16_000_000)
     parser.add_argument("--memory", type=int, help="the MB that stay available; without it, memory is not limited")
     parser.add_argument("--seconds", type=float, default=10, help="the length of each measurement")
+    parser.add_argument("--settle", type=float, default=120, help="seconds of puts after the promotion")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--directory", help="a folder on the disk to measure")
     arguments = parser.parse_args()
     measurements = Measurements(arguments.records, arguments.seconds)
+    of_small = Measurements(arguments.records // 100, arguments.seconds)
     with tempfile.TemporaryDirectory(dir=arguments.directory) as name:
         folder = Path(name).resolve()
-        with nokv.open(folder / "data") as db:
-            for first in range(0, arguments.records, 10_000):
-                numbers = range(first, min(first + 10_000, arguments.records))
-                db.put_many((key_of(number), random.randbytes(VALUE_BYTES)) for number in numbers)
-        shutil.copytree(folder / "data", folder / "copy")
-        promote = [*NOKV, "migrate", "run", "--db", folder / "data", "--keep", "--meta-roots", "1"]
-        subprocess.run(promote, cwd=folder, stdout=subprocess.DEVNULL, check=True)
-        cluster = LocalCluster.load(folder / "data.cluster")
-        cluster.stop_all()
+        shutil.copytree(fill(folder / "data", arguments.records), folder / "copy")
+        cluster, small = promote(folder / "data"), promote(fill(folder / "small", arguments.records // 100))
+        Measurements(arguments.records, arguments.settle).of_cluster("settling", cluster, [PUT])
         for _ in range(arguments.rounds):
-            warm(folder)
+            warm(folder / "small", small.directory)
+            of_small.of_cluster("small", small, ["get", PUT, TRANSACTION])
+            warm(folder / "data", cluster.directory)
             measurements.of_cluster("cached", cluster)
             evict(folder)
             measurements.of_cluster("restarted", cluster)
@@ -183,7 +198,8 @@ def main() -> None:
                     measurements.of_cluster("limited", cluster)
                     evict(folder)
                 measurements.of_library(folder / "copy")
-    print(f"{measurements.table()}\n\n{machine()}")
+    table = markdown([f"{arguments.records:,} records", "work", *COLUMNS], of_small.rows() + measurements.rows())
+    print(f"{table}\n\n{machine()}")
 
 
 if __name__ == "__main__":

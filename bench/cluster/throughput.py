@@ -31,10 +31,11 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+import nokv
 from bench.cluster.shapes import ALL_NUMBERS, INCREMENTS, INITIAL, SLOTS, VALUE, Client, EtcdClient, NoKVClient, check
 from bench.harness.etcd import EtcdCluster, find_leader
-from bench.harness.manual import machine
-from bench.harness.nokv_cluster import local_cluster
+from bench.harness.manual import machine, markdown
+from bench.harness.nokv_cluster import local_cluster, promoted_cluster
 from bench.harness.processor import process_seconds
 from nokv.local.cluster import LocalCluster
 from nokv.operator import views
@@ -57,6 +58,7 @@ ROWS = {
         ("load", ONE), ("scan", ONE),
     ],
 }  # fmt: skip
+PROMOTED_WORKS = ("put", "get", "txn2")
 BULK = ("load", "scan")
 BULK_PAIRS = 1_600 * SLOTS
 WARM_UP_S = 0.08
@@ -219,11 +221,15 @@ def summarize(runs: Sequence[Sequence[Result]]) -> tuple[float, list[str]]:
 
 def start_nokv(stack: ExitStack, directory: Path, workers: Workers, *flags: str) -> tuple[LocalCluster, System]:
     cluster = stack.enter_context(local_cluster(directory, coordinator_flags=flags))
+    return cluster, connect_nokv(stack, cluster, workers)
+
+
+def connect_nokv(stack: ExitStack, cluster: LocalCluster, workers: Workers) -> System:
     address, pids = ",".join(cluster.coordinator_addresses), [record.pid for record in cluster.records]
     system = System(NoKVClient, address, pids, workers)
     stack.callback(system.client.close)
     system.client.load(INITIAL)
-    return cluster, system
+    return system
 
 
 def start_etcd(stack: ExitStack, directory: Path, workers: Workers) -> System:
@@ -254,6 +260,19 @@ def compare_spread(directory: Path, workers: Workers, etcd: System, options: arg
         compare((ours, etcd), "8, spread", 8, "put", TASKS, options)
 
 
+def compare_promoted(directory: Path, workers: Workers, etcd: System, options: argparse.Namespace) -> list[float]:
+    """Print the rows of a directory that was copied in about 32 parts and then written to. Return their ratios."""
+    with nokv.open(directory / "seed") as db:
+        db.put_many((b"s/%02d/p/%07d" % (n % SLOTS, n), random.randbytes(len(VALUE))) for n in range(BULK_PAIRS))
+        db.compact()
+    with ExitStack() as stack:
+        cluster = stack.enter_context(promoted_cluster(directory / "promoted", directory / "seed", part_mib=1))
+        ours = connect_nokv(stack, cluster, workers)
+        ours.client.run("put", 0, options.settle)
+        works = [work for work in PROMOTED_WORKS if not options.only or work in options.only]
+        return [compare((ours, etcd), "promoted", 1, work, TASKS, options) for work in works]
+
+
 def run(options: argparse.Namespace, directory: Path) -> None:
     plan = [
         (regions, work, callers)
@@ -268,8 +287,9 @@ def run(options: argparse.Namespace, directory: Path) -> None:
         print("|--:|---|---|--:|--:|--:|--:|")
         if (8, "put", TASKS) in plan and not options.no_spread:
             compare_spread(directory / "spread", workers, etcd, options)
+        ratios = compare_promoted(directory, workers, etcd, options) if options.settle else []
         cluster, ours = start_nokv(stack, directory / "nokv", workers)
-        have, ratios = 0, []
+        have = 0
         # The loads come last, because they would slow etcd's reads down.
         for regions, work, callers in sorted(plan, key=lambda row: row[1] in BULK):
             if regions > have:
@@ -277,9 +297,11 @@ def run(options: argparse.Namespace, directory: Path) -> None:
                 have = regions
                 ours.learn_routes()
             ratios.append(compare((ours, etcd), str(regions), regions, work, callers, options))
-        print(f"\nThe geometric mean of the ratios with default options is {statistics.geometric_mean(ratios):.2f}.")
+        summary = [["geometric mean", f"{statistics.geometric_mean(ratios):.2f}"], ["worst", f"{min(ratios):.2f}"]]
+        print("\n" + markdown(["of the rows with default options", "nokv / etcd"], summary))
         led = leaders(cluster)
-        print(f"At the end, one store led {max(led.values())} of the {led.total()} regions.\n\n{machine()}")
+        print(f"\nAt the end, one store led {max(led.values())} of the {led.total()} regions.")
+        print(f"\n{machine()} The peer was etcd {EtcdCluster.version()}.")
 
 
 def main() -> int:
@@ -288,6 +310,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", metavar="WORK", help="measure only these workloads")
     parser.add_argument("--rounds", type=int, default=3, help="the number of pairs of runs in a row")
     parser.add_argument("--seconds", type=float, default=0.6, help="the length of one run")
+    parser.add_argument("--settle", type=float, default=60, help="seconds of puts after the promotion; 0 omits it")
     parser.add_argument("--no-spread", action="store_true", help="leave out the row with --spread-leaders")
     parser.add_argument("--dir", type=Path, help="where both keep their data, which decides what a sync costs")
     options = parser.parse_args()

@@ -244,6 +244,7 @@ RATIOS = {
     "gets / LMDB": ("get", "NoKV", "LMDB"),
     "scans / LMDB": ("scan", "NoKV", "LMDB"),
     "load / RocksDB": ("load", "NoKV", "RocksDB"),
+    "load / LMDB": ("load", "NoKV", "LMDB"),
     "both with zstd: size / RocksDB": ("MB", "NoKV, zstd", "RocksDB, zstd"),
     "both with zstd: gets / RocksDB": ("get", "NoKV, zstd", "RocksDB, zstd"),
 }

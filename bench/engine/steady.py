@@ -4,7 +4,7 @@
     python -m bench.engine.steady --scale 0.1      # a tenth of the data
     python -m bench.engine.steady --publish        # also rewrites the table in the manual
 
-The stores run one after the other, and nothing waits for their compactions. Times are real times.
+The stores take turns, and nothing waits for their compactions. Times are real times, and medians of the rounds.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import lmdb
@@ -187,14 +188,21 @@ def measure(name: str, text: bytes, scale: float, directory: str | None, peer_ra
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the number of records")
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--directory", help="a folder on the disk to measure")
     parser.add_argument("--publish", action="store_true", help="update the manual")
     arguments = parser.parse_args()
     source = b"".join(source_files().values())
-    found = {"RocksDB": measure("RocksDB", source, arguments.scale, arguments.directory, None)}
-    for name in ("NoKV", "LMDB"):
-        found[name] = measure(name, source, arguments.scale, arguments.directory, found["RocksDB"][OVERWRITES])
-    rows = ([row, *(shown(row, found[name][row]) for name in STORES)] for row in found["NoKV"])
+    rounds = []
+    for _ in range(arguments.rounds):
+        found = {"RocksDB": measure("RocksDB", source, arguments.scale, arguments.directory, None)}
+        for name in ("NoKV", "LMDB"):
+            found[name] = measure(name, source, arguments.scale, arguments.directory, found["RocksDB"][OVERWRITES])
+        rounds.append(found)
+    rows = (
+        [row, *(shown(row, median(found[name][row] for found in rounds)) for name in STORES)]
+        for row in rounds[0]["NoKV"]
+    )
     title = f"{int(RECORDS * arguments.scale):,} records of {VALUE_BYTES:,} bytes"
     text = f"{markdown([title, *STORES], rows)}\n\n{machine()}"
     print(text)

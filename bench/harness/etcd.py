@@ -30,6 +30,10 @@ class EtcdCluster:
         self.client_ports, self.peer_ports = ports[:3], ports[3:]
         self.processes: list[subprocess.Popen[bytes]] = []
 
+    @staticmethod
+    def version() -> str:
+        return subprocess.check_output(["etcd", "--version"], text=True).split()[2]
+
     def command(self, index: int) -> list[str]:
         initial = ",".join(f"m{i}=http://127.0.0.1:{port}" for i, port in enumerate(self.peer_ports))
         return [

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,6 +20,24 @@ def local_cluster(directory: Path, *, coordinator_flags: Sequence[str] = ()) -> 
     cluster = LocalCluster.create(directory, options={"coordinator": list(coordinator_flags)})
     try:
         first_start(cluster, [(number, number * 100 + 1) for number in (1, 2, 3)])
+        yield cluster
+    finally:
+        cluster.stop_all()
+
+
+@contextmanager
+def promoted_cluster(directory: Path, seed: Path, part_mib: int) -> Iterator[LocalCluster]:
+    """Run the same cluster on the database `seed`, which is copied to two of the stores in parts of that size."""
+
+    def command(*words: object) -> None:
+        subprocess.run([sys.executable, "-m", "nokv.cli", *map(str, words)], stdout=subprocess.DEVNULL, check=True)
+
+    command("migrate", "init", "--db", seed, "--store", 1, "--region", 1, "--peer", 101)
+    command("cluster", "up", "--db", directory, "--seed", seed, "--detach")
+    cluster = LocalCluster.load(directory)
+    try:
+        targets = [f"--target={store.id}:{store.id}01@{store.address}" for store in cluster.role("store")[1:]]
+        command("migrate", "expand", "--db", directory, "--region", 1, "--part-size", part_mib, *targets)
         yield cluster
     finally:
         cluster.stop_all()
