@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from nokv.admin.blocking import AdminClient, ask_coordinators, first_answer
 from nokv.admin.store import RegionStatus
-from nokv.errors import Busy, DeadlineExceeded, NotLeader, NotTrusted, PreconditionFailed, Unavailable
+from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, NotLeader, NotTrusted, PreconditionFailed, Unavailable
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 
@@ -157,7 +157,7 @@ def with_leader(
 ) -> RegionStatus:
     """Run `act` against the leader, and return the leader's status from just before the successful attempt.
 
-    `act` must be safe to repeat, because it is retried if the leader changes or is busy.
+    `act` must be safe to repeat, because it is retried if the leader or the region changes, or if the leader is busy.
     """
     done: list[RegionStatus] = []
 
@@ -167,7 +167,11 @@ def with_leader(
             with client:
                 act(client, found)
             done.append(found)
-        except (NotLeader, Busy) as error:  # Busy means a lagging learner, or another change in progress.
+        except (
+            NotLeader,
+            Busy,
+            EpochNotMatch,
+        ) as error:  # Busy means a lagging learner, or another change in progress.
             return str(error)
         return ""
 

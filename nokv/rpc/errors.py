@@ -85,6 +85,7 @@ class _Row(NamedTuple):
 
 _Kind = RegionErrorKind
 _NOT_LEADER = ErrorForm("not-leader", "FAILED_PRECONDITION")
+_EPOCH_NOT_MATCH = ErrorForm("epoch-not-match", "FAILED_PRECONDITION")
 _NOT_ALLOWED = ErrorForm("not-allowed", "PERMISSION_DENIED")
 _NOT_FOUND = ErrorForm("not-found", "NOT_FOUND")
 _NOT_SUPPORTED = ErrorForm("not-supported", "UNIMPLEMENTED")
@@ -93,7 +94,7 @@ _UNAVAILABLE = ErrorForm("unavailable", "UNAVAILABLE")
 
 _TABLE = (
     _Row(NotLeader, _NOT_LEADER, _NOT_LEADER, _Kind.NOT_LEADER),
-    _Row(EpochNotMatch, ErrorForm("epoch-not-match", "FAILED_PRECONDITION"), None, _Kind.EPOCH_NOT_MATCH),
+    _Row(EpochNotMatch, _EPOCH_NOT_MATCH, _EPOCH_NOT_MATCH, _Kind.EPOCH_NOT_MATCH),
     _Row(RegionNotFound, None, ErrorForm("region-not-found", "NOT_FOUND"), _Kind.REGION_NOT_FOUND),
     _Row(KeyNotInRegion, None, None, _Kind.KEY_NOT_IN_REGION),
     _Row(StoreNotMatch, None, None, _Kind.STORE_NOT_MATCH),
