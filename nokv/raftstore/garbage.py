@@ -49,6 +49,8 @@ WRITE_BYTES = 4096
 """A larger write counts as several entries of this size."""
 REST = 10
 """After a sweep, the next one waits this many times as long as the sweep took, and at least REST_MIN_NS."""
+STRETCH_NS = 2_000_000_000
+"""A longer sweep takes its rest in between. Otherwise a large region would occupy the disk for minutes on end."""
 REST_MIN_NS = 1_000_000_000
 REST_MAX_NS = 600_000_000_000
 """After this time a sweep is due if anything at all was written."""
@@ -132,6 +134,7 @@ class _Sweep:
     view: RegionView
     horizon: Horizon
     began_ns: int
+    """The time at which it began, or continued after its last rest."""
     whole: bool
     """False if it covers only the ranges of tombstones."""
     parts: deque[_Part]
@@ -152,6 +155,7 @@ class GarbageCollector:
         self._unknown_due_ns = 0
         self._asked: deque[tuple[StorePeer, Callable[[], None]]] = deque()
         self._sweep: _Sweep | None = None
+        self._resting: dict[StorePeer, tuple[_Sweep, bytes]] = {}  # unfinished sweeps, and the keys to continue at
         self.sweeps = 0
         self.deletes = 0
 
@@ -175,13 +179,15 @@ class GarbageCollector:
         region = self._regions.get(parent)
         if region is not None:
             self._regions[child] = deepcopy(region)
+        if parent in self._resting:
+            self.opened(child)
 
     def merged(self, target: StorePeer, source: StorePeer) -> None:
         """Add the source's unswept writes to the statistics of the target."""
         region = self._regions.pop(source, None)
         if region is not None:
             self.written(target, region.written - region.all_keys.swept, 0)
-        if source in self._unknown:
+        if self._resting.pop(source, None) or source in self._unknown:
             self.opened(target)
 
     def writes_kept(self) -> int:
@@ -200,12 +206,19 @@ class GarbageCollector:
         for peer, stats in list(self._regions.items()):
             if not peer.hosted:
                 del self._regions[peer]
+                self._resting.pop(peer, None)
                 continue
             stats.mark(peer.applied.max_ts, now_ns)
             if self._sweep is not None or not safe:
                 continue
             whole = stats.is_due(safe, unwatched_safe, now_ns)
-            if whole and _time_of(peer) < stats.expires_ms <= physical_ms(unwatched_safe):
+            if peer in self._resting:
+                if now_ns >= stats.rests_until_ns:
+                    self._sweep, low = self._resting.pop(peer)
+                    self._sweep.began_ns = now_ns
+                    self._search(self._sweep, low)
+                    return
+            elif whole and _time_of(peer) < stats.expires_ms <= physical_ms(unwatched_safe):
                 if peer.is_leader:  # an idle region must advance its time
                     peer.pass_time()
             elif whole or (now_ns >= stats.rests_until_ns and _has_old_tombstone(peer, stats, safe, unwatched_safe)):
@@ -217,6 +230,7 @@ class GarbageCollector:
             peer, done = self._asked.popleft()
             if self._timestamps.collectable()[0] and peer.hosted:
                 self.written(peer, 0, 0)
+                self._resting.pop(peer, None)
                 self._begin(peer, self._regions[peer], whole=True, done=done)
             else:
                 done()
@@ -312,6 +326,10 @@ class GarbageCollector:
             if go_on is None:
                 run.parts.popleft()
                 self._next_part(run)
+            elif run.whole and run.done is None and self._runtime.now_ns() - run.began_ns >= STRETCH_NS:
+                self._resting[peer] = run, go_on
+                self._rest(run)
+                self._begin_asked()
             else:
                 self._search(run, go_on)
 
@@ -350,12 +368,15 @@ class GarbageCollector:
         applier.collected_ts, applier.kept = collected
         self.deletes += count
 
+    def _rest(self, run: _Sweep) -> None:
+        self._sweep, now_ns = None, self._runtime.now_ns()
+        self._unknown_due_ns = now_ns + REST * (now_ns - run.began_ns)
+        run.stats.rests_until_ns = max(self._unknown_due_ns, now_ns + REST_MIN_NS)
+
     def _end(self, run: _Sweep, *, finished: bool = True) -> None:
-        self._sweep = None
+        self._rest(run)
         self.sweeps += 1
         stats, now_ns = run.stats, self._runtime.now_ns()
-        self._unknown_due_ns = now_ns + REST * (now_ns - run.began_ns)
-        stats.rests_until_ns = max(self._unknown_due_ns, now_ns + REST_MIN_NS)
         if run.whole:
             stats.due_ns = max(stats.rests_until_ns, now_ns + REST_MAX_NS)
         if not finished:

@@ -98,6 +98,22 @@ def test_a_client_that_reads_on_holds_it_back(sim: Sim) -> None:
         sim.get([b"a"], ts=held)
 
 
+@pytest.mark.parametrize("meanwhile", ["nothing", "split", "compact"])
+def test_a_long_sweep_rests_in_between_and_leaves_nothing(sim: Sim, monkeypatch, meanwhile: str) -> None:
+    monkeypatch.setattr("nokv.raftstore.garbage.STRETCH_NS", 0)
+    monkeypatch.setattr("nokv.raftstore.garbage.DELETE_ENTRIES", 20)
+    store, keys = sim.seed({}), [b"%02d" % number for number in range(100)]
+    sim.put(dict.fromkeys(keys, b"old"))
+    collect(sim, sim.put(dict.fromkeys(keys, b"new")))
+    assert 100 < records(store) < 200
+    if meanwhile == "split":
+        sim.split(b"80")
+    elif meanwhile == "compact":
+        store.store.garbage.sweep_now(store.peer(), lambda: None)
+    sim.loop.run_for(0.5 if meanwhile == "compact" else 30.0)
+    assert records(store) == 100
+
+
 def test_nothing_is_swept_without_a_safe_point(sim: Sim) -> None:
     store = sim.seed({})
     for turn in range(10):
