@@ -35,11 +35,12 @@ Rows = list[list[str]]
 
 @dataclass(frozen=True)
 class Excerpt:
-    """Some rows and columns of the first table of a part. Both are given as patterns."""
+    """Some rows and columns of one table of a part. Both are given as patterns."""
 
     part: str
     rows: str = ""  # matched against the start of the row, with " | " between its cells
     columns: str = ".*"  # the first column is always kept
+    table: int = 0
 
 
 @dataclass(frozen=True)
@@ -59,7 +60,7 @@ EXCERPTS = {
     "cache": Excerpt("cache", r".* \| 4 ", r"nokv.Cache|diskcache|ratio"),
     "cluster": Excerpt(
         "cluster",
-        r"1 \| (put|get|txn) \| (1 caller|32 tasks)|1 \| put \| 16 processes|8 \| txn2|64 \| put \| 32",
+        r"promoted|1 \| (put|get|txn) \| (1 caller|32 tasks)|1 \| put \| 16 processes|8 \| txn2|64 \| put \| 32",
         r"work|callers|per second|nokv / etcd",
     ),
     "scale-out": Excerpt("scale-out"),
@@ -72,11 +73,11 @@ HEADLINES = {
     "the library's gets, beside RocksDB with all data in its cache": Excerpt("real", "geo", "gets / RocksDB, 128 MiB"),
     "the library's gets, beside LMDB": Excerpt("real", "geo", "gets / LMDB"),
     "the library's loads, beside RocksDB": Excerpt("real", "geo", "load / RocksDB"),
-    "a cluster's gets from 32 tasks in one region, beside etcd": Excerpt("cluster", r"1 \| get \| 32", "nokv / etcd"),
-    "a cluster's puts from 32 tasks in one region, beside etcd": Excerpt("cluster", r"1 \| put \| 32", "nokv / etcd"),
-    "a cluster's puts from 32 tasks over 64 regions, beside etcd": Excerpt(
-        "cluster", r"64 \| put \| 32", "nokv / etcd"
-    ),
+    "the library's loads, beside LMDB": Excerpt("real", "geo", "load / LMDB"),
+    "a cluster beside etcd: the mean of all shapes": Excerpt("cluster", "geo", table=1),
+    "a cluster beside etcd: the worst shape": Excerpt("cluster", "worst", table=1),
+    "after a promotion: puts from 32 tasks, beside etcd": Excerpt("cluster", r"promoted \| put", "nokv / etcd"),
+    "after a promotion: transactions of two keys, beside etcd": Excerpt("cluster", r"promoted \| txn2", "nokv / etcd"),
 }
 """The rows of the excerpt `headlines`, by their labels. Each selects one ratio."""
 CHARTS = {
@@ -142,7 +143,7 @@ def select(appendix: str, excerpt: Excerpt) -> Rows:
     part = _block("bench", excerpt.part).search(appendix)
     if not (tables := tables_in(part[2] if part else "")):
         return []
-    header, *rows = tables[0]
+    header, *rows = tables[excerpt.table]
     kept = [0, *(n for n in range(1, len(header)) if re.fullmatch(excerpt.columns, header[n]))]
     rows = [row for row in rows if re.match(excerpt.rows, " | ".join(row))]
     if not rows:
