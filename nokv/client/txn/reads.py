@@ -165,8 +165,8 @@ class Reader:
             answer = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
             follower = False  # if it has met a lock, only the leader can hurry the clean-up of a commit
             (result,) = results_of(answer[1], 1)
-            if isinstance(result, bytes):  # All keys up to this one are deleted, expired or newer.
-                return [], result, route
+            if isinstance(result, bytes) and first <= result and (not last or result < last):
+                return [], result, route  # All keys up to this one are deleted, expired or newer.
             if not isinstance(result, tuple):
                 raise Corruption(f"a scan was answered with {type(result).__name__}")
             pairs, more = result
