@@ -72,9 +72,7 @@ class _Round:
     now_ns: int
     candidates: dict[int, Candidate]
     weights: dict[int, int]  # region -> the bytes that its next move copies
-    lower: dict[int, Region] = field(
-        default_factory=dict
-    )  # region -> its lower neighbour, unless the two can never join
+    lower: dict[int, Region] = field(default_factory=dict)  # region -> its lower neighbour, if the two may join
     large: set[int] = field(default_factory=set)  # the regions that move in several parts
     planned: dict[int, Set[int]] = field(default_factory=dict)  # moving region -> its stores afterwards
     copying: int = 0  # the regions that get new replicas
@@ -426,7 +424,7 @@ class ReplicaPlanner:
         # An unmeasured region may be as large as any other. It stays, and so does a difference that it could explain.
         unmeasured = {region_id for region_id in weights if not now.view.is_measured(region_id)}
         if unmeasured and now.lower:
-            return  # It may have many times the weight of a part.
+            return  # A region of unknown size may weigh many times as much as a part.
         mean = now.mean_load()
         slack = int(SLACK * mean) + 2 * len(unmeasured) * max(weights.values(), default=0)
         engaged = self._extend_runs(now, regular, slack)

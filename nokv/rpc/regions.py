@@ -78,7 +78,7 @@ def region_to_pb(region: Region) -> meta_pb2.Region:
         state=_REGION_STATE_TO_PB[region.state],
         destination=region.destination,
         former_voters=region.former_voters,
-        boundary=int(region.boundary),  # type: ignore[arg-type]
+        boundary=int(region.boundary),  # type: ignore[arg-type]  # Both enums have the same numbers.
     )
 
 

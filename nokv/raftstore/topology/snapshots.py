@@ -150,7 +150,7 @@ STAGED_MAX = 8
 MAJORITY_NS = 2_000_000_000
 """A split needs a majority. If there is none after this time, the region takes no writes, and is sent in one piece."""
 UNSENT_MIN, UNSENT_MAX = 2, 32
-"""Between these numbers, the exports that wait for their first transfer to one store are limited to a part's size."""
+"""UNSENT_MIN exports may always wait for one store. Up to UNSENT_MAX may wait while they total less than a part."""
 EXPORT_TICKS_MAX = 3_000
 """An unused export, or a staged snapshot that Raft did not accept, is deleted after this many ticks."""
 SECOND_LEARNER_TICKS, SECOND_LEARNER_BYTES = 8, 32 << 20
