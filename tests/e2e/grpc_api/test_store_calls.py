@@ -105,7 +105,7 @@ def test_large_answers_come_in_parts(client, db):
     assert dict(client.scan(b"big", b"bih", client.timestamp())) == large
 
 
-def test_a_transaction_across_families(client, db, keys):
+def test_a_transaction_across_families(cluster, client, db, keys):
     family = db.family("created", create=True)
     primary, other = keys[0], prefix_of(client, "created") + b"k"
     db.put(primary, b"old")
@@ -120,9 +120,27 @@ def test_a_transaction_across_families(client, db, keys):
     assert (client.get(primary, commit_ts - 1), client.get(primary, commit_ts)) == (b"old", None)
     assert family.get(b"k") == b"v" * 999
     assert 0 < family.ttl(b"k") <= 600_000
-    db.drop_family("created")
+    with nokv.connect(cluster.coordinator_addresses, timeout_s=30) as dropping:
+        dropping.drop_family("created")  # It removes its range lock in the background, which closing waits for.
     with fails("NOT_FOUND"):
         client.prewrite(client.timestamp(), other, b"v", other)
+
+
+def test_a_dropped_family_takes_no_write_while_its_range_is_still_locked(client, db, monkeypatch):
+    async def stop_before_the_clean_up(*_):
+        pass
+
+    db.family("locked", create=True)
+    key = prefix_of(client, "locked") + b"k"
+    assert client.get(key) is None  # Now the store knows the family, and does not read the catalog again.
+    monkeypatch.setattr("nokv.client.txn.commit.TTL_MS", 600_000)
+    monkeypatch.setattr("nokv.client.txn.commit.Committer._commit_others", stop_before_the_clean_up)
+    db.drop_family("locked")
+    error = client.prewrite(client.timestamp(), key, b"v", key)
+    assert error.kind == pb.TXN_ERROR_LOCKED
+    assert client.resolve(error.lock.start_ts, key).status.state == pb.TXN_STATE_COMMITTED
+    with fails("NOT_FOUND"):
+        client.prewrite(client.timestamp(), key, b"v", key)
 
 
 @pytest.mark.long(ci=True)
