@@ -9,6 +9,7 @@ without an event loop. To offer another method, add one line to the class.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast
 
@@ -19,11 +20,11 @@ import grpc
 
 from nokv.admin.coordinator import CoordinatorCalls
 from nokv.admin.store import StoreCalls
-from nokv.errors import DeadlineExceeded, InvariantError, NoKVError, Unavailable
+from nokv.errors import DeadlineExceeded, InvariantError, NoKVError, NotLeader, Unavailable
 from nokv.metaroot.client import RootCalls
 from nokv.pb import admin_pb2_grpc, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.region import Region
-from nokv.rpc.callers import MESSAGE_BYTES_MAX, Send
+from nokv.rpc.callers import MESSAGE_BYTES_MAX, Failover, NoAnswer, Send
 from nokv.rpc.client import error_from_rpc, is_reported
 from nokv.rpc.http2.metadata import user_agent
 from nokv.rpc.tls import Tls, refusal
@@ -198,16 +199,26 @@ class AdminClient(_BlockingClient[StoreCalls]):
 
 
 def first_answer(addresses: Iterable[str], ask: Callable[[str], _T]) -> _T:
-    """Return `ask(address)` for the first address at which it succeeds. If there is none, raise the last error."""
-    last: NoKVError | None = None
-    for address in addresses:
+    """Run a `Failover` with a blocking `ask(address)`.
+
+    If no server answers, raise the last error that says more than who the leader is.
+    """
+
+    async def attempt(address: str, _timeout_s: float, _is_first: bool) -> _T | NoKVError:
         try:
             return ask(address)
         except NoKVError as error:
-            last = error
-    if last is None:
+            return error
+
+    failover = Failover(list(addresses), hedge_s=math.inf)
+    if not failover.addresses:
         raise Unavailable("no address to ask")
-    raise last
+    try:
+        return run_blocking(failover.first_answer(attempt, math.inf))
+    except NoAnswer as failed:
+        refusals = failed.refusals
+    causes = [error for error in refusals if not (isinstance(error, NotLeader) and error.address)]
+    raise (causes or refusals)[-1]
 
 
 def ask_coordinators(

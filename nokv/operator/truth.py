@@ -8,7 +8,7 @@ from typing import cast
 
 from nokv.admin.blocking import RootAdmin, first_answer
 from nokv.env.files import OsFiles
-from nokv.errors import NoKVError, NotLeader, Unavailable
+from nokv.errors import NoKVError, Unavailable
 from nokv.metaroot.directory import read_stopped
 from nokv.metaroot.events import RootRecord
 from nokv.metaroot.state import RootState
@@ -43,15 +43,8 @@ def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = Tr
     """Return the state as a protobuf message. If `linearizable` is true, it comes from the leader."""
 
     def ask(address: str) -> root_pb2.RootState:
-        for _ in range(3):
-            with RootAdmin(address, tls=tls) as peer:
-                try:
-                    return peer.snapshot(linearizable=linearizable).state
-                except NotLeader as error:
-                    if not error.address:
-                        raise
-                    address = error.address
-        raise NotLeader("the meta-root keeps changing its leader")
+        with RootAdmin(address, tls=tls) as peer:
+            return peer.snapshot(linearizable=linearizable).state
 
     return first_answer(addresses, ask)
 

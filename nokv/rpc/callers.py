@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import random
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -109,6 +110,8 @@ class Failover:
     It begins with the server that answered last, and follows a server that names the leader. A silent server may be
     frozen, or only far away. So after `hedge_s` the next one is asked while its attempt stays open, and the first
     answer counts. Every call must therefore be safe to repeat.
+
+    If `hedge_s` is infinite, the servers are asked one at a time, which needs no event loop.
     """
 
     def __init__(self, addresses: Sequence[str], hedge_s: float) -> None:
@@ -127,17 +130,18 @@ class Failover:
         While an attempt is open, those that have refused are asked again, because one of them may have taken over.
         A `patient` call asks no other server until the preferred one has failed.
         """
-        loop, todo = asyncio.get_running_loop(), self._order()
-        deadline, hedge_s = loop.time() + timeout_s, min(self._hedge_s, timeout_s / (2 * len(todo)))
+        one_at_a_time, todo = self._hedge_s == math.inf, self._order()
+        now = time.monotonic if one_at_a_time else asyncio.get_running_loop().time
+        deadline, hedge_s = now() + timeout_s, min(self._hedge_s, timeout_s / (2 * len(todo)))
         begins_alone = len(todo) == 1 or (patient and bool(self.preferred))
         refusals: dict[str, NoKVError] = {}
         attempts: dict[asyncio.Future[T | NoKVError], str] = {}
         try:
-            while attempts or (todo and loop.time() < deadline):
+            while attempts or (todo and now() < deadline):
                 ended = []
-                if todo and (left_s := deadline - loop.time()) > 0:
+                if todo and (left_s := deadline - now()) > 0:
                     address, is_first = todo.pop(0), not (attempts or refusals)
-                    if is_first and begins_alone:  # This needs no task.
+                    if one_at_a_time or (is_first and begins_alone):  # This needs no task.
                         ended.append((address, await ask(address, left_s, is_first)))
                     else:
                         attempts[asyncio.ensure_future(ask(address, left_s, is_first))] = address
@@ -151,12 +155,12 @@ class Failover:
                         self.preferred = address
                         return outcome
                     refusals[address] = outcome
-                    self._note_failure(address, loop.time())
+                    self._note_failure(address, now())
                     leader = outcome.address if isinstance(outcome, NotLeader) else ""
                     if leader and leader not in (*refusals, *attempts.values()):
                         todo = [leader, *(other for other in todo if other != leader)]
         except asyncio.CancelledError:  # The caller's own timeout may always end before an attempt does.
-            self._note_failure(address, loop.time())
+            self._note_failure(address, now())
             raise
         finally:
             for attempt in attempts:

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from nokv.admin.blocking import first_answer
 from nokv.errors import NotLeader, Unavailable
 from nokv.rpc.callers import Failover, NoAnswer
 from tests.sim.control.host import VirtualLoop
@@ -39,6 +40,23 @@ def test_a_named_leader_is_asked_next_and_first_from_then_on():
     servers = Servers("elsewhere")
     assert (servers.call(), servers.asked) == ("elsewhere", "aelsewhere")
     assert (servers.call(), servers.asked) == ("elsewhere", "elsewhere")
+
+
+def test_a_blocking_call_follows_the_leader_and_reports_its_failure():
+    def ask(address):
+        asked.append(address)
+        if address in down:
+            raise Unavailable(f"{address} is down")
+        if address != "leader":
+            raise NotLeader(f"{address} does not lead", address="leader")
+        return address
+
+    asked, down = [], {"a"}
+    assert (first_answer("abc", ask), asked) == ("leader", ["a", "b", "leader"])
+    asked, down = [], {"leader"}
+    with pytest.raises(Unavailable, match="leader is down"):
+        first_answer("abc", ask)
+    assert asked == ["a", "leader", "b", "c"]
 
 
 def test_a_call_with_a_short_timeout_gets_past_frozen_servers():
