@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.counts import rest_at_night
 from tests.sim.__main__ import main
 from tests.sim.cluster import mutants as cluster_mutants
 from tests.sim.control.mutants import CONTROL_MUTANTS, planted
@@ -41,10 +42,9 @@ def test_seeds(seed: int) -> None:
     play(seed)
 
 
-@pytest.mark.long(ci=True)
-def test_more_seeds() -> None:
-    for seed in range(2, 25):
-        play(seed)
+@pytest.mark.parametrize("seed", rest_at_night(range(2, 25), in_gate=10))
+def test_more_seeds(seed: int) -> None:
+    play(seed)
 
 
 @pytest.mark.long(ci=True)

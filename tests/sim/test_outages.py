@@ -729,7 +729,7 @@ def test_distant_members_form_a_cluster(tick_s: float, one_way_s: float) -> None
 
 # -- the liveness modes -----------------------------------------------------------------------------------------------
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("first", rest_at_night(range(0, 40, 10), in_gate=2))
+@pytest.mark.parametrize("first", rest_at_night(range(0, 40, 10), in_gate=1))
 def test_the_core_of_a_cluster_serves(first: int) -> None:
     for seed in range(first, first + 10):
         print(f"replay: python -m tests.sim liveness --seeds {seed}")
