@@ -38,6 +38,9 @@ ROUND_REQUESTS = 200
 WEIGHED_EVERY = 3  # rounds
 REDIS_ROUND_S = 0.3
 """Redis records uses in whole seconds, so a key must stay for many seconds if their order is to count."""
+REDIS_LFU_REPLAYS = 3
+"""Redis lowers all counts at each full minute of the clock, which moves a hit rate of one replay by up to five points.
+This many replays in a row begin in different thirds of a minute, and are counted together."""
 ALL = "all"
 
 
@@ -138,17 +141,23 @@ def replay_on_nokv(trace: Trace, clients: list[redis.Redis], policy: str, limit:
 
 
 def replay_on_redis(trace: Trace, policy: str, wanted_bytes: float) -> Result:
+    result = Result()
+    for _ in range(REDIS_LFU_REPLAYS if policy.endswith("lfu") else 1):
+        replay_on_new_redis(trace, policy, wanted_bytes, result)
+    return result
+
+
+def replay_on_new_redis(trace: Trace, policy: str, wanted_bytes: float, result: Result) -> None:
     with (
         tempfile.TemporaryDirectory() as folder,
         RealRedis(Path(folder), "--maxmemory-policy", policy) as server,
         connect(server.port) as client,
     ):
-        for kept_bytes in replay(trace, [client], result := Result()):
+        for kept_bytes in replay(trace, [client], result):
             memory = client.info("memory")
             base = memory["maxmemory"] if client.info("stats")["evicted_keys"] else memory["used_memory"]
             client.config_set("maxmemory", int(base + wanted_bytes - kept_bytes))
             time.sleep(WEIGHED_EVERY * REDIS_ROUND_S)
-    return result
 
 
 def connect(port: int) -> redis.Redis:

@@ -36,7 +36,7 @@ PAGES_MAX = 64
 """If this many pages have no key below the cutoff, as in the first lap, the lowest keys of one of them are chosen.
 Writers therefore never wait for a whole lap over a large database."""
 EXPIRY_PAGE_KEYS_MAX = 512
-EXPIRY_LAP_SHARE, EXPIRY_CHANCE = 0.2, 0.6
+EXPIRY_LAP_SHARE, EXPIRY_CHANCE = 0.2, 0.63
 """A lap in the order of expiry covers this share of the keys, and chooses each with this chance."""
 FEW_KEYS = 256
 """Among at most this many keys, none is spared."""
