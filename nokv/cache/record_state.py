@@ -15,7 +15,7 @@ import enum
 import functools
 import json
 import marshal
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from datetime import date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
@@ -123,7 +123,8 @@ def key_json(value: Any, data: bytes, decode: Callable[[bytes], Any]) -> bytes:
         levels.append(inner)
     lists_by_level = [[node for node in level if isinstance(node, list)] for level in levels]
     # A wrong candidate costs several trials. So only a set whose items are not found is looked for by its size.
-    found = set(map(_plain_items, sets)).intersection(map(_plain_items, chain(*lists_by_level))) - {None}
+    wanted, listed = Counter(map(_plain_items, sets)), Counter(map(_plain_items, chain(*lists_by_level)))
+    found = {items for items, count in wanted.items() if items is not None and listed[items] >= count}
     sizes = {len(each) for each in sets if _plain_items(each) not in found}
     for lists in reversed(lists_by_level):  # The order of a set's items depends on that of the sets inside them.
         sort_sets([each for each in lists if len(each) in sizes or _plain_items(each) in found])

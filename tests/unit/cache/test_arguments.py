@@ -291,6 +291,14 @@ def test_a_key_is_not_decoded_for_each_list_that_is_as_long_as_its_set(tags):
     assert len(decoded) <= 2
 
 
+def test_equal_sets_are_sorted_although_a_serializer_changes_one():
+    def decode(data):
+        return {name: {item.lower() for item in items} for name, items in msgspec.json.decode(data).items()}
+
+    value = {"x": {"a", "b"}, "y": {"a", "b"}}
+    assert key_json(value, b'{"x":["b","a"],"y":["B","A"]}', decode) == b'{"x":["a","b"],"y":["A","B"]}'
+
+
 def test_a_set_does_not_make_an_argument_pickle_its_other_fields(cache, monkeypatch):
     class Task(Tagged):
         module: pydantic.ImportString = os
