@@ -38,7 +38,9 @@ class Neighbours:
     def keys(self) -> list[bytes]:
         """The stored keys around `key`. If it is stored itself, it is the first."""
         scan, key = self._keyspace.scan, self._key
-        found = list(scan(key, limit=EACH_SIDE, values=False, **self._options))
+        found = list(scan(key, limit=EACH_SIDE + 1, values=False, **self._options))
+        if key not in found:
+            del found[EACH_SIDE:]
         if key and self._backwards:
             found += scan(None, key, reverse=True, limit=EACH_SIDE, values=False, **self._options)
         return [one for one in found if owner_of(one) is None]

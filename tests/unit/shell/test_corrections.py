@@ -138,6 +138,13 @@ def test_a_large_neighbour_does_not_turn_a_number_into_text(script):
     assert family_of(script).get(b"c") == parse_typed("int(4)")
 
 
+def test_the_replaced_row_is_not_counted_among_its_neighbours(script):
+    number = parse_typed("int(1)")
+    family_of(script).put_many({b"a": b"hello", b"b": number, b"c": number, b"d": b"text"})
+    script("put a int(4) --family f")
+    assert family_of(script).get(b"a") == b"int(4)"
+
+
 def test_replacing_a_number_reads_only_its_old_value(script, monkeypatch):
     family_of(script).put(b"a", parse_typed("int(1)"))
     monkeypatch.setattr(Neighbours, "keys", None)
