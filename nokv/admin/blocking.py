@@ -199,7 +199,7 @@ class AdminClient(_BlockingClient[StoreCalls]):
 
 
 def first_answer(addresses: Iterable[str], ask: Callable[[str], _T]) -> _T:
-    """Run a `Failover` with a blocking `ask(address)`.
+    """Return the first result of the blocking `ask(address)`, for which a `Failover` chooses the servers.
 
     If no server answers, raise the last error that says more than who the leader is.
     """

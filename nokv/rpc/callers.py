@@ -135,6 +135,7 @@ class Failover:
         deadline, hedge_s = now() + timeout_s, min(self._hedge_s, timeout_s / (2 * len(todo)))
         begins_alone = len(todo) == 1 or (patient and bool(self.preferred))
         refusals: dict[str, NoKVError] = {}
+        may_be_elected: set[str] = set()  # A blocking call is not repeated, so it asks these again if they are named.
         attempts: dict[asyncio.Future[T | NoKVError], str] = {}
         try:
             while attempts or (todo and now() < deadline):
@@ -154,10 +155,13 @@ class Failover:
                     if not isinstance(outcome, NoKVError):
                         self.preferred = address
                         return outcome
+                    if one_at_a_time and address not in refusals and isinstance(outcome, NotLeader):
+                        may_be_elected.add(address)
                     refusals[address] = outcome
                     self._note_failure(address, now())
                     leader = outcome.address if isinstance(outcome, NotLeader) else ""
-                    if leader and leader not in (*refusals, *attempts.values()):
+                    if leader in may_be_elected or (leader and leader not in (*refusals, *attempts.values())):
+                        may_be_elected.discard(leader)
                         todo = [leader, *(other for other in todo if other != leader)]
         except asyncio.CancelledError:  # The caller's own timeout may always end before an attempt does.
             self._note_failure(address, now())

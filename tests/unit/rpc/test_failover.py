@@ -59,6 +59,17 @@ def test_a_blocking_call_follows_the_leader_and_reports_its_failure():
     assert asked == ["a", "leader", "b", "c"]
 
 
+def test_a_blocking_call_returns_once_to_a_server_that_was_elected_meanwhile():
+    def ask(address):
+        asked.append(address)
+        raise NotLeader("it does not lead", address="b" if address == "a" else "a")
+
+    asked = []
+    with pytest.raises(NotLeader):
+        first_answer("ab", ask)
+    assert asked == ["a", "b", "a", "b"]
+
+
 def test_a_call_with_a_short_timeout_gets_past_frozen_servers():
     assert Servers("c", a=FROZEN_S, b=FROZEN_S).call(0.1) == "c"
 
