@@ -167,11 +167,7 @@ def with_leader(
             with client:
                 act(client, found)
             done.append(found)
-        except (
-            NotLeader,
-            Busy,
-            EpochNotMatch,
-        ) as error:  # Busy means a lagging learner, or another change in progress.
+        except (NotLeader, Busy, EpochNotMatch) as error:  # Busy means a lagging learner, or another change.
             return str(error)
         return ""
 

@@ -9,7 +9,6 @@ The leader divides a large region for the copy. Its parts inherit the move, and 
 from __future__ import annotations
 
 from collections.abc import Callable, Set
-from contextlib import suppress
 from dataclasses import replace
 from itertools import dropwhile, takewhile
 
@@ -26,19 +25,10 @@ from nokv.coordinator.moves import (
     ReplicaStep,
     next_step,
 )
-from nokv.errors import (
-    Busy,
-    EpochNotMatch,
-    NotFound,
-    NotLeader,
-    PreconditionFailed,
-    RegionNotFound,
-    UsageError,
-)
+from nokv.errors import Busy, EpochNotMatch, NotFound, NotLeader, PreconditionFailed, RegionNotFound, UsageError
 from nokv.operator.facts import Facts, gather
 from nokv.operator.leader import Waiter, leader_among, route_of
 from nokv.operator.meter import CopyMeter, ShowProgress
-from nokv.raftstore.plans.membership import MembersMissing
 from nokv.region import Boundary, PeerRole, Region
 from nokv.rpc.tls import Tls
 
@@ -94,9 +84,11 @@ def move_region(
             if part.stores() != stores:
                 raise PreconditionFailed(f"the part in region {part.region_id} has not moved", hint="move it too")
             parts.append(part)
-        with suppress(MembersMissing):  # The data has moved, and the stores join the parts that are written.
+        try:
             for part in takewhile(lambda part: part.boundary is Boundary.AUTOMATIC, parts[1:]):
                 region = leader.merge_regions(region_id, part.region_id, waiter.left())
+        except PreconditionFailed as error:  # A member may lag for a moment.
+            return f"the data has moved, but its parts are not merged yet: {error}"
         return ""
 
     targets = [addresses[number] for number in stores - region.voter_stores()]

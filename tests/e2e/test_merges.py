@@ -26,7 +26,7 @@ from nokv.mvcc.requests import (
     Prewrite,
 )
 from nokv.operator import check, views
-from nokv.operator.leader import Waiter, route_of
+from nokv.operator.leader import Waiter, route_of, with_leader
 from nokv.operator.merge import merge_regions, regions_at
 from nokv.operator.truth import read_truth
 from nokv.promotion.demo import Ledger, Writer, verify_entries
@@ -234,18 +234,27 @@ def test_commands_cover_all_parts_of_a_region(tmp_path: Path, monkeypatch) -> No
             db.compact()
         ok("region", "split", "--key", "a", *where)
         region_id = route_of(coordinators, b"k", None)[0].region_id
+        merge, refusals = AdminClient.merge_regions, [nokv.errors.PreconditionFailed("a member lags behind")]
+
+        def merge_after_a_refusal(*arguments):
+            if refusals:
+                raise refusals.pop()
+            return merge(*arguments)
+
+        monkeypatch.setattr(AdminClient, "merge_regions", merge_after_a_refusal)
         ok("region", "move", region_id, 2, 3, 4, *where)
         assert "the region is copied in parts" in ok("root", "log", *where)
         (moved,) = until(lambda: [one for one in [route_of(coordinators, b"k", None)[0]] if not one.end_key])
         assert (moved.region_id, moved.stores()) == (region_id, {2, 3, 4})
-        assert ok("regions", *where).splitlines()[-1].endswith("operator")
+        assert any(line.endswith("operator") for line in ok("regions", *where).splitlines())
+
+        def divide(leader, status) -> None:
+            if not status.region.end_key:
+                leader.split_region(region_id, b"k500", 30, for_copy=True)
 
         def divide_once(*_progress: object) -> None:
-            region, address = route_of(coordinators, b"k", None)
-            if not region.end_key:
-                with AdminClient(address) as leader:
-                    leader.split_region(region_id, b"k500", 30, for_copy=True)
-                until(lambda: route_of(coordinators, b"k", None)[0].end_key)
+            with_leader(route_of(coordinators, b"k", None)[1], region_id, Waiter(60.0), divide)
+            until(lambda: route_of(coordinators, b"k", None)[0].end_key)
 
         checked = check.check_regions(coordinators, region_id, show=divide_once)
         assert checked["ok"] and [one["replicas"][0]["keys"] for one in checked["regions"]] == [500, 500]
