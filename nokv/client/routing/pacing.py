@@ -1,4 +1,4 @@
-"""Holds back the new transactions of an overloaded store, once a commit has failed there. It belongs to one event loop.
+"""Holds back the new transactions of an overloaded store, once a transaction has failed. It belongs to one event loop.
 
 A transaction that is refused at its commit has cost the stores its reads, and perhaps locks. So the excess waits before
 its first read instead, and is refused there. Only reads and commits take room. The program's own code between them
@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Iterable, Iterator
 
 from nokv.client.routing.sender import Sender
-from nokv.client.routing.throttle import STALLED_S, Throttle
+from nokv.client.routing.throttle import REQUEST_BYTES, STALLED_S, WINDOW_BYTES_MIN, Throttle
 from nokv.client.wait_clock import WaitClock
+from nokv.errors import Overloaded
 
 __all__ = ["Pacing"]
 
-SIZE = 0
-"""A transaction counts as an empty request, so the smallest window holds eight. Fewer would not share messages."""
+SIZE = WINDOW_BYTES_MIN - REQUEST_BYTES
+"""One transaction fills the smallest window. A store must be able to serve such a window of every client in time."""
 USUAL_S = 0.25
-"""A commit may take this long without waiting for anything, if the stores are far apart."""
+"""A commit counts as waiting only after this time, or after that of the fastest one if the stores are slower."""
 CALM_S = 5.0
 """The pacing of a store ends when no transaction has had to wait for this long."""
 
@@ -32,11 +34,11 @@ class Pacing:
         self.stores: dict[str, PacedStore] = {}
         self._sender = sender
 
-    def commit_failed(self, keys: Iterable[bytes]) -> None:
+    def begin(self, keys: Iterable[bytes]) -> None:
         """Begin to pace the stores of these keys that are overloaded."""
         for address in self._leaders_of(keys):
-            throttle = self._sender.throttles.get((address, True))
-            if throttle is not None and throttle.has_answered and address not in self.stores:
+            throttles = (self._sender.throttles.get((address, write)) for write in (True, False))
+            if address not in self.stores and any(one is not None and one.has_answered for one in throttles):
                 self.stores[address] = PacedStore(address, self._sender.pool.clock)
 
     def store_of(self, key: bytes) -> PacedStore | None:
@@ -44,6 +46,8 @@ class Pacing:
         if not self.stores:
             return None
         self.stores = {address: store for address, store in self.stores.items() if store.is_needed}
+        if self.stores:  # The load follows a leader that moves.
+            self.begin([key])
         (address,) = self._leaders_of([key])
         return self.stores.get(address)
 
@@ -77,6 +81,7 @@ class PacedStore:
         self._loop = asyncio.get_running_loop()
         self._held_s = self._loop.time()
         self._commits = 0
+        self._fastest_s = math.inf
 
     @property
     def is_needed(self) -> bool:
@@ -84,8 +89,12 @@ class PacedStore:
 
     async def admit(self, deadline: float) -> None:
         """Wait for the turn of a transaction's first read. Call `has_read` when that has ended."""
-        if await self._throttle.enter(SIZE, deadline):
+        try:
+            if await self._throttle.enter(SIZE, deadline):
+                self._held_s = self._loop.time()
+        except Overloaded:
             self._held_s = self._loop.time()
+            raise
 
     def has_read(self) -> None:
         self._loop.call_soon(self._end_read)  # A commit that follows at once takes the room over.
@@ -104,4 +113,6 @@ class PacedStore:
                 yield
             finally:
                 self._commits -= 1
-                self._throttle.answered(SIZE, max(self._clock.now() - began_s - USUAL_S, 0), 0)
+                took_s = self._clock.now() - began_s
+                self._fastest_s = min(self._fastest_s, took_s)
+                self._throttle.answered(SIZE, max(took_s - max(USUAL_S, self._fastest_s), 0), 0)
