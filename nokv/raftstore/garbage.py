@@ -50,7 +50,7 @@ WRITE_BYTES = 4096
 REST = 10
 """After a sweep, the next one waits this many times as long as the sweep took, and at least REST_MIN_NS."""
 STRETCH_NS = 2_000_000_000
-"""A longer sweep takes its rest in between. Otherwise a large region would occupy the disk for minutes on end."""
+"""Maximum time that a sweep works before it rests, so that a large region does not occupy the disk for minutes."""
 REST_MIN_NS = 1_000_000_000
 REST_MAX_NS = 600_000_000_000
 """After this time a sweep is due if anything at all was written."""

@@ -269,7 +269,7 @@ class Adversary:
 
     def pause_leader(self) -> None:
         record, _ = self.leader()
-        paused_s = 1.0 + self.rng.random() * 2.0
+        paused_s = 1.65 + self.rng.random() * 1.35  # A shorter pause may cause no election.
         self.say(f"  SIGSTOP {record.name} for {paused_s:.2f} s")
         processes.send_signal(record.pid, record.identity, signal.SIGSTOP)
         try:

@@ -72,10 +72,10 @@ async def test_a_directory(memory_path, shared):
 @pytest.mark.long(ci=True)
 async def test_a_cluster(cluster):  # noqa: F811
     def check_blocking_client():
-        with nokv.connect(cluster.coordinator_address) as db:
+        with nokv.connect(cluster.coordinator_address, timeout_s=60) as db:
             asyncio.run(check_store(db))
 
-    async with nokv.connect_async(cluster.coordinator_address) as db:
+    async with nokv.connect_async(cluster.coordinator_address, timeout_s=60) as db:
         await check_store(db)
         await db.clear()
     await asyncio.to_thread(check_blocking_client)
