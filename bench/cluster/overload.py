@@ -1,7 +1,7 @@
 """Measure how much a cluster does when it is offered more than it can take: `python -m bench.cluster.overload`.
 
 Three stores and the coordinator each get a small share of a core, as in scale_out.py, which needs Linux and root.
-First, callers that each wait for their answer measure the capacity. Their number grows until a call takes half a
+First, callers that each wait for their answer measure the capacity. Their number grows until a call takes a whole
 second. Then calls arrive at multiples of that rate, whether or not the earlier ones were answered. They come from
 --handles clients with the default timeout. Each load runs for --onset seconds before it is measured, in which the
 queues fill and the clients begin to hold calls back. The calls of that time count only in their own column. Each figure
@@ -35,7 +35,7 @@ from bench.harness.manual import machine, markdown
 
 TIMEOUT_S = 5
 CONNECT_S = 2
-SATURATED_S = 0.5
+SATURATED_S = 1.0
 BULK_KEYS = 100_000
 VALUES = {"large": random.randbytes(8192), "small": VALUE}
 WORKS = (*VALUES, "txn", "txn2", "bulk")

@@ -19,10 +19,12 @@ from nokv.errors import Overloaded
 
 __all__ = ["Pacing"]
 
-SIZE = WINDOW_BYTES_MIN - REQUEST_BYTES
-"""One transaction fills the smallest window. A store must be able to serve such a window of every client in time."""
+SIZE = 0
+"""A transaction counts as an empty request, so eight may be under way at least, and a slow one holds up no other.
+
+Only while the store reports a queue can that fall to one, because it must serve that many for every client in time."""
 USUAL_S = 0.25
-"""A commit counts as waiting only after this time, or after that of the fastest one if the stores are slower."""
+"""A commit may take this long without waiting for anything, if the stores are far apart."""
 CALM_S = 5.0
 """The pacing of a store ends when no transaction has had to wait for this long."""
 
@@ -37,8 +39,7 @@ class Pacing:
     def begin(self, keys: Iterable[bytes]) -> None:
         """Begin to pace the stores of these keys that are overloaded."""
         for address in self._leaders_of(keys):
-            throttles = (self._sender.throttles.get((address, write)) for write in (True, False))
-            if address not in self.stores and any(one is not None and one.has_answered for one in throttles):
+            if address not in self.stores and self._has_queue(address):
                 self.stores[address] = PacedStore(address, self._sender.pool.clock)
 
     def store_of(self, key: bytes) -> PacedStore | None:
@@ -49,7 +50,9 @@ class Pacing:
         if self.stores:  # The load follows a leader that moves.
             self.begin([key])
         (address,) = self._leaders_of([key])
-        return self.stores.get(address)
+        if (store := self.stores.get(address)) is not None:
+            store.note_queue(self._has_queue(address))
+        return store
 
     async def commit(self, keys: Iterable[bytes], commit: Awaitable[None]) -> None:
         """Await the commit of these keys, which takes room at each of their paced stores.
@@ -65,6 +68,9 @@ class Pacing:
                         stack.enter_context(self.stores[address].committing())
             await commit
 
+    def _has_queue(self, address: str) -> bool:
+        return self._sender.deadlines.now() - self._sender.queued_s.get(address, -math.inf) < CALM_S
+
     def _leaders_of(self, keys: Iterable[bytes]) -> list[str]:
         """Return the addresses of the leaders of these keys, with "" for one that is unknown."""
         routes = map(self._sender.cache.find, keys)
@@ -76,16 +82,18 @@ class PacedStore:
 
     def __init__(self, address: str, clock: WaitClock) -> None:
         self._clock = clock
-        self._throttle = Throttle(address, write=True)
+        self._throttle = Throttle(address, write=True, window_min=REQUEST_BYTES)
         self._throttle.answered(0, 0, 0)  # The store is known to be overloaded, and refusals should say so.
         self._loop = asyncio.get_running_loop()
         self._held_s = self._loop.time()
         self._commits = 0
-        self._fastest_s = math.inf
 
     @property
     def is_needed(self) -> bool:
         return self._loop.time() - self._held_s < CALM_S
+
+    def note_queue(self, has_queue: bool) -> None:
+        self._throttle.granted = 0 if has_queue else WINDOW_BYTES_MIN
 
     async def admit(self, deadline: float) -> None:
         """Wait for the turn of a transaction's first read. Call `has_read` when that has ended."""
@@ -113,6 +121,4 @@ class PacedStore:
                 yield
             finally:
                 self._commits -= 1
-                took_s = self._clock.now() - began_s
-                self._fastest_s = min(self._fastest_s, took_s)
-                self._throttle.answered(SIZE, max(took_s - max(USUAL_S, self._fastest_s), 0), 0)
+                self._throttle.answered(SIZE, max(self._clock.now() - began_s - USUAL_S, 0), 0)

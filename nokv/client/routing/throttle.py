@@ -47,20 +47,21 @@ class Throttle:
 
     A burst may use all the time that its calls have. Once a request has run out of time, the load is more than a burst,
     and each later one would be sent just before its deadline. So until the queue is empty again, requests are refused
-    while they still have a reserve of time. A write is also refused if it has less time than the last one has just
-    needed in the store's queue, because it would end as Indeterminate.
+    while they still have a reserve of time.
     """
 
-    def __init__(self, address: str, *, write: bool) -> None:
+    def __init__(self, address: str, *, write: bool, window_min: int = 0) -> None:
+        self.granted = 0
+        """This many bytes may be under way, however small the window is."""
         self._address = address
         self._write = write
         self._target_s = WRITE_TARGET_S if write else READ_TARGET_S
         self._loop = asyncio.get_running_loop()
-        self._window: float = WINDOW_BYTES_MIN
+        self._window_min = window_min or WINDOW_BYTES_MIN
+        self._window: float = self._window_min
         self._under_way = 0
         self._held: deque[_Held] = deque()
         self._delay_s: float | None = None  # of the latest answer
-        self._needed_s = self._needed_until_s = 0.0  # the time of the last write that waited, and how long that counts
         self._reserve_s = 0.0
 
     @property
@@ -112,11 +113,9 @@ class Throttle:
         `waited_s` is the wait that the store has reported. The answer took `delay_s` longer than its fastest one.
         """
         self._delay_s = max(waited_s, delay_s)
-        self._needed_s = min(self._delay_s, RESERVE_S_MAX) if waited_s * 1000 >= BEHIND_MS and delay_s else 0.0
-        self._needed_until_s = self._loop.time() + self._needed_s
         change = max(1 - (waited_s if self._write else delay_s) / self._target_s, -0.5)
         if change < 0 or self._held:
-            self._window = max(WINDOW_BYTES_MIN, self._window + change * (size + REQUEST_BYTES))
+            self._window = max(self._window_min, self._window + change * (size + REQUEST_BYTES))
 
     def leave(self, size: int) -> None:
         self._under_way -= size + REQUEST_BYTES
@@ -124,13 +123,13 @@ class Throttle:
 
     def _send_held(self) -> None:
         """Fill the window once half of it is free, so that the requests share a message."""
-        if len(self._held) > 1 and self._under_way > self._window / 2:
+        window = max(self._window, self.granted)
+        if len(self._held) > 1 and self._under_way > window / 2:
             return
         now_s, expected_s = self._loop.time(), min(self._delay_s or 0, self._target_s)
-        needed_s = self._needed_s if now_s < self._needed_until_s else 0.0
-        while self._held and self._under_way < self._window:
+        while self._held and self._under_way < window:
             held = self._held.popleft()
-            if held.deadline - now_s <= max(self._reserve_s, needed_s, min(expected_s, now_s - held.since_s)):
+            if held.deadline - now_s <= max(self._reserve_s, min(expected_s, now_s - held.since_s)):
                 self._refuse(held)
             elif not held.turn.done():
                 self._under_way += held.size + REQUEST_BYTES
