@@ -276,7 +276,7 @@ class Backend(ABC):
         """
 
     def pace_transactions(self, keys: Iterable[bytes]) -> None:  # noqa: B027  (only a cluster reports overload)
-        """Set `pacing` for the overloaded servers of these keys, whose transaction has failed."""
+        """Set `pacing` for the overloaded servers of these keys, whose commit has failed."""
 
     def regions_of(self, keys: Iterable[bytes]) -> int:
         """Return the number of regions that these keys are known to be in."""

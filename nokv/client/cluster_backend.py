@@ -256,7 +256,7 @@ class ClusterBackend(Backend):
     def pace_transactions(self, keys: Iterable[bytes]) -> None:
         if not self.deadlines.loop_thread:  # The threads of a blocking client pace themselves.
             self.pacing = self.pacing or Pacing(self.sender)
-            self.pacing.begin(keys)
+            self.pacing.commit_failed(keys)
 
     def _committer(self, commit: Commit, locks: RangeLocks | None) -> Committer:
         if self._new_committer is None:

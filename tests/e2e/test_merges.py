@@ -237,6 +237,7 @@ def test_commands_cover_all_parts_of_a_region(tmp_path: Path, monkeypatch) -> No
         merge, refusals = AdminClient.merge_regions, [nokv.errors.PreconditionFailed("a member lags behind")]
 
         def merge_after_a_refusal(*arguments):
+            """A real member cannot be made to lag at just this step. The repeated merge is real."""
             if refusals:
                 raise refusals.pop()
             return merge(*arguments)

@@ -1,4 +1,4 @@
-"""Holds back the new transactions of an overloaded store, once a transaction has failed. It belongs to one event loop.
+"""Holds back the new transactions of an overloaded store, once a commit has failed there. It belongs to one event loop.
 
 A transaction that is refused at its commit has cost the stores its reads, and perhaps locks. So the excess waits before
 its first read instead, and is refused there. Only reads and commits take room. The program's own code between them
@@ -9,20 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Awaitable, Iterable, Iterator
 
 from nokv.client.routing.sender import Sender
-from nokv.client.routing.throttle import REQUEST_BYTES, STALLED_S, WINDOW_BYTES_MIN, Throttle
+from nokv.client.routing.throttle import STALLED_S, Throttle
 from nokv.client.wait_clock import WaitClock
 from nokv.errors import Overloaded
 
 __all__ = ["Pacing"]
 
 SIZE = 0
-"""A transaction counts as an empty request, so eight may be under way at least, and a slow one holds up no other.
-
-Only while the store reports a queue can that fall to one, because it must serve that many for every client in time."""
+"""A transaction counts as an empty request, so the smallest window holds eight. Fewer would not share messages."""
 USUAL_S = 0.25
 """A commit may take this long without waiting for anything, if the stores are far apart."""
 CALM_S = 5.0
@@ -36,10 +33,11 @@ class Pacing:
         self.stores: dict[str, PacedStore] = {}
         self._sender = sender
 
-    def begin(self, keys: Iterable[bytes]) -> None:
+    def commit_failed(self, keys: Iterable[bytes]) -> None:
         """Begin to pace the stores of these keys that are overloaded."""
         for address in self._leaders_of(keys):
-            if address not in self.stores and self._has_queue(address):
+            throttle = self._sender.throttles.get((address, True))
+            if throttle is not None and throttle.has_answered and address not in self.stores:
                 self.stores[address] = PacedStore(address, self._sender.pool.clock)
 
     def store_of(self, key: bytes) -> PacedStore | None:
@@ -47,12 +45,8 @@ class Pacing:
         if not self.stores:
             return None
         self.stores = {address: store for address, store in self.stores.items() if store.is_needed}
-        if self.stores:  # The load follows a leader that moves.
-            self.begin([key])
         (address,) = self._leaders_of([key])
-        if (store := self.stores.get(address)) is not None:
-            store.note_queue(self._has_queue(address))
-        return store
+        return self.stores.get(address)
 
     async def commit(self, keys: Iterable[bytes], commit: Awaitable[None]) -> None:
         """Await the commit of these keys, which takes room at each of their paced stores.
@@ -68,9 +62,6 @@ class Pacing:
                         stack.enter_context(self.stores[address].committing())
             await commit
 
-    def _has_queue(self, address: str) -> bool:
-        return self._sender.deadlines.now() - self._sender.queued_s.get(address, -math.inf) < CALM_S
-
     def _leaders_of(self, keys: Iterable[bytes]) -> list[str]:
         """Return the addresses of the leaders of these keys, with "" for one that is unknown."""
         routes = map(self._sender.cache.find, keys)
@@ -82,7 +73,7 @@ class PacedStore:
 
     def __init__(self, address: str, clock: WaitClock) -> None:
         self._clock = clock
-        self._throttle = Throttle(address, write=True, window_min=REQUEST_BYTES)
+        self._throttle = Throttle(address, write=True)
         self._throttle.answered(0, 0, 0)  # The store is known to be overloaded, and refusals should say so.
         self._loop = asyncio.get_running_loop()
         self._held_s = self._loop.time()
@@ -91,9 +82,6 @@ class PacedStore:
     @property
     def is_needed(self) -> bool:
         return self._loop.time() - self._held_s < CALM_S
-
-    def note_queue(self, has_queue: bool) -> None:
-        self._throttle.granted = 0 if has_queue else WINDOW_BYTES_MIN
 
     async def admit(self, deadline: float) -> None:
         """Wait for the turn of a transaction's first read. Call `has_read` when that has ended."""

@@ -67,8 +67,6 @@ class Sender:
         self.succession = Succession(pool, self.cache, self.group)
         self.throttles: dict[tuple[str, bool], Throttle] = {}
         """The throttles of the stores that are behind, by the address and by whether they are for writes."""
-        self.queued_s: dict[str, float] = {}
-        """When each store has last said that a write had waited in its queue."""
         self._seen_ts = 0
         self._locator = Locator(self.cache, control, deadlines, stats)
         self._next_voter: dict[int, int] = {}  # region id -> the candidate to try next while no leader is known
@@ -317,8 +315,6 @@ class Sender:
             raise DeadlineExceeded(f"{address}: a write could not be sent within the deadline") from None
         if not stream.cluster_v3 and not write:
             raise _without_v3(address)
-        if reply.waited_ms >= BEHIND_MS:
-            self.queued_s[address] = self.deadlines.now()
         if throttle is not None and (reply.waited_ms or not reply.error):
             throttle.answered(size, reply.waited_ms / 1000, self.pool.clock.now() - sent_s - stream.fastest_s)
         elif reply.waited_ms >= BEHIND_MS:

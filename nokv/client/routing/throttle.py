@@ -50,15 +50,12 @@ class Throttle:
     while they still have a reserve of time.
     """
 
-    def __init__(self, address: str, *, write: bool, window_min: int = 0) -> None:
-        self.granted = 0
-        """This many bytes may be under way, however small the window is."""
+    def __init__(self, address: str, *, write: bool) -> None:
         self._address = address
         self._write = write
         self._target_s = WRITE_TARGET_S if write else READ_TARGET_S
         self._loop = asyncio.get_running_loop()
-        self._window_min = window_min or WINDOW_BYTES_MIN
-        self._window: float = self._window_min
+        self._window: float = WINDOW_BYTES_MIN
         self._under_way = 0
         self._held: deque[_Held] = deque()
         self._delay_s: float | None = None  # of the latest answer
@@ -115,7 +112,7 @@ class Throttle:
         self._delay_s = max(waited_s, delay_s)
         change = max(1 - (waited_s if self._write else delay_s) / self._target_s, -0.5)
         if change < 0 or self._held:
-            self._window = max(self._window_min, self._window + change * (size + REQUEST_BYTES))
+            self._window = max(WINDOW_BYTES_MIN, self._window + change * (size + REQUEST_BYTES))
 
     def leave(self, size: int) -> None:
         self._under_way -= size + REQUEST_BYTES
@@ -123,11 +120,10 @@ class Throttle:
 
     def _send_held(self) -> None:
         """Fill the window once half of it is free, so that the requests share a message."""
-        window = max(self._window, self.granted)
-        if len(self._held) > 1 and self._under_way > window / 2:
+        if len(self._held) > 1 and self._under_way > self._window / 2:
             return
         now_s, expected_s = self._loop.time(), min(self._delay_s or 0, self._target_s)
-        while self._held and self._under_way < window:
+        while self._held and self._under_way < self._window:
             held = self._held.popleft()
             if held.deadline - now_s <= max(self._reserve_s, min(expected_s, now_s - held.since_s)):
                 self._refuse(held)

@@ -27,7 +27,7 @@ from nokv.client.readset import ReadSet
 from nokv.client.txn.oracle import IDS_S
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, Pages, selected
-from nokv.errors import Closed, Conflict, NotFound, NotSupported, Unavailable, UsageError
+from nokv.errors import Closed, Conflict, Indeterminate, NotFound, NotSupported, Overloaded, UsageError
 from nokv.keyspace import PLAIN_NAME, KeyRange, Keyspace
 
 __all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
@@ -163,9 +163,6 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 if values is None:
                     hold = await point.hold()
                     values = await self.backend.read_keys(raw, hold.timestamp, self._deadline(), False)
-            except Unavailable:
-                self.backend.pace_transactions(raw)
-                raise
             finally:
                 if paced is not None:
                     paced.has_read()
@@ -420,7 +417,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         try:
             committing = self._commit_with_restarts(commit, reads, deadline)
             await (committing if pacing is None else pacing.commit(writes, committing))
-        except Unavailable:
+        except (Overloaded, Indeterminate):
             self.backend.pace_transactions(writes)
             raise
 

@@ -128,7 +128,7 @@ def test_a_transaction_across_families(cluster, client, db, keys):
 
 def test_a_dropped_family_takes_no_write_while_its_range_is_still_locked(client, db, monkeypatch):
     async def stop_before_the_clean_up(*_):
-        pass
+        """Keep the lock, which otherwise lasts for milliseconds. Its long ttl keeps the store from finishing it."""
 
     db.family("locked", create=True)
     key = prefix_of(client, "locked") + b"k"

@@ -25,14 +25,10 @@ def test_the_pacing_lasts_while_it_refuses_every_transaction():
     VirtualLoop().run(script(), 60)
 
 
-def test_one_slow_transaction_holds_up_others_only_while_the_store_has_a_queue():
+def test_one_slow_transaction_holds_up_no_other():
     async def script():
         store = PacedStore("store", WaitClock(lambda: True))
         with store.committing():
-            store.note_queue(True)
-            with pytest.raises(Overloaded):
-                await store.admit(after(1))
-            store.note_queue(False)
-            await asyncio.gather(*(store.admit(after(1)) for _ in range(7)))
+            assert not any(await asyncio.gather(*(store.admit(after(1)) for _ in range(7))))
 
     VirtualLoop().run(script(), 60)

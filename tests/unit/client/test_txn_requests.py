@@ -19,7 +19,6 @@ class Backend(Stores):
 
     mode, checks_reads, deletes_ranges = "cluster", True, True
     expiries_of = backend_module.Backend.expiries_of
-    pace_transactions = backend_module.Backend.pace_transactions
 
     def __init__(self, data=()):
         self.data, self.calls, self.commits, self.given, self.conflicts = dict(data), [], [], [], []
