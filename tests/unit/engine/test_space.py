@@ -298,31 +298,53 @@ def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tm
         assert db.table_bytes() < MB
 
 
+@contextlib.contextmanager
+def reopened_on_a_full_disk(path, disk_mb, size, ttl_ms=None):
+    """Yield a database whose tables each hold keys that begin with every digit, and those keys.
+
+    With `ttl_ms`, the keys from 1 to 8 have expired. Only the reserve is left, whichever thread met the full disk."""
+    clock, keys, disk = FakeClock(), [], SmallDisk(path, disk_mb * MB)
+    options = {"write_buffer_bytes": 2 * MB, "wal_segment_bytes": MB, "durability": "process", "clock": clock}
+    with knobs({"engine.wal.log.RESERVE_BYTES": MB // 4}):
+        with nokv.open(path, files=disk, **options) as db, pytest.raises(nokv.ReadOnly, match="No space"):
+            while True:
+                key = b"%d:%06d" % (len(keys) % 10, len(keys))
+                db.put(key, os.urandom(size), ttl_ms=None if key[:1] in b"09" else ttl_ms)
+                keys.append(key)
+        disk.capacity -= disk.free_bytes()
+        with nokv.open(path, files=disk, **options) as db:
+            clock.advance_ms(2000)
+            yield db, sorted(keys)
+            assert db.table_bytes() < 6 * MB and not db.verify().damaged
+            db._versions.check()
+
+
 @pytest.mark.long(ci=True)
-@pytest.mark.parametrize("size", [1000, 100_000], ids=["in tables", "in value files"])
+@pytest.mark.parametrize("size", [3000, 100_000], ids=["in tables", "in value files"])
 @pytest.mark.parametrize("how", ["delete", "delete_range", "ttl"])
 @pytest.mark.parametrize("disk_mb", [17, 24])
 def test_deleting_a_part_of_every_table_leads_out_of_a_full_disk(tmp_path, how, size, disk_mb):
-    """No table is wholly deleted, and no merge has room. The reserve also outlasts a reopening."""
-    clock, keys, disk = FakeClock(), [], SmallDisk(tmp_path, disk_mb * MB)
-    options = {"write_buffer_bytes": 2 * MB, "wal_segment_bytes": MB, "durability": "process", "clock": clock}
-    with knobs({"engine.wal.log.RESERVE_BYTES": MB // 4}):
-        with nokv.open(tmp_path, files=disk, **options) as db, pytest.raises(nokv.ReadOnly, match="No space"):
-            while True:
-                key = b"%d:%06d" % (len(keys) % 10, len(keys))
-                db.put(key, os.urandom(size), ttl=1000 if how == "ttl" and key[:1] not in b"09" else None)
-                keys.append(key)
-        left = sorted(key for key in keys if key[:1] in b"09")
-        with nokv.open(tmp_path, files=disk, **options) as db:
-            if how == "delete":
-                for key in sorted(set(keys) - set(left)):
-                    db.delete(key)
-            elif how == "delete_range":
-                db.delete_range(b"1", b"9")
-            clock.advance_ms(2000)
-            db.compact()
-            assert list(db) == left and db.table_bytes() < 6 * MB and not db.verify().damaged
-            db._versions.check()
+    """No table is wholly deleted, and no merge has room. The log of the deletes fits into its part of the reserve."""
+    with reopened_on_a_full_disk(tmp_path, disk_mb, size, 1000 if how == "ttl" else None) as (db, keys):
+        left = [key for key in keys if key[:1] in b"09"]
+        if how == "delete":
+            for key in sorted(set(keys) - set(left)):
+                db.delete(key)
+        elif how == "delete_range":
+            db.delete_range(b"1", b"9")
+        db.compact()
+        assert list(db) == left
+
+
+@pytest.mark.long(ci=True)
+def test_deleting_more_leads_out_when_the_log_of_the_deletes_has_taken_the_room_of_a_purge(tmp_path):
+    with reopened_on_a_full_disk(tmp_path, 24, 1000) as (db, keys):
+        for key in keys:
+            if key[:1] not in b"09":
+                db.delete(key)
+        db.delete_range(keys[100], None)
+        db.compact()
+        assert list(db) == keys[:100]
 
 
 def test_no_flush_or_merge_can_take_the_room_while_a_delete_or_a_flush_frees_space(tmp_path):
