@@ -24,6 +24,7 @@ cdef enum:
     PASS_ITEMS = 1024               # a sort yields the processor after this many items
     AHEAD = 6                       # a flush prefetches this many nodes ahead
     LANES = 16                      # searches that take turns, so that their cache misses overlap
+    RUN_NODES = 4                   # successive new nodes that show whether the keys ascend
 
 cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
 cdef Py_ssize_t ORDER_STEPS_MAX = 8
@@ -48,16 +49,18 @@ cdef inline uint64_t _head(const uint8_t* key, size_t size, size_t start) noexce
     return head
 
 cdef inline bint _is_below(Node* node, const uint8_t* key, size_t size) noexcept nogil:
-    """Return True if the node's key is smaller. memcmp would read 32 bytes at once, which often costs another cache miss."""
+    """Return True if the node's key is smaller. memcmp reads 32 bytes at once, which may cost a short key a cache miss."""
     cdef const uint8_t* own = node_key(node)
     cdef size_t at = 0, shorter = min(node_key_size(node), size)
     cdef uint64_t a, b
-    while at < shorter:
-        a, b = _head(own, shorter, at), _head(key, shorter, at)
-        if a != b:
-            return a < b
+    if shorter >= 32:
+        return compare_bytes(own, node_key_size(node), key, size) < 0
+    while at + 8 < shorter and memcmp(own + at, key + at, 8) == 0:      # the compiler makes this one comparison of words
         at += 8
-    return node_key_size(node) < size
+    if shorter >= 8:                # the last word overlaps bytes that are known to be equal
+        at = min(at, shorter - 8)
+    a, b = _head(own, shorter, at), _head(key, shorter, at)
+    return a < b if a != b else node_key_size(node) < size
 
 cdef inline void _prefetch_node(Node* node) noexcept nogil:
     """Prefetch what a search reads: the lowest links, and the start of the key."""
@@ -246,6 +249,18 @@ cdef inline bint _step(Lane* lane) noexcept nogil:
         lane.level -= 1
     return False
 
+cdef bint _are_scattered(const Order* order, SortItem* items, uint64_t count) noexcept nogil:
+    """Return False if the sorted nodes are so close that each search had better continue the last one.
+
+    That is so if they outnumber the Order's nodes, or if a sample of successive ones has none of those in between."""
+    if count > order.count:
+        return False
+    if count < 2 * RUN_NODES:
+        return True
+    cdef SortItem* run = items + count // 4
+    cdef uint64_t below = _count_below(order, node_key(run.node), node_key_size(run.node))
+    return below < order.count and _precedes(order.nodes[below], run[RUN_NODES - 1].node)
+
 cdef bint _link_scattered(Table* t, SortItem* items, int count) noexcept nogil:
     """Link up to LANES sorted nodes, whose searches begin in the Order and take turns.
 
@@ -408,7 +423,7 @@ cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) 
     """Sort the `count` pending nodes from `latest` on and link them. `items` has room for twice as many."""
     cdef int group
     items = sort_nodes(latest, count, items)
-    if t.order != NULL and count <= t.order.count:      # more nodes are so close that each search had better continue the last
+    if t.order != NULL and _are_scattered(t.order, items, count):
         while count:
             group = <int>min(count, <uint64_t>LANES)
             if not _link_scattered(t, items, group):
