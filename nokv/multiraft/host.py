@@ -162,7 +162,6 @@ class MultiRaftHost(ReadyLoop):
         self._on_fatal = on_fatal
         self.syncs = syncs if syncs is not None else LogSyncs()
         self._grace_of = grace_of
-        self._urgent: set[int] = set()  # the groups for the next `_serve_urgent`
         self._awake: dict[int, Group] = {}  # without those that the pacer has parked
         self._pacer = ElectionPacer(self._awake, silent_ticks)
         self._liveness = StoreLiveness(silent_ticks=silent_ticks, beat_ticks=beat_ticks)
@@ -594,11 +593,6 @@ class MultiRaftHost(ReadyLoop):
         self._urgent.update(group_ids)
         if self._urgent and not was_scheduled:
             self._scheduler.call_soon(self._guarded, self._serve_urgent)
-
-    def run_cycle(self) -> None:
-        if self._urgent:  # The cycle would hold them back until its sync has ended.
-            self._guarded(self._serve_urgent)
-        super().run_cycle()
 
     def _serve_urgent(self) -> None:
         group_ids, self._urgent = self._urgent, set()

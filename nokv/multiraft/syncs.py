@@ -28,9 +28,6 @@ class LogSyncs:
     """The syncs of one log. Without `offload`, all of them run on the loop. `clock` returns seconds."""
 
     def __init__(self, offload: Offload | None = None, clock: Callable[[], float] = perf_counter) -> None:
-        self.usual_s = 0.0
-        """The second shortest of the latest times. The longer ones may include waits for a processor or the GIL, and
-        the shortest sync may have had nothing to write."""
         self.is_slow = False
         """True while callers should use `begin` instead of `run`."""
         self._offload = offload
@@ -38,6 +35,12 @@ class LogSyncs:
         self._latest_s = deque([0.0] * SAMPLES, maxlen=SAMPLES)
         self._under_way: deque[Callable[[], object]] = deque()
         self._waited_ticks = 0  # for the first of those
+
+    @property
+    def usual_s(self) -> float:
+        """The second shortest of the latest times. The longer ones may include waits for a processor or the GIL, and
+        the shortest sync may have had nothing to write."""
+        return sorted(self._latest_s)[1]
 
     def run(self, sync: Callable[[], None]) -> None:
         """Call `sync` on this thread."""
@@ -75,5 +78,5 @@ class LogSyncs:
     def _record(self, took_s: float) -> None:
         FSYNCS.observe(took_s, "a sync of the Raft log")
         self._latest_s.append(took_s)
-        self.usual_s = sorted(self._latest_s)[1]
-        self.is_slow = self.usual_s >= SLOW_S and self._offload is not None
+        if self.is_slow or took_s >= SLOW_S:  # A quick sync cannot make a fast disk count as slow.
+            self.is_slow = self.usual_s >= SLOW_S and self._offload is not None

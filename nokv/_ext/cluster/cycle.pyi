@@ -30,6 +30,7 @@ class ReadyLoop:
     _appended: bool
     _pulse_is_scheduled: bool
     _stopped: bool
+    _urgent: set[int]
     cycles: int
     readies: int
     messages_received: int

@@ -5,6 +5,7 @@ Python, and is called here once per group and stage. Everything that is rare is 
 
     _on_unrouted(from_node, group_id, message)   a message for no running group; returns the group if it was started
     _before_step(group, message)                 a message for a quiet group
+    _serve_urgent(), through _guarded(act)       heartbeats and reads must not wait for the next cycle
     _step_failed(group, error)                   Raft has raised an exception
     _follow_activity(group)                      the group may have gone quiet or woken up
     _leader_changed(group, soft_state)           a Ready has a new leader or role
@@ -87,6 +88,7 @@ cdef class ReadyLoop:
     cdef readonly list _dirty
     cdef public bint _appended      # True if a thrifty leader has appended entries since the last pulse
     cdef public bint _stopped
+    cdef public set _urgent         # the groups for the next `_serve_urgent`
     cdef public uint64_t cycles, readies, messages_received, messages_rejected, messages_unroutable
     cdef public uint64_t proposals_dropped, snapshots_installed
     cdef readonly double usual_commit_s     # a moving average of the time from a proposal to its commit
@@ -102,6 +104,7 @@ cdef class ReadyLoop:
         self._busy = {}
         self._pulsing = {}
         self._dirty = []
+        self._urgent = set()
         self.batch = []
         self.late = {}
         self._early = []
@@ -213,6 +216,8 @@ cdef class ReadyLoop:
         cdef Group group
         cdef dict early = {}
         cdef bint waiting = False
+        if self._urgent:  # The cycle would hold them back until its sync has ended.
+            self._guarded(self._serve_urgent)
         self.scheduled = False
         if self.in_flight or self._stopped or self.failure is not None:
             return
