@@ -24,7 +24,7 @@ cdef enum:
     PASS_ITEMS = 1024               # a sort yields the processor after this many items
     AHEAD = 6                       # a flush prefetches this many nodes ahead
     LANES = 16                      # searches that take turns, so that their cache misses overlap
-    RUN_NODES = 4                   # successive new nodes that show whether the keys ascend
+    RUN_NODES = 4                   # successive new nodes that show whether the new keys are neighbours
 
 cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
 cdef Py_ssize_t ORDER_STEPS_MAX = 8

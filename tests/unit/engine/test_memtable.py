@@ -87,7 +87,7 @@ def test_order_made_now_and_then_is_the_order_made_at_the_end(
     assert [(entry[0], entry[3]) for entry in table.walk(reverse=True)] == sorted(newest.items(), reverse=True)
 
 
-@pytest.mark.parametrize("prefix", [b"", b"p" * 70])
+@pytest.mark.parametrize("prefix", [b"", b"p" * 24, b"p" * 70])
 def test_small_batches_are_linked_among_many_keys(prefix: bytes) -> None:
     """Their searches begin in the sample. Some batches crowd into one of its gaps, or beyond one of its ends."""
     rng, table, keys, sequences = random.Random(3), MemTable(), set(), itertools.count(1)

@@ -299,12 +299,12 @@ def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tm
 
 
 @contextlib.contextmanager
-def reopened_on_a_full_disk(path, disk_mb, size, ttl_ms=None):
+def reopened_on_a_full_disk(path, disk_mb, size, ttl_ms=None, **options):
     """Yield a database whose tables each hold keys that begin with every digit, and those keys.
 
     With `ttl_ms`, the keys from 1 to 8 have expired. Only the reserve is left, whichever thread met the full disk."""
     clock, keys, disk = FakeClock(), [], SmallDisk(path, disk_mb * MB)
-    options = {"write_buffer_bytes": 2 * MB, "wal_segment_bytes": MB, "durability": "process", "clock": clock}
+    options |= {"write_buffer_bytes": 2 * MB, "wal_segment_bytes": MB, "durability": "process", "clock": clock}
     with knobs({"engine.wal.log.RESERVE_BYTES": MB // 4}):
         with nokv.open(path, files=disk, **options) as db, pytest.raises(nokv.ReadOnly, match="No space"):
             while True:
@@ -313,6 +313,8 @@ def reopened_on_a_full_disk(path, disk_mb, size, ttl_ms=None):
                 keys.append(key)
         disk.capacity -= disk.free_bytes()
         with nokv.open(path, files=disk, **options) as db:
+            while db.wal.active.fits(100):
+                db.delete(b"missing")
             clock.advance_ms(2000)
             yield db, sorted(keys)
             assert db.table_bytes() < 6 * MB and not db.verify().damaged
@@ -320,11 +322,12 @@ def reopened_on_a_full_disk(path, disk_mb, size, ttl_ms=None):
 
 
 @pytest.mark.long(ci=True)
-@pytest.mark.parametrize("size", [3000, 100_000], ids=["in tables", "in value files"])
-@pytest.mark.parametrize("how", ["delete", "delete_range", "ttl"])
+@pytest.mark.parametrize("is_large", [False, True], ids=["in tables", "in value files"])
+@pytest.mark.parametrize(("how", "small_size"), [("delete", 4000), ("delete_range", 1000), ("ttl", 1000)])
 @pytest.mark.parametrize("disk_mb", [17, 24])
-def test_deleting_a_part_of_every_table_leads_out_of_a_full_disk(tmp_path, how, size, disk_mb):
+def test_deleting_a_part_of_every_table_leads_out_of_a_full_disk(tmp_path, how, small_size, is_large, disk_mb):
     """No table is wholly deleted, and no merge has room. The log of the deletes fits into its part of the reserve."""
+    size = 100_000 if is_large else small_size
     with reopened_on_a_full_disk(tmp_path, disk_mb, size, 1000 if how == "ttl" else None) as (db, keys):
         left = [key for key in keys if key[:1] in b"09"]
         if how == "delete":
@@ -338,10 +341,13 @@ def test_deleting_a_part_of_every_table_leads_out_of_a_full_disk(tmp_path, how, 
 
 @pytest.mark.long(ci=True)
 def test_deleting_more_leads_out_when_the_log_of_the_deletes_has_taken_the_room_of_a_purge(tmp_path):
-    with reopened_on_a_full_disk(tmp_path, 24, 1000) as (db, keys):
+    """Without threads, the disk always fills at the same point."""
+    with reopened_on_a_full_disk(tmp_path, 24, 1000, executor=StepExecutor(inline=True)) as (db, keys):
         for key in keys:
-            if key[:1] not in b"09":
+            if key[:1] not in b"0789":
                 db.delete(key)
+        with pytest.raises(nokv.ReadOnly, match="No space"):
+            db.compact()
         db.delete_range(keys[100], None)
         db.compact()
         assert list(db) == keys[:100]
