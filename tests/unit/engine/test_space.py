@@ -275,7 +275,9 @@ def test_deleting_on_a_full_disk_frees_space(tmp_path, monkeypatch, how, size, t
             db.flush()  # a compaction of the rest would need as much room as it has
         elif then == "compact":
             db.compact()
-        until(lambda: disk_bytes(tmp_path) < full - 12 * MB)
+        # If a merge held the room when the disk filled, there is less to delete. The log may grow by two segments.
+        freed = min(12 * MB, (len(keys) - len(left)) * size - 2 * options["wal_segment_bytes"])
+        until(lambda: disk_bytes(tmp_path) < full - max(freed, MB))
         db.put(b"later", bytes(size))
     with nokv.open(tmp_path) as db:
         assert list(db) == [*left, b"later"] and not db.verify().damaged
