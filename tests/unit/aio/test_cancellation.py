@@ -2,6 +2,7 @@
 afterwards, both when the cancelled task has ended and when the program goes on before that.
 
 A case is a coroutine function that prepares a handle, passes one call to `cancel`, and then uses the handle.
+tests/unit/client/test_cancelled_calls.py runs the client's cases, because this folder must work without its packages.
 """
 
 import asyncio
@@ -15,7 +16,6 @@ import pytest
 
 import nokv.aio
 from nokv.aio import scan
-from tests.sim.cluster.stage import play
 
 ROWS = {b"%d-row" % number: b"%d" % number for number in range(10)}  # The simulated cluster has a border at b"5-".
 KEYS, PAIRS = list(ROWS), list(ROWS.items())
@@ -326,24 +326,6 @@ async def test_a_directory_works_after_each_cancellation(memory_path, monkeypatc
         await run_cases(db, DIRECTORY_CASES)
 
 
-@pytest.mark.long(ci=True)
-@pytest.mark.parametrize("kind", ["store", "others"])
-def test_a_client_works_after_each_cancellation(kind):
-    async def script(stage):
-        cases = {name: case for name, case in CLUSTER_CASES.items() if name.startswith("store.") == (kind == "store")}
-        await run_cases(await stage.client(), cases)
-
-    play(script)
-
-
-@pytest.mark.long(ci=True)
-def test_a_cancelled_close_of_a_client_can_be_repeated():
-    async def script(stage):
-        await at_each_point(partial(handle_close, lambda _: stage.client(), None), stage.client)
-
-    play(script)
-
-
 async def test_a_directory_is_released_after_a_cancelled_open_or_close(memory_path):
     async def opening(cancel):
         if not await cancel(nokv.aio.open(memory_path), waits=True):
@@ -358,21 +340,17 @@ async def test_a_directory_is_released_after_a_cancelled_open_or_close(memory_pa
     await at_each_point(opening, reopen)
 
 
+async def methods_without_a_case(db, cases):
+    handles = {"store": db, "snapshot": db.snapshot(), "transaction": db.transaction(), "scan": db.scan()}
+    handles |= {"iterator": await db.iterator(), "watcher": db.watch()}
+    return {
+        f"{kind}.{name}"
+        for kind, handle in handles.items()
+        for name, method in inspect.getmembers(type(handle), inspect.iscoroutinefunction)
+        if not name.startswith("_")
+    } - cases.keys()
+
+
 async def test_every_coroutine_method_has_a_case(memory_path):
-    async def missing(db, cases):
-        handles = {"store": db, "snapshot": db.snapshot(), "transaction": db.transaction(), "scan": db.scan()}
-        handles |= {"iterator": await db.iterator(), "watcher": db.watch()}
-        return {
-            f"{kind}.{name}"
-            for kind, handle in handles.items()
-            for name, method in inspect.getmembers(type(handle), inspect.iscoroutinefunction)
-            if not name.startswith("_")
-        } - cases.keys()
-
-    async def of_client(stage):
-        return await missing(await stage.client(), CLUSTER_CASES)
-
     async with nokv.aio.open(memory_path) as db:
-        assert await missing(db, DIRECTORY_CASES) == {"store.close"}  # That has tests of its own.
-    parts_of_others = {"scan.aclose", "snapshot.open", "transaction.begin", "transaction.keyspace", "store.known_route"}
-    assert await asyncio.to_thread(play, of_client) <= {"store.close", *parts_of_others}
+        assert await methods_without_a_case(db, DIRECTORY_CASES) == {"store.close"}  # That has tests of its own.
