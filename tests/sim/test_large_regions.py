@@ -8,7 +8,10 @@ from dataclasses import replace
 
 import pytest
 
+from nokv.errors import DeadlineExceeded
 from nokv.pb import admin_pb2
+from nokv.raftstore.operations.joiner import REST_CHECKS, WRITTEN_CHECKS
+from nokv.raftstore.operations.merger import Merger
 from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.topology import snapshots
 from nokv.region import Boundary, Peer, PeerRole
@@ -143,6 +146,26 @@ def test_a_boundary_for_load_stays_while_the_regions_are_busy(monkeypatch) -> No
         await sim.write_until(lambda: len(sim.regions()) == 1)
 
     LargeRegion(split_above_ops=60).play(script)
+
+
+@pytest.mark.long(ci=True)
+def test_a_join_that_has_timed_out_is_tried_again_after_a_rest(monkeypatch) -> None:
+    attempts, merge = [], Merger.merge
+
+    async def time_out_once(*arguments, **options):
+        attempts.append(asyncio.get_running_loop().time())
+        if len(attempts) == 1:
+            raise DeadlineExceeded("a member is behind")
+        return await merge(*arguments, **options)
+
+    async def script(sim: LargeRegion) -> None:
+        await sim.split(b"k200", for_copy=True)
+        await sim.write_until(lambda: attempts and len(sim.regions()) == 1)
+
+    monkeypatch.setattr(Merger, "merge", time_out_once)
+    LargeRegion().play(script)
+    first, second = attempts
+    assert second - first == pytest.approx(REST_CHECKS * OPTIONS.join_after_s / WRITTEN_CHECKS, rel=0.1)
 
 
 def test_a_store_that_was_away_briefly_catches_up_from_the_log() -> None:

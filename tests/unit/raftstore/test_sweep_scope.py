@@ -1,6 +1,7 @@
 """How much of a store a compaction rewrites, and what the garbage collector keeps."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -11,7 +12,7 @@ from nokv.mvcc.locks import KIND_PUT
 from nokv.raftstore.garbage import MARK_NS
 from nokv.raftstore.meta.collected import read_collected
 from nokv.raftstore.replica.timestamps import PIN_NS
-from nokv.raftstore.service.compaction import compact
+from nokv.raftstore.service.compaction import PASSES_MAX, compact
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.sim.control.host import VirtualLoop
@@ -28,6 +29,17 @@ def tables(store):
     return {name for name in store.files.listdir("db") if name.endswith(".sst")}
 
 
+def run_compact(store, start=b"", end=b""):
+    async def main():
+        task = asyncio.create_task(compact(store, start, end))
+        while not task.done():
+            await asyncio.sleep(0)
+            store.work()
+        await task
+
+    VirtualLoop().run(main(), 1)
+
+
 @pytest.mark.parametrize(("bounds", "is_whole"), [((b"", b""), True), ((b"", b"b"), False), ((b"x", b""), False)])
 def test_only_a_compaction_without_bounds_rewrites_the_tables_outside_the_regions(store, bounds, is_whole):
     for value in (b"old", b"new"):
@@ -35,15 +47,25 @@ def test_only_a_compaction_without_bounds_rewrites_the_tables_outside_the_region
         store.db.flush()
     before = tables(store)
 
-    async def main():
-        task = asyncio.create_task(compact(store, *bounds))
-        while not task.done():
-            await asyncio.sleep(0)
-            store.work()
-        await task
-
-    VirtualLoop().run(main(), 1)
+    run_compact(store, *bounds)
     assert before.isdisjoint(tables(store)) == is_whole
+
+
+@pytest.mark.parametrize(("changes", "sweeps"), [(0, 1), (1, 2), (2 * PASSES_MAX, PASSES_MAX)])
+def test_a_compaction_sweeps_a_changed_region_again_but_not_forever(store, monkeypatch, changes, sweeps):
+    swept, sweep_now = [], store.garbage.sweep_now
+
+    def sweep_and_change(peer, done):
+        swept.append(peer)
+        sweep_now(peer, done)
+        if peer is store.left and swept.count(peer) <= changes:
+            epoch = peer.region.epoch
+            peer.region = replace(peer.region, epoch=replace(epoch, version=epoch.version + 1))
+
+    monkeypatch.setattr(store.garbage, "sweep_now", sweep_and_change)
+    store.timestamps.safe_point = store.left.write(b"a")
+    run_compact(store)
+    assert (swept.count(store.left), swept.count(store.right), store.cuts) == (sweeps, 1, 1)
 
 
 def test_the_writes_above_the_safe_point_are_counted_as_kept(store):
