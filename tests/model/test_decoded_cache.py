@@ -258,6 +258,12 @@ with nokv.open(sys.argv[1], read_only=True, block_cache_bytes=int(sys.argv[2])) 
 """
 
 
+def growth_of_readers(path, capacity):
+    """The result includes freed values, of which the allocator of free-threaded Python keeps megabytes per thread."""
+    command = [sys.executable, "-c", THREADS_IN_TURN, path, str(capacity)]
+    return int(subprocess.check_output(command, env={**os.environ, "MIMALLOC_PURGE_DELAY": "0"}))
+
+
 @own_allocator
 @pytest.mark.long(ci=True)
 @pytest.mark.skipif(not LINUX, reason="this reads /proc")
@@ -268,5 +274,5 @@ def test_threads_that_evict_each_others_frames_stay_within_the_capacity(tmp_path
         db.put_many({b"%d" % n: b"%7d " % n * rng.randint(*words) for n in range(keys)})
         db.flush()
     with knobs({ADMIT_EVERY: 1}):
-        grown = int(subprocess.check_output([sys.executable, "-c", THREADS_IN_TURN, tmp_path, str(capacity)]))
-    assert capacity / 2 < grown < 1.6 * capacity
+        grown = growth_of_readers(tmp_path, capacity) - growth_of_readers(tmp_path, 0)
+    assert capacity / 2 < grown < 1.5 * capacity
