@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from nokv.control import STORE_SILENT_MS
 from nokv.errors import PreconditionFailed
 from nokv.metaroot.events import StoreLeft
 from nokv.operator.repair import default_replicas
 from nokv.operator.reports import Drain
-from nokv.operator.witness import ClusterState, Witness
-from nokv.pb.coordinator_pb2 import StoreView
+from nokv.operator.witness import ClusterState, Witness, has_returned
 from nokv.region import Region
 
 __all__ = ["drain_store", "retire_store", "retire_unless_back"]
@@ -84,7 +82,7 @@ async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterSta
     while _regions_on(state, store_id) and witness.monotonic() < deadline:
         await witness.pause()
         state = await witness.state()
-    runs = runs or _has_returned(first.store(store_id), state.store(store_id))
+    runs = runs or has_returned(first.store(store_id), state.store(store_id))
     for region in _regions_on(state, store_id):
         peer = next(peer for peer in region.peers if peer.store_id == store_id)
         raise PreconditionFailed(
@@ -92,13 +90,6 @@ async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterSta
             hint=f"nokv store {'drain' if runs and state.status.replicas else 'replace'} {store_id}",
         )
     return state, runs
-
-
-def _has_returned(then: StoreView, now: StoreView) -> bool:
-    """Return True if the store has started between the two views, or sends heartbeats again."""
-    has_started = now.incarnation > then.incarnation
-    has_new_heartbeat = now.last_heartbeat_ms > then.last_heartbeat_ms
-    return has_started or (has_new_heartbeat and now.silent_ms < STORE_SILENT_MS)
 
 
 async def _publish_removal(witness: Witness, state: ClusterState, store_id: int) -> None:

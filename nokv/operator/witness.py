@@ -21,7 +21,7 @@ from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.rpc.tls import Tls
 
-__all__ = ["CALL_S", "ClusterState", "Witness", "with_witness"]
+__all__ = ["CALL_S", "ClusterState", "Witness", "has_returned", "with_witness"]
 
 CALL_S = 5.0
 """The timeout of each call of a repair command."""
@@ -46,6 +46,13 @@ class ClusterState:
         if store_id not in self.stores:
             raise NotFound(f"no store {store_id}", hint="nokv stores")
         return self.stores[store_id]
+
+
+def has_returned(then: StoreView, now: StoreView) -> bool:
+    """Return True if the store has started between the two views, or sends heartbeats again."""
+    has_started = now.incarnation > then.incarnation
+    has_new_heartbeat = now.last_heartbeat_ms > then.last_heartbeat_ms
+    return has_started or (has_new_heartbeat and now.silent_ms < STORE_SILENT_MS)
 
 
 async def _blocking_sleep(seconds: float) -> None:
@@ -84,22 +91,22 @@ class Witness:
         """Return those of the stores that still send heartbeats to any coordinator.
 
         A store that has just died has a recent heartbeat too. This therefore waits until each store has either sent
-        another one, or has been silent for STORE_SILENT_MS.
+        another one, or has been silent for STORE_SILENT_MS. A silent one may still return during that wait.
         """
-        doubtful, beating = set(store_ids), set[int]()
+        asked, beating = set(store_ids), set[int]()
         first = await self._store_views(state, [state.holder, *self.coordinators])
         newest = first
         began = self.monotonic()
         waited_ms = 0.0
         while True:
-            for store_id in sorted(doubtful):
+            is_doubtful = False
+            for store_id in asked - beating:
                 pairs = [(first[at][store_id], newest[at][store_id]) for at in newest if store_id in first[at]]
                 if any(now.stall or now.last_heartbeat_ms not in (0, then.last_heartbeat_ms) for then, now in pairs):
                     beating.add(store_id)
-                    doubtful.remove(store_id)
-                elif all(max(now.silent_ms, waited_ms) >= STORE_SILENT_MS for _, now in pairs):
-                    doubtful.remove(store_id)
-            if not doubtful:
+                elif any(max(now.silent_ms, waited_ms) < STORE_SILENT_MS for _, now in pairs):
+                    is_doubtful = True
+            if not is_doubtful:
                 return beating
             await self.pause()
             waited_ms = (self.monotonic() - began) * 1000

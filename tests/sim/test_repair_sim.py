@@ -23,6 +23,7 @@ FOUND_BY = {
     581: "a learner of a split that the recovery had undone kept the recovered region off its store",
     777: "the same for a voter",
     865: "a removed replica asked only its former fellow members, and none of them had the region any more",
+    3037: "a store came back while a recovery waited for the silence of another one, and was taken for lost",
     798840139: "the plan of a merge outlived its leader, and kept both regions from being repaired",
 }
 FOUND_AS = {
@@ -115,6 +116,33 @@ def test_a_store_that_returns_during_its_removal_stays(command: str, absence: st
 
     with sim.founded():
         sim.finish("the removal", script(), 60)
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("moment", ["pause", "answer_of"])
+def test_a_store_that_returns_while_a_recovery_is_planned_is_not_lost(moment: str, monkeypatch) -> None:
+    """The operator cannot reach that store, so only its heartbeats show that the regions have a majority again."""
+    sim, step = RepairSim(0), getattr(Witness, moment)
+    survivor, returning, dead = sim.stores[:3]
+    sim.lost = [dead]
+
+    async def after_the_return(*arguments):
+        returning.start()
+        await asyncio.sleep(2)  # In this virtual time, the store sends a heartbeat.
+        return await step(*arguments)
+
+    async def script() -> None:
+        await asyncio.sleep(2)
+        returning.kill()
+        dead.kill()
+        sim.links.blocked.add((OPERATOR, returning.node_id))
+        await asyncio.sleep(10)  # Both count as silent by now.
+        monkeypatch.setattr(Witness, moment, after_the_return)
+        with pytest.raises(PreconditionFailed, match="no region that needs a recovery"):
+            await sim._recover(survivor)
+
+    with sim.founded():
+        sim.finish("the recovery", script(), 90)
 
 
 @pytest.mark.long(ci=True)

@@ -183,7 +183,7 @@ class RepairSim(ClusterSim):
             "replace": partial(self._replace, draw.choice(self.leaving), draw.choice((0, self.stores[4].node_id))),
             "replicate": self._replicate,
             "drain": partial(drain_store, self._witness(), draw.choice(self.leaving).node_id),
-            "undo": partial(drain_store, self._witness(), draw.choice(self.leaving).node_id, undo=True),
+            "undo": partial(self._undo_drain, draw.choice(self.leaving)),
             "remove": partial(self._remove, draw.choice(self.stores)),
         }
         name = draw.choice([*commands, "recover", "replace"])
@@ -237,6 +237,12 @@ class RepairSim(ClusterSim):
             await retire_unless_back(witness, store.node_id)
         self._note("replaced", store.name)
         self.emptied.append(store)
+
+    async def _undo_drain(self, store: StoreProcess) -> None:
+        # Replacing a running store that has no replica only drains it, which the operator may take back.
+        if store.up and self.checker.state.stores[store.node_id].state is StoreState.UP:
+            self.emptied = [other for other in self.emptied if other is not store]
+        await drain_store(self._witness(), store.node_id, undo=True)
 
     async def _remove(self, store: StoreProcess) -> None:
         # No command can tell a stopped store from one that is starting and has not reached a coordinator yet.
