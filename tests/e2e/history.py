@@ -36,8 +36,10 @@ from nokv.client import AsyncClusterClient
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
+from nokv.metaroot.events import RegionMergePlanned, RegionSplitPlanned
 from nokv.operator.leader import Waiter
 from nokv.operator.split import split_region
+from nokv.operator.truth import read_truth
 from nokv.server.partition import HEAL_SIGNAL, PARTITION_SIGNAL
 from tests.e2e.changes import RegionChanges
 from tests.sim.cluster.ordered import KEYS, NOT_NOW, OrderedLoad, as_json
@@ -121,6 +123,8 @@ class History:
         self.changes = RegionChanges(self.cluster, random.Random(seed + 1), BORDERS, joins=joins)
         self.faults: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
+        self.reasons: Counter[str] = Counter()
+        """The number of planned splits and merges for each reason in the rooted log."""
         self._ending = threading.Event()
 
     def run(self, seconds: float) -> None:
@@ -131,6 +135,7 @@ class History:
                 for key in () if self.joins else (b"2-", b"5-"):
                     split_region(list(self.cluster.coordinator_addresses), key, 0, Waiter(RESUME_S, 0.05))
                 asyncio.run(self._run(seconds))
+                self._count_reasons()
             finally:
                 for record in self.cluster.records:
                     processes.send_signal(record.pid, record.identity, signal.SIGCONT)
@@ -139,13 +144,20 @@ class History:
         violation = self.load.violation()
         assert not violation, f"seed {self.seed}: {violation}"
 
+    def _count_reasons(self) -> None:
+        for record in read_truth([root.address for root in self.cluster.role("meta-root")], None).records:
+            if isinstance(record.event, (RegionSplitPlanned, RegionMergePlanned)):
+                self.reasons[record.event.reason] += 1
+
     def missing(self) -> list[str]:
         """Return the kinds of operations, faults and changes of regions that have not happened."""
         faults = {f"{kind} {role}" for kind in ("kill", "pause", "partition", "jump_clock") for role in ROLES}
         wanted = (
             self.load.kinds | faults | {"split", "merge", "move", "transfer"} | ({"replay"} if self.watch else set())
         )
-        return sorted(wanted - {*self.load.done, *self.faults, *self.changes.done})
+        if self.joins:
+            wanted |= {"both regions are being written", "the region is copied in parts"}
+        return sorted(wanted - {*self.load.done, *self.faults, *self.changes.done, *self.reasons})
 
     async def _run(self, seconds: float) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -269,6 +281,7 @@ def main(arguments: list[str]) -> int:
     print(f"seed {options.seed}: {history.load.done.total()} operations are strictly serializable")
     print(f"operations: {dict(history.load.done)}\nrefused or unknown: {dict(history.refused)}")
     print(f"faults: {dict(history.faults)}\nchanges of regions: {dict(history.changes.done)}")
+    print(f"reasons for splits and merges: {dict(history.reasons)}")
     if missing := history.missing():
         print(f"the run was too short for: {', '.join(missing)}")
     return int(bool(missing))
