@@ -22,6 +22,11 @@ def test_seeds() -> None:
             pytest.fail(f"{violation}\nreplay: python -m tests.sim moves --seeds {seed}:{seed + 1}")
 
 
+@pytest.mark.long(ci=True)
+def test_a_client_without_a_coordinator_keeps_a_route_that_a_lagging_replica_refuses() -> None:
+    MoveSim(3378).run()
+
+
 @pytest.mark.long(ci=False)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", MOVE_MUTANTS)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 from nokv._ext.cluster.routing import SortedRoutes
 from nokv.region import Peer, PeerRole, Region
@@ -131,7 +132,7 @@ class RouteCache(SortedRoutes):
         for region in regions:
             addresses: dict[int, str] = {}
             leader = None
-            for route in self._routes:
+            for route in chain(self._aside.values(), self._routes):
                 if route.region.region_id == region.region_id or route.region.overlaps(region):
                     addresses |= route.addresses
                     if route.leader is not None:

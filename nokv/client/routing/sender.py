@@ -346,19 +346,24 @@ class Sender:
                 self.cache.set_leader(region_id, leader, error.not_leader.address)
                 known = self.cache.by_id(region_id)
                 if known is not None and not known.addresses.get(leader.store_id):
-                    self.cache.invalidate(region_id)
+                    self._doubt_route(known)
                 return Again(verdict.error, at_once=news)
             self._try_elsewhere(route)
         elif verdict.action is Action.REGIONS and error.current_regions:
             self.cache.update_regions([region_from_pb(message) for message in error.current_regions])
             known = self.cache.by_id(region_id)
             if known is not None and known.region.epoch == route.region.epoch:
-                self.cache.invalidate(region_id)  # the store is behind our cache, so ask the coordinator
+                self._doubt_route(route)  # The store is behind our cache.
                 return Again(verdict.error)
             return Again(verdict.error, at_once=True)
         elif verdict.action in (Action.ROUTE, Action.REGIONS):
-            self.cache.invalidate(region_id)
+            self._doubt_route(route)
         return Again(verdict.error)
+
+    def _doubt_route(self, route: Route) -> None:
+        """Look the route up again. Only this store may be wrong, so the next voter is tried without a coordinator."""
+        self._try_elsewhere(route)
+        self.cache.set_aside(route.region.region_id)
 
     def _try_elsewhere(self, route: Route) -> None:
         """Try the next voter of a region whose leader is unknown. After a full round, look up the route again."""
