@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from nokv.coordinator.wire import PROBLEMS_MAX
 from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
 from nokv.metaroot.events import RegionPublished
-from nokv.operator.witness import ClusterState, Witness, has_returned
+from nokv.operator.witness import ClusterState, Witness, beats_again
 from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
 from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
@@ -125,8 +125,9 @@ class Recovery:
         silent = members.keys() - await witness.beating(state, members)
         answers = await witness.connections.each(witness.answer_of(view) for view in members.values())
         state = await witness.state()
-        # The calls to unreachable stores have taken seconds, in which another store may have returned.
-        silent -= {one for one in silent if one != self._store_id and has_returned(members[one], state.store(one))}
+        # The calls to unreachable stores can take seconds, in which one may return. A new incarnation does not show
+        # that, because another recovery gives one to each lost store.
+        silent -= {one for one in silent if beats_again(members[one], state.store(one))}
         evidence = _Evidence(state, state.stores.keys() - silent, {}, [])
         for answer in filter(None, answers):
             hosted = {one.region_id: region_from_pb(one) for one in answer.regions}

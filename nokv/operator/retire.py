@@ -6,7 +6,8 @@ from nokv.errors import PreconditionFailed
 from nokv.metaroot.events import StoreLeft
 from nokv.operator.repair import default_replicas
 from nokv.operator.reports import Drain
-from nokv.operator.witness import ClusterState, Witness, has_returned
+from nokv.operator.witness import ClusterState, Witness, beats_again
+from nokv.pb.coordinator_pb2 import StoreView
 from nokv.region import Region
 
 __all__ = ["drain_store", "retire_store", "retire_unless_back"]
@@ -82,7 +83,7 @@ async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterSta
     while _regions_on(state, store_id) and witness.monotonic() < deadline:
         await witness.pause()
         state = await witness.state()
-    runs = runs or has_returned(first.store(store_id), state.store(store_id))
+    runs = runs or _has_returned(first.store(store_id), state.store(store_id))
     for region in _regions_on(state, store_id):
         peer = next(peer for peer in region.peers if peer.store_id == store_id)
         raise PreconditionFailed(
@@ -90,6 +91,11 @@ async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterSta
             hint=f"nokv store {'drain' if runs and state.status.replicas else 'replace'} {store_id}",
         )
     return state, runs
+
+
+def _has_returned(then: StoreView, now: StoreView) -> bool:
+    """Return True if the store has started between the two views, or sends heartbeats again."""
+    return now.incarnation > then.incarnation or beats_again(then, now)
 
 
 async def _publish_removal(witness: Witness, state: ClusterState, store_id: int) -> None:

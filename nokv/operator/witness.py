@@ -21,7 +21,7 @@ from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.rpc.tls import Tls
 
-__all__ = ["CALL_S", "ClusterState", "Witness", "has_returned", "with_witness"]
+__all__ = ["CALL_S", "ClusterState", "Witness", "beats_again", "with_witness"]
 
 CALL_S = 5.0
 """The timeout of each call of a repair command."""
@@ -48,11 +48,9 @@ class ClusterState:
         return self.stores[store_id]
 
 
-def has_returned(then: StoreView, now: StoreView) -> bool:
-    """Return True if the store has started between the two views, or sends heartbeats again."""
-    has_started = now.incarnation > then.incarnation
-    has_new_heartbeat = now.last_heartbeat_ms > then.last_heartbeat_ms
-    return has_started or (has_new_heartbeat and now.silent_ms < STORE_SILENT_MS)
+def beats_again(then: StoreView, now: StoreView) -> bool:
+    """Return True if the store has sent a heartbeat between the two views, and has not gone silent since."""
+    return now.last_heartbeat_ms > then.last_heartbeat_ms and now.silent_ms < STORE_SILENT_MS
 
 
 async def _blocking_sleep(seconds: float) -> None:

@@ -183,7 +183,7 @@ class RepairSim(ClusterSim):
             "replace": partial(self._replace, draw.choice(self.leaving), draw.choice((0, self.stores[4].node_id))),
             "replicate": self._replicate,
             "drain": partial(drain_store, self._witness(), draw.choice(self.leaving).node_id),
-            "undo": partial(self._undo_drain, draw.choice(self.leaving)),
+            "undo": partial(self._take_back, draw.choice(self.leaving)),
             "remove": partial(self._remove, draw.choice(self.stores)),
         }
         name = draw.choice([*commands, "recover", "replace"])
@@ -238,7 +238,7 @@ class RepairSim(ClusterSim):
         self._note("replaced", store.name)
         self.emptied.append(store)
 
-    async def _undo_drain(self, store: StoreProcess) -> None:
+    async def _take_back(self, store: StoreProcess) -> None:
         # Replacing a running store that has no replica only drains it, which the operator may take back.
         if store.up and self.checker.state.stores[store.node_id].state is StoreState.UP:
             self.emptied = [other for other in self.emptied if other is not store]
