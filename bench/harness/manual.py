@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import nokv
-from nokv.env.processor import usable_processors
 
 ROOT = Path(__file__).resolve().parents[2]
 APPENDIX = "docs/reference/benchmarks.md"
@@ -106,6 +105,9 @@ def markdown(header: list[str], rows: Iterable[list[str]]) -> str:
 
 def machine() -> str:
     """Return the line below a table that says when and where it was measured."""
+    # bench.compare also imports this module beside earlier releases, which lack this function.
+    from nokv.env.processor import usable_processors
+
     info = Path("/proc/cpuinfo")
     model = re.search(r"(?m)^model name\s*: (.+)", info.read_text()) if info.exists() else None
     return (
