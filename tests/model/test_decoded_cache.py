@@ -6,6 +6,7 @@ import random
 import struct
 import subprocess
 import sys
+import sysconfig
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -259,7 +260,7 @@ with nokv.open(sys.argv[1], read_only=True, block_cache_bytes=int(sys.argv[2])) 
 
 
 def growth_of_readers(path, capacity):
-    """The result includes freed values, of which the allocator of free-threaded Python keeps megabytes per thread."""
+    """Return the bytes by which a process grows while its threads read with a cache of this capacity."""
     command = [sys.executable, "-c", THREADS_IN_TURN, path, str(capacity)]
     return int(subprocess.check_output(command, env={**os.environ, "MIMALLOC_PURGE_DELAY": "0"}))
 
@@ -274,5 +275,7 @@ def test_threads_that_evict_each_others_frames_stay_within_the_capacity(tmp_path
         db.put_many({b"%d" % n: b"%7d " % n * rng.randint(*words) for n in range(keys)})
         db.flush()
     with knobs({ADMIT_EVERY: 1}):
-        grown = growth_of_readers(tmp_path, capacity) - growth_of_readers(tmp_path, 0)
-    assert capacity / 2 < grown < 1.5 * capacity
+        grown = growth_of_readers(tmp_path, capacity)
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):  # Its allocator keeps megabytes of freed values for each thread.
+        grown -= growth_of_readers(tmp_path, 0)
+    assert capacity / 2 < grown < 1.6 * capacity

@@ -2,7 +2,7 @@
 afterwards, both when the cancelled task has ended and when the program goes on before that.
 
 A case is a coroutine function that prepares a handle, passes one call to `cancel`, and then uses the handle.
-tests/unit/client/test_cancelled_calls.py runs the client's cases, because this folder must work without its packages.
+This folder must work without the client's dependencies, so tests/unit/client/test_cancelled_calls.py runs its cases.
 """
 
 import asyncio
