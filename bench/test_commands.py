@@ -22,6 +22,7 @@ LEFT_OUT = {
     "pauses": "it needs root",
     "scale_out": "it needs root",
     "store_instructions": "it needs valgrind and another checkout",
+    "stores": "it needs the previous release",
     "suites": "it is a process that bench.compare starts",
 }
 # A command that is not listed here runs with its defaults.

@@ -37,6 +37,8 @@ from nokv.operator.truth import root_events
 
 PARTS, VALUE_BYTES, CALLERS = 32, 1000, 100
 OUTAGE_S, OUTRUN_BYTES = 30, 200 << 20
+DATA_OVER_PART = 14
+"""By default, 7 GB are this many times the largest part that a store copies."""
 QUIET_S = 50
 """A cluster has settled when no region has changed for this long, which exceeds the wait before a join."""
 HEADER = [
@@ -204,7 +206,7 @@ def main() -> None:
     parser.add_argument("--steady", type=float, default=1800, metavar="SECONDS")
     options = parser.parse_args()
     size = options.megabytes * 10**6
-    os.environ["NOKV_STORE_OPTIONS"] = f"part_bytes={size // 14}"
+    os.environ["NOKV_STORE_OPTIONS"] = f"part_bytes={size // DATA_OVER_PART}"
     with (
         tempfile.TemporaryDirectory() as folder,
         local_cluster(Path(folder, "cluster"), coordinator_flags=["--replicas", "3"]) as cluster,
