@@ -97,7 +97,7 @@ class RouteCache(SortedRoutes):
             self._drop(route)
 
     def set_aside(self, region_id: int) -> None:
-        """Like `invalidate`, for a route that may still be right, because its region may only be electing a leader."""
+        """Like `invalidate`, for a route that may still be right: its region may be electing, or one store may lag."""
         if (route := self.by_id(region_id)) is not None:
             self._drop(route)
             self._aside[region_id] = replace(route, leader=None)
@@ -130,6 +130,8 @@ class RouteCache(SortedRoutes):
         """Replace routes with the regions that a store has reported, and keep the known addresses."""
         made = []
         for region in regions:
+            if (aside := self._aside.get(region.region_id)) is not None and aside.region.epoch > region.epoch:
+                continue
             addresses: dict[int, str] = {}
             leader = None
             for route in chain(self._aside.values(), self._routes):

@@ -362,8 +362,9 @@ class Sender:
 
     def _doubt_route(self, route: Route) -> None:
         """Look the route up again. Only this store may be wrong, so the next voter is tried without a coordinator."""
-        self._try_elsewhere(route)
-        self.cache.set_aside(route.region.region_id)
+        if self.cache.by_id(route.region.region_id) is not None:  # Concurrent refusals must count only once.
+            self._try_elsewhere(route)
+            self.cache.set_aside(route.region.region_id)
 
     def _try_elsewhere(self, route: Route) -> None:
         """Try the next voter of a region whose leader is unknown. After a full round, look up the route again."""
