@@ -183,7 +183,7 @@ class LeftBehind(Enum):
     DECLINE = auto()
     """Propose DECLINE. The target has not decided yet, and this store leads it."""
     FOLLOW_TARGET = auto()
-    """Move the source's leadership to the store that leads the target."""
+    """Bring the leaders of both regions to one store, preferably to the one that leads the target."""
     HAND_OVER = auto()
     """Give the leadership to another store, because this one does not know what happened to the target."""
     WAIT = auto()

@@ -35,7 +35,7 @@ from nokv.raftstore.plans.merge import (
 )
 from nokv.raftstore.plans.split import decode_split, is_admin
 from nokv.raftstore.replica.applier import AppliedMerge, Applier
-from nokv.raftstore.replica.leadership import hand_over, transfer_leader
+from nokv.raftstore.replica.leadership import hand_over, members_seen_by, transfer_leader
 from nokv.raftstore.replica.peer import ChangeDone, StorePeer
 from nokv.raftstore.storage import Storage
 from nokv.region import Region
@@ -179,10 +179,8 @@ class Merges:
                 assert target is not None
                 target.propose_merge_step(MergeEntry(MergeStep.DECLINE, merge), deadline_ns, _ignore_result)
             case LeftBehind.FOLLOW_TARGET:
-                assert leader is not None
-                beside = source.region.peer_on(leader.store_id)
-                if beside is not None:
-                    transfer_leader(source, beside.peer_id, "a merge is unfinished")
+                assert target is not None and leader is not None
+                _lead_together(source, target, leader.store_id)
             case LeftBehind.HAND_OVER:
                 hand_over(source, "a merge is unfinished")
             case LeftBehind.WAIT:
@@ -309,6 +307,19 @@ class Merges:
             else:
                 self._take_over(peer, peer.region, one)
                 self._storage.raftlog.remove(peer.region_id)
+
+
+def _lead_together(source: StorePeer, target: StorePeer, store_id: int) -> None:
+    """Hand the frozen source to the store that leads the target or, if it lags there, ask for the target instead.
+
+    A replica of the source that needs a snapshot gets none before the thaw, so waiting for it would never end.
+    """
+    beside = source.region.peer_on(store_id)
+    caught_up = {member.peer_id for member in members_seen_by(source) if member.active and not member.behind}
+    if beside is not None and beside.peer_id in caught_up:
+        transfer_leader(source, beside.peer_id, "a merge is unfinished")
+    else:
+        target.host.transfer_leader(target.region_id, target.peer_id, "a merge is unfinished")
 
 
 def _ignore_result(_error: NoKVError | None, _region: Region | None) -> None:

@@ -95,6 +95,32 @@ def test_a_replica_that_does_not_follow_calls_the_merge_off(sim: Sim) -> None:
     agree(sim, 1, {b"key-0150": b"new"})
 
 
+@pytest.mark.parametrize("target_is_quiet", [False, True])
+def test_a_source_thaws_although_the_targets_leader_needs_its_snapshot(sim: Sim, target_is_quiet: bool) -> None:
+    """A frozen region sends no snapshot, so the store that leads the target can never come to lead the source."""
+    three(sim)
+    _, child = sim.split(MIDDLE)
+    at = sim.lead_both(1, child.region_id)
+    source, plan, ended = at.peer(child.region_id), sim.plan_merge(at, 1, child.region_id), []
+    away = next(store for store in sim.stores.values() if store is not at)
+    sim.network.partition([away.store_id], [store_id for store_id in sim.stores if store_id != away.store_id])
+    with pytest.MonkeyPatch.context() as held:
+        held.setattr("nokv.raftstore.topology.merges.Merges._resolve_frozen", lambda *_: None)
+        at.store.topology.propose(plan, 1, 10_000, lambda error, region: ended.append(error))
+        sim.loop.run_until(lambda: bool(ended))
+        at.db.flush()
+        source.log.compact(source.applied.index)
+        sim.network.heal()
+        sim.put({b"key-0050": b"low"})
+        sim.settle()
+        source.host.transfer_leader(1, away.peer().peer_id)
+        sim.loop.run_until(lambda: away.peer().serves_own_term and at.peer().raw.quiet == target_is_quiet)
+    assert source.is_leader and source.applier.frozen is not None
+    sim.loop.run_until(lambda: source.applier.frozen is None)
+    sim.put({b"key-0150": b"new"}, region_id=child.region_id)
+    agree(sim, child.region_id, {b"key-0150": b"new"})
+
+
 def test_what_cannot_be_merged(sim: Sim) -> None:
     three(sim)
     _, middle = sim.split(MIDDLE)
