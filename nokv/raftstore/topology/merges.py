@@ -49,6 +49,8 @@ GATHER_NS = 2_000_000_000
 CHECK_TICKS = 5
 """A frozen region whose merge is not running on this store is checked once in this many ticks."""
 STEP_NS = 5_000_000_000
+REQUEST_REST_NS = 10_000_000_000
+"""The pause between requests to lead a target. If it lags here, each one stops its writes for an election timeout."""
 ALL_BYTES = 1 << 62
 
 
@@ -73,6 +75,7 @@ class Merges:
         self._unflushed: set[int] = set()  # sources whose merge is not flushed, so a crash would undo it
         self._frozen: dict[int, int] = {}  # region id -> ticks since it was last checked
         self._running: dict[int, _Run] = {}  # by source
+        self._next_request_ns = 0
 
     # -- one merge, step by step --------------------------------------------------------------------------------------
     def begin(self, plan: MergePlan, deadline_ns: int, done: ChangeDone) -> None:
@@ -180,11 +183,24 @@ class Merges:
                 target.propose_merge_step(MergeEntry(MergeStep.DECLINE, merge), deadline_ns, _ignore_result)
             case LeftBehind.FOLLOW_TARGET:
                 assert target is not None and leader is not None
-                _lead_together(source, target, leader.store_id)
+                self._lead_together(source, target, leader.store_id)
             case LeftBehind.HAND_OVER:
                 hand_over(source, "a merge is unfinished")
             case LeftBehind.WAIT:
                 pass
+
+    def _lead_together(self, source: StorePeer, target: StorePeer, store_id: int) -> None:
+        """Hand the frozen source to the store that leads the target or, if it lags there, ask for the target instead.
+
+        A replica of the source that needs a snapshot gets none before the thaw, so waiting for it would never end.
+        """
+        beside = source.region.peer_on(store_id)
+        caught_up = {member.peer_id for member in members_seen_by(source) if member.active and not member.behind}
+        if beside is not None and beside.peer_id in caught_up:
+            transfer_leader(source, beside.peer_id, "a merge is unfinished")
+        elif self._now_ns() >= self._next_request_ns:
+            self._next_request_ns = self._now_ns() + REQUEST_REST_NS
+            target.host.transfer_leader(target.region_id, target.peer_id, "a merge is unfinished")
 
     # -- applied entries ----------------------------------------------------------------------------------------------
     def applied(self, peer: StorePeer, applied: AppliedMerge) -> StorePeer | None:
@@ -307,19 +323,6 @@ class Merges:
             else:
                 self._take_over(peer, peer.region, one)
                 self._storage.raftlog.remove(peer.region_id)
-
-
-def _lead_together(source: StorePeer, target: StorePeer, store_id: int) -> None:
-    """Hand the frozen source to the store that leads the target or, if it lags there, ask for the target instead.
-
-    A replica of the source that needs a snapshot gets none before the thaw, so waiting for it would never end.
-    """
-    beside = source.region.peer_on(store_id)
-    caught_up = {member.peer_id for member in members_seen_by(source) if member.active and not member.behind}
-    if beside is not None and beside.peer_id in caught_up:
-        transfer_leader(source, beside.peer_id, "a merge is unfinished")
-    else:
-        target.host.transfer_leader(target.region_id, target.peer_id, "a merge is unfinished")
 
 
 def _ignore_result(_error: NoKVError | None, _region: Region | None) -> None:

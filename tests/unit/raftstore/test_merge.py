@@ -95,9 +95,8 @@ def test_a_replica_that_does_not_follow_calls_the_merge_off(sim: Sim) -> None:
     agree(sim, 1, {b"key-0150": b"new"})
 
 
-@pytest.mark.parametrize("target_is_quiet", [False, True])
-def test_a_source_thaws_although_the_targets_leader_needs_its_snapshot(sim: Sim, target_is_quiet: bool) -> None:
-    """A frozen region sends no snapshot, so the store that leads the target can never come to lead the source."""
+def freeze_apart(sim: Sim, *, target_is_quiet: bool = False):
+    """Return the leader of a frozen source, and the store that leads its target and needs the source's snapshot."""
     three(sim)
     _, child = sim.split(MIDDLE)
     at = sim.lead_both(1, child.region_id)
@@ -116,9 +115,27 @@ def test_a_source_thaws_although_the_targets_leader_needs_its_snapshot(sim: Sim,
         source.host.transfer_leader(1, away.peer().peer_id)
         sim.loop.run_until(lambda: away.peer().serves_own_term and at.peer().raw.quiet == target_is_quiet)
     assert source.is_leader and source.applier.frozen is not None
+    return source, away
+
+
+@pytest.mark.parametrize("target_is_quiet", [False, True])
+def test_a_source_thaws_although_the_targets_leader_needs_its_snapshot(sim: Sim, target_is_quiet: bool) -> None:
+    source, _ = freeze_apart(sim, target_is_quiet=target_is_quiet)
     sim.loop.run_until(lambda: source.applier.frozen is None)
-    sim.put({b"key-0150": b"new"}, region_id=child.region_id)
-    agree(sim, child.region_id, {b"key-0150": b"new"})
+    sim.put({b"key-0150": b"new"}, region_id=source.region_id)
+    agree(sim, source.region_id, {b"key-0150": b"new"})
+
+
+def test_requests_for_a_target_that_cannot_be_handed_over_seldom_stop_its_writes(sim: Sim) -> None:
+    source, away = freeze_apart(sim)
+    stopped = 0
+    with pytest.MonkeyPatch.context() as held:
+        held.setattr("nokv.raft.replication.Replication._send_timeout_now", lambda *_: None)
+        for _ in range(200):
+            sim.loop.run_for(0.1)
+            stopped += bool(away.peer().raw.state.lead_transferee)
+    assert 0 < stopped <= 30
+    sim.loop.run_until(lambda: source.applier.frozen is None)
 
 
 def test_what_cannot_be_merged(sim: Sim) -> None:
