@@ -361,7 +361,7 @@ class Sender:
         return Again(verdict.error)
 
     def _doubt_route(self, route: Route) -> None:
-        """Look the route up again. Only this store may be wrong, so the next voter is tried without a coordinator."""
+        """Look up a refused route again. If no coordinator answers, the call goes to the route's next voter."""
         if self.cache.by_id(route.region.region_id) is not None:  # Concurrent refusals must count only once.
             self._try_elsewhere(route)
             self.cache.set_aside(route.region.region_id)

@@ -190,7 +190,7 @@ class Merges:
                 pass
 
     def _lead_together(self, source: StorePeer, target: StorePeer, store_id: int) -> None:
-        """Hand the frozen source to the store that leads the target or, if it lags there, ask for the target instead.
+        """Bring both leaderships to `store_id`, which leads the target, or to this store if the source lags there.
 
         A replica of the source that needs a snapshot gets none before the thaw, so waiting for it would never end.
         """
