@@ -21,6 +21,7 @@ from typing import Any
 
 import nokv
 from bench.harness.etcd import EtcdCluster, find_leader
+from bench.harness.manual import machine
 from nokv.client.loop_thread import LoopThread
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
@@ -134,6 +135,7 @@ def main() -> None:
     print("| round trips | NoKV | etcd |\n|---|--:|--:|")
     for name, count in ours.items():
         print(f"| {name} | {count:.1f} | {theirs[name]:.1f} |")
+    print(f"\n{machine()} The peer was etcd {EtcdCluster.version()}.")
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
+from bench.harness.manual import machine
 from nokv.rpc.http2.server import Server
 from nokv.rpc.transport import MESSAGE_BYTES, bind, open_channel
 from nokv.server.daemon import run_loop
@@ -158,6 +159,7 @@ def main() -> None:
         return
     with server_process("nokv") as nokv_address, server_process("grpcio") as grpcio_address:
         run_loop(compare(nokv_address, grpcio_address, options.seconds, options.rounds))
+    print(f"\n{machine()}")
 
 
 if __name__ == "__main__":

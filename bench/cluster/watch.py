@@ -23,6 +23,7 @@ import grpc
 
 from bench.cluster.shapes import VALUE
 from bench.harness.etcd import PUT, EtcdCluster, find_leader
+from bench.harness.manual import machine
 from bench.harness.nokv_cluster import local_cluster, split_at
 from nokv.api.arguments import successor
 from nokv.client import AsyncClusterClient
@@ -112,6 +113,7 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory(prefix="nokv-bench-") as directory:
         asyncio.run(run(Path(directory), arguments.rounds, arguments.puts))
+    print(f"\n{machine()} The peer was etcd {EtcdCluster.version()}.")
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ import diskcache
 
 import nokv
 from bench.harness.figures import human
+from bench.harness.manual import machine
 
 KEYS = 20_000
 LIMIT = 32 << 20
@@ -144,6 +145,7 @@ def main() -> None:
         cache_ms, open_ms, peer_ms = short_program_ms()
         print(f"\nA short program takes {cache_ms:.0f} ms of processor time with `nokv.Cache`,", end=" ")
         print(f"{open_ms:.0f} ms with `nokv.open`, and {peer_ms:.0f} ms with diskcache.")
+    print(f"\n{machine()}")
 
 
 if __name__ == "__main__":

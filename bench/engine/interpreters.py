@@ -21,7 +21,7 @@ from pathlib import Path
 from bench.engine import small_store
 from bench.engine.adapters import ENGINES
 from bench.harness.figures import human
-from bench.harness.manual import ROOT, markdown
+from bench.harness.manual import ROOT, machine, markdown
 
 ROWS = {
     "put_ascending": "put, ascending keys",
@@ -85,7 +85,7 @@ def main() -> None:
         [title, *(f"{human(ours)} ({ours / peer:.2f})" for ours, peer in zip(row[::2], row[1::2], strict=True))]
         for title, row in rates.items()
     )
-    print(markdown(["ops/s (times LMDB's)", *names], rows))
+    print(markdown(["ops/s (times LMDB's)", *names], rows), machine(), sep="\n\n")
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from typing import Any
 
 import nokv
 from bench.harness.figures import human
+from bench.harness.manual import machine
 
 KEY_COUNT = 100_000
 VALUES = [random.Random(n).randbytes(50) * 2 for n in range(1000)]
@@ -208,7 +209,7 @@ def main() -> None:
                 ratios["reads" if "get" in row else "writes"].append(ratio)
                 print(f"| {row} | {processes} | {' | '.join(map(human, rates))} | {ratio:.2f}x |", flush=True)
     medians = ", ".join(f"{kind} {statistics.median(found):.2f}x" for kind, found in ratios.items() if found)
-    print(f"\nMedian of the rows: {medians}.")
+    print(f"\nMedian of the rows: {medians}.\n\n{machine()}")
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import nokv
 from bench.harness.figures import human
-from bench.harness.manual import markdown
+from bench.harness.manual import machine, markdown
 
 RECORDS, ROUNDS = 100_000, 300
 
@@ -82,7 +82,7 @@ def main() -> None:
         rows.append([name, human(one), human(two), f"{two / one:.2f}"])
     gil = "with" if getattr(sys, "_is_gil_enabled", lambda: True)() else "without"
     title = f"Python {sys.version_info[0]}.{sys.version_info[1]} {gil} the GIL (ops/s)"
-    print(markdown([title, "1 thread", "2 threads", "ratio"], rows))
+    print(markdown([title, "1 thread", "2 threads", "ratio"], rows), machine(), sep="\n\n")
 
 
 if __name__ == "__main__":

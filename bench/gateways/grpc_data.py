@@ -99,7 +99,7 @@ def main() -> None:
                 rates = f"{ours['rate']:,.0f} | {peer['rate']:,.0f} | {ours['rate'] / peer['rate']:.2f}"
                 costs = f"{ours['server']:.0f} | {ours['cluster']:.0f} | {peer['etcd']:.0f}"
                 print(f"| {work} | {callers} | {rates} | {costs} | {ours['client']:.0f} / {peer['client']:.0f} |")
-    print(f"\n{machine()}")
+    print(f"\n{machine()} The peer was etcd {EtcdCluster.version()}.")
 
 
 if __name__ == "__main__":

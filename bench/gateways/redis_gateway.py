@@ -1,13 +1,15 @@
 """Compare `nokv redis` with redis-server: python -m bench.gateways.redis_gateway [PART ...]
 
 The load is redis-benchmark with 50 connections. The servers alternate, and each result is the median of five runs.
-Processor time is that of the server's process. The part `peers` also runs Apache Kvrocks if `kvrocks` is on the PATH.
+Processor time is that of the server's process. The part `peers` also runs Valkey and Apache Kvrocks if
+`valkey-server` and `kvrocks` are on the PATH.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import re
 import shutil
 import signal
 import subprocess
@@ -17,9 +19,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 
+from bench.harness.manual import machine
 from bench.harness.processor import total_ns
 from bench.harness.redis_servers import Gateway, Kvrocks, RealRedis, Server
 
+PEERS = {"Redis": "redis-server", "Valkey": "valkey-server", "Kvrocks": "kvrocks"}
 KEYS = 100_000
 ANY, VALUE = "__rand_int__", "v" * 64
 SCRIPT = (
@@ -61,31 +65,41 @@ def row(title: str, both: list[Server], test: str, pipeline: int, requests: int)
     return f"| {title} | {test} | {pipeline} | {rates} | {our_us:.1f} | {their_us:.1f} |"
 
 
-def real(folder: Path, appendfsync: str) -> RealRedis:
-    """Return a Redis server without log rewrites, which would take a processor from the next measurement."""
-    return RealRedis(folder, "--appendonly", "yes", "--appendfsync", appendfsync, "--auto-aof-rewrite-percentage", "0")
+def real(folder: Path, appendfsync: str, program: str = PEERS["Redis"]) -> RealRedis:
+    """Return a Redis or Valkey server without log rewrites, which would take a processor from the next measurement."""
+    options = ["--appendonly", "yes", "--appendfsync", appendfsync, "--auto-aof-rewrite-percentage", "0"]
+    return RealRedis(folder, *options, program=program)
+
+
+def version(name: str) -> str:
+    """Return the name of a peer, followed by its version."""
+    said = subprocess.check_output([PEERS[name], "--version"], text=True)
+    return f"{name} {re.findall(r'[0-9]+[.][0-9.]+', said)[0]}"
+
+
+def installed_peers() -> list[str]:
+    return [name for name, program in PEERS.items() if shutil.which(program)]
 
 
 def peers(folder: Path) -> Iterator[str]:
-    """Yield rows that compare each data structure with Redis and Kvrocks, as medians of five runs."""
+    """Yield rows that compare each data structure with the installed peers, as medians of five runs."""
+    names = installed_peers()
     with contextlib.ExitStack() as stack:
-        servers = [
-            stack.enter_context(Gateway("--workdir", folder / "ours")),
-            stack.enter_context(real(folder, "everysec")),
-        ]
-        if shutil.which("kvrocks"):
-            servers.append(stack.enter_context(Kvrocks(folder / "kvrocks")))
-        yield "\n| command | pipeline | NoKV, 1000/s | Redis, 1000/s | Kvrocks, 1000/s | of Redis | of Kvrocks |"
-        yield "|---|--:|--:|--:|--:|--:|--:|"
+        servers: list[Server] = [stack.enter_context(Gateway("--workdir", folder / "ours"))]
+        for name in names:
+            (folder / name).mkdir()
+            peer = Kvrocks(folder / name) if name == "Kvrocks" else real(folder / name, "everysec", PEERS[name])
+            servers.append(stack.enter_context(peer))
+        columns = [*(f"{name}, 1000/s" for name in ("NoKV", *names)), *(f"of {name}" for name in names)]
+        yield f"\n| command | pipeline | {' | '.join(columns)} |"
+        yield "|---|--:|" + "--:|" * len(columns)
         for title, words in COMMANDS.items():
             for pipeline, requests in ((1, 20_000), (16, 48_000)):
                 runs = [[measure(each, words, pipeline, requests)[0] for each in servers] for _ in range(5)]
-                rates, absent = list(map(median, zip(*runs, strict=True))), [""] * (3 - len(servers))
-                speeds, ratios = (
-                    [f"{rate / 1000:,.0f}" for rate in rates],
-                    [f"{rates[0] / rate:.2f}" for rate in rates[1:]],
-                )
-                yield f"| {' | '.join([title, str(pipeline), *speeds, *absent, *ratios, *absent])} |"
+                rates = list(map(median, zip(*runs, strict=True)))
+                speeds = [f"{rate / 1000:,.0f}" for rate in rates]
+                ratios = [f"{rates[0] / rate:.2f}" for rate in rates[1:]]
+                yield f"| {' | '.join([title, str(pipeline), *speeds, *ratios])} |"
 
 
 def always(folder: Path) -> Iterator[str]:
@@ -121,6 +135,8 @@ def main() -> None:
         with tempfile.TemporaryDirectory(prefix="nokv-redis-") as folder:
             for line in part(Path(folder)):
                 print(line, flush=True)
+    compared = installed_peers() if peers in chosen else ["Redis"]
+    print(f"\n{machine()} Peers: {', '.join(map(version, compared))}.")
 
 
 if __name__ == "__main__":
