@@ -187,6 +187,23 @@ def test_a_store_without_a_coordinator_hands_its_regions_over(idle: bool) -> Non
 
 
 @pytest.mark.long(ci=True)
+@pytest.mark.parametrize("hidden", [0, 1])
+def test_a_leadership_finds_the_store_that_reaches_both_the_clients_and_a_coordinator(hidden: int) -> None:
+    async def script(sim: LivenessSim, db: Any) -> None:
+        leading, peer = next(pair for pair in sim.operator.leaders() if pair[1].region.contains(b"0-a"))
+        others = [store for store in sim.stores if store is not leading and peer.region.peer_on(store.node_id)]
+        unreachable, fit = others[hidden], others[1 - hidden]
+        cut(sim, [leading], sim.coordinators)
+        cut(sim, [unreachable], [sim.judge, fit])  # so the client can only send the leadership back where it came from
+        for _ in range(20):
+            await asyncio.gather(transact(db), asyncio.sleep(1), return_exceptions=True)
+        assert [store for store, peer in sim.operator.leaders() if peer.region.contains(b"0-a")] == [fit]
+        await transact(db, timeout_s=20)
+
+    in_cluster(script)
+
+
+@pytest.mark.long(ci=True)
 def test_no_leader_moves_while_no_store_has_a_coordinator() -> None:
     async def script(sim: LivenessSim, db: Any) -> None:
         before = {(peer.region_id, peer.term) for _, peer in sim.operator.leaders()}

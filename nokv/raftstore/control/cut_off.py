@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 
 from nokv.errors import NoKVError
 from nokv.raftstore.hosting.router import Router
@@ -31,12 +32,12 @@ TRANSFERS_MAX = 256
 """Maximum number of leader transfers that one check starts."""
 
 
-def hand_over_all(router: Router, targets: set[int], reason: str) -> None:
-    """Start to transfer the leaderships of a store to the stores in `targets`, at most TRANSFERS_MAX of them."""
-    moved = 0
+def hand_over_all(router: Router, targets: Sequence[int], reason: str) -> None:
+    """Start to transfer up to TRANSFERS_MAX leaderships of a store, each to the first of `targets` that can take it."""
+    moved, recorded = 0, reason.replace("this store", f"store {router.store_id}")
     for mine in router.leaders.led():
         if moved < TRANSFERS_MAX and not mine.raw.state.lead_transferee:
-            moved += hand_over(mine, reason.replace("this store", f"store {router.store_id}"), targets)
+            moved += any(hand_over(mine, recorded, {target}) for target in targets if mine.region.peer_on(target))
     if moved:
         logger.warning("%s: it hands %d of its regions to the stores %s", reason, moved, sorted(targets))
 
@@ -83,9 +84,11 @@ class CutOffLeaders:
         connected = {store_id for store_id, timestamp in heard.items() if physical_ms(timestamp) > later_ms}
         # After an outage of the coordinators, one store is the first to reach them. The others get time to follow.
         now_ns, wait_ns = store.runtime.now_ns(), max(self._interval_s, RECONNECT_S) * 1e9
-        settled = {one for one in connected if now_ns - self._connected_ns.setdefault(one, now_ns) >= wait_ns}
+        settled = sorted(one for one in connected if now_ns - self._connected_ns.setdefault(one, now_ns) >= wait_ns)
         if settled and self._gate.unreachable:
-            hand_over_all(store.router, settled, "this store reaches no coordinator")
+            # Clients that cannot reach the new leader may send the leaderships back, so the choice has to vary.
+            first = store.runtime.randrange(len(settled))
+            hand_over_all(store.router, settled[first:] + settled[:first], "this store reaches no coordinator")
 
     async def _heard_by(self, store_id: int) -> int:
         address = self._store.storage.other_stores.address_of(store_id)

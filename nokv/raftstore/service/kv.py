@@ -114,7 +114,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         if request.from_store_id == store.storage.store_id:
             if store.admission.backlog.is_overloaded:
                 raise Busy(f"store {store.storage.store_id} is slow to answer because it is overloaded")
-            hand_over_all(store.router, {request.to_store_id}, "a client cannot reach this store")
+            hand_over_all(store.router, [request.to_store_id], "a client cannot reach this store")
         elif request.to_store_id == store.storage.store_id and (
             address := store.storage.other_stores.address_of(request.from_store_id)
         ):
