@@ -1,5 +1,5 @@
-# Builds and tests the wheels ([tool.cibuildwheel] in pyproject.toml) and the source distribution. A tag publishes them,
-# if the gate and every nightly stage pass too.
+# Builds and tests the wheels ([tool.cibuildwheel] in pyproject.toml) and the source distribution. A tag attaches them
+# to a release on GitHub, if the gate and every nightly stage pass too.
 name: release
 on:
   push:
@@ -59,17 +59,19 @@ jobs:
           name: sdist
           path: dist/*.tar.gz
 
-  # PyPI must list this workflow and the environment `pypi` as a trusted publisher, so no token is stored.
+  # Nothing is uploaded to a package index, because the name `nokv` belongs to another project's package.
   publish:
     if: github.ref_type == 'tag'
     needs: [gate, nightly, wheels, sdist]
     runs-on: ubuntu-latest
-    environment: pypi
     permissions:
-      id-token: write
+      contents: write
     steps:
       - uses: actions/download-artifact@v4
         with:
           path: dist
           merge-multiple: true
-      - uses: pypa/gh-action-pypi-publish@release/v1
+      - run: gh release create "$GITHUB_REF_NAME" dist/*.whl dist/*.tar.gz --verify-tag --notes "See CHANGELOG.md."
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}

@@ -78,6 +78,11 @@ def test_no_page_or_hint_installs_the_name_nokv_from_an_index() -> None:
     assert [file for file in files if re.search(r"nokv\[|pip install ['\"]?nokv", file.read_text())] == []
 
 
+def test_no_workflow_uploads_the_name_nokv_to_an_index() -> None:
+    workflows = ROOT.glob(".github/workflows/*.yml")
+    assert [file for file in workflows if re.search(r"pypi-publish|twine upload|uv publish", file.read_text())] == []
+
+
 def test_the_picture_of_the_layers_is_that_of_the_layer_test() -> None:
     text = (ROOT / "docs/internals/architecture.md").read_text().split("\n## Layers\n")[1]
     drawn = [set(line.partition("#")[0].split()) for line in text.split("```\n")[1].splitlines()]
