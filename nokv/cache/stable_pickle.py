@@ -16,6 +16,10 @@ _NUMBERS = (int, float)
 _SORTABLE = (*_NUMBERS, str, bytes, NoneType, enum.Enum, date, time, PurePath)
 
 
+class _ListingPickler(pickle.Pickler):
+    """Python 3.13.0 lets only an instance of a subclass have a `persistent_id` of its own."""
+
+
 class _Pickler(pickle.Pickler):
     def persistent_id(self, value: Any) -> Any:
         """Sort a set whose order depends on the process's seed. Every pydantic model has such a set."""
@@ -33,9 +37,11 @@ def _kinds(items: Iterable[Any]) -> Iterator[type]:
 
 
 def stable_pickle(value: Any, protocol: int) -> bytes:
-    data = pickle.dumps(value, protocol)
-    if pickle.EMPTY_SET not in data and pickle.FROZENSET not in data:  # `_Pickler` makes a call for each object.
-        return data
-    file = io.BytesIO()
-    _Pickler(file, protocol).dump(value)
+    """Pickle `value`. `_Pickler` runs Python code for each object, so it is used only if there is a set."""
+    objects: list[Any] = []
+    pickler = _ListingPickler(file := io.BytesIO(), protocol)
+    pickler.persistent_id = objects.append  # type: ignore[method-assign]
+    pickler.dump(value)
+    if not {set, frozenset}.isdisjoint(map(type, objects)):
+        _Pickler(file := io.BytesIO(), protocol).dump(value)
     return file.getvalue()

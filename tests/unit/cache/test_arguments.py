@@ -7,6 +7,7 @@ import io
 import ipaddress
 import logging
 import os
+import pickle
 import re
 import sqlite3
 import subprocess
@@ -26,6 +27,7 @@ import pytest
 import nokv
 from nokv.cache import codec
 from nokv.cache.record_state import argument_parts, key_json
+from nokv.cache.stable_pickle import stable_pickle
 from nokv.compat import diskcache
 
 T = TypeVar("T")
@@ -371,3 +373,9 @@ def test_records_with_sets_have_the_same_keys_in_every_process(tmp_path):
     command = [sys.executable, "-c", KEYS_OF_SETS, tmp_path]
     first, second = (subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed}) for seed in "12")
     assert first.splitlines() == second.splitlines()
+
+
+def test_an_argument_without_a_set_takes_no_python_call_for_each_item(monkeypatch):
+    monkeypatch.setattr("nokv.cache.stable_pickle._Pickler", None)
+    numbers = list(range(100_000))  # Their bytes include the opcodes of sets.
+    assert stable_pickle(numbers, 5) == pickle.dumps(numbers, 5)
