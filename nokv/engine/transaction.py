@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator
 from operator import itemgetter
 from types import TracebackType
-from typing import Any, NoReturn, Protocol, TypeVar, cast, overload
+from typing import Any, NoReturn, Protocol, TypeVar, overload
 
 from nokv._ext.base.batch import (
     KEY_BYTES_LIMIT,
@@ -24,6 +24,7 @@ from nokv._ext.base.batch import (
     checked_pairs,
     expiry_after,
 )
+from nokv._ext.db.handles import Family
 from nokv._ext.read.iterator import changed
 from nokv.api.arguments import as_bytes, deleted_range, is_empty, missing_key, scan_range
 from nokv.api.buffer import ABSENT, PendingWrites, Walk, merge
@@ -37,9 +38,10 @@ from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.ports import Buffer
 from nokv.errors import Closed, Conflict, UsageError
 
-__all__ = ["Transaction"]
+__all__ = ["Range", "Transaction"]
 
 D = TypeVar("D")
+Range = tuple[bytes, bytes | None]
 Bound = list[Any]  # [family id, first, end or None], which grows as a scan advances
 
 
@@ -60,8 +62,6 @@ class Database(Protocol):
 
 class Transaction(TransactionMethods):
     """A transaction from `db.transaction()`. A `with` block commits it, or rolls it back if the block raises."""
-
-    _changed = staticmethod(cast("Callable[..., Any]", changed))
 
     def __init__(self, db: Database, sync: bool | None) -> None:
         self._db = db
@@ -278,7 +278,7 @@ class Transaction(TransactionMethods):
         sequence = self._snapshot.sequence
         if self._db.sequence == sequence:
             return
-        looked: list[tuple[bytes, bytes | None]] = [(_head(f, key), _head(f, key + b"\0")) for f, key in self._keys]
+        looked: list[Range] = [(_head(f, key), _head(f, key + b"\0")) for f, key in self._keys]
         for family, first, end in self._ranges:
             if first is None or first == end:
                 continue  # no part of this range was read
@@ -292,6 +292,16 @@ class Transaction(TransactionMethods):
                 end=None if found[1] is None else found[1][1:],
                 hint="run it again: db.run(function) does",
             )
+
+    def _changed(self, store: Any, sequence: int, ranges: list[Range], tables: bool) -> Range | None:
+        """Return the first of the ranges that was written after `sequence`, or None.
+
+        Creating a family may log a deletion for watchers. So a family that was empty and still is does not count."""
+        while (found := changed(store, sequence, ranges, tables)) and (family := found[0][0]) in self._families:
+            if any(self._reader(family).scan(limit=1)) or any(Family(store, "", family).scan(limit=1)):
+                break
+            ranges = [each for each in ranges if each[0][0] != family]
+        return found
 
     def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""

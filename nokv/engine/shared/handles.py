@@ -6,14 +6,11 @@ from itertools import zip_longest
 from typing import Any
 
 from nokv._ext.db import db as compiled
-from nokv._ext.read.iterator import changed
 from nokv._ext.shared.db import PointTransaction
 from nokv.engine.handles import Family, Snapshot
-from nokv.engine.transaction import Transaction
+from nokv.engine.transaction import Range, Transaction
 
 __all__ = ["SharedFamily", "SharedTransaction"]
-
-Range = tuple[bytes, bytes | None]
 
 
 class SharedFamily(Family):
@@ -65,7 +62,7 @@ class SharedTransaction(PointTransaction, Transaction):
         self._compared = ranges
         tail = db._fresh()
         if tail.versions.last_sequence <= sequence:
-            return changed(tail, sequence, ranges, False)
+            return super()._changed(tail, sequence, ranges, False)
         # Newer writes have been flushed, and the holder may have dropped their sequence numbers and tombstones. Compare
         # the values instead: a transaction that would read the same again is equivalent to one that runs now.
         for lower, upper in ranges:

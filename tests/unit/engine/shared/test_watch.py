@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -114,3 +115,30 @@ def test_a_resumed_watcher_learns_that_its_family_was_dropped(handles):
             changes = [(change.kind, change.key) for change in iter(watcher.poll, None)]
         assert changes == [("delete_range", b""), ("put", b"new")]
         assert keeps_the_log.poll() is None
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_the_deletion_that_announces_a_new_family_is_no_conflict(handles, is_written):
+    other, db = handles
+    db.family("jobs", create=True).put(b"old", b"")
+    db.drop_family("jobs")
+    with pytest.raises(nokv.Conflict) if is_written else contextlib.nullcontext(), db.transaction() as txn:
+        jobs = db.family("jobs", create=True)
+        assert list(txn.scan(family=jobs)) == []
+        txn.setdefault(b"next", b"own", family=jobs)
+        if is_written:
+            other.family("jobs").put(b"next", b"other")
+    assert dict(jobs) == {b"next": b"other" if is_written else b"own"}
+
+
+def test_a_transaction_that_reads_a_new_family_still_checks_the_others(handles):
+    other, db = handles
+    db.family("jobs", create=True)
+    db.family("done", create=True).put(b"key", b"")
+    db.drop_family("jobs")
+    txn = db.transaction()
+    txn.setdefault(b"next", b"", family=db.family("jobs", create=True))
+    txn.get(b"key", family="done")
+    other.family("done").clear()
+    with pytest.raises(nokv.Conflict):
+        txn.commit()
