@@ -261,3 +261,18 @@ def test_commands_cover_all_parts_of_a_region(tmp_path: Path, monkeypatch) -> No
         assert checked["ok"] and [one["replicas"][0]["keys"] for one in checked["regions"]] == [500, 500]
     finally:
         cluster.stop_all()
+
+
+def test_migrate_status_after_the_first_region_has_merged_away(tmp_path: Path) -> None:
+    folder = tmp_path / "c"
+    ok("cluster", "up", "--db", folder, "--meta-roots", 1, "--stores", 1, "--detach")
+    try:
+        child = json.loads(ok("region", "split", "--key", "k", "--db", folder, "--json"))["child"]["id"]
+        ok("region", "merge", child, 1, "--db", folder)
+        status = ("migrate", "status", "--db", folder / "store-1")
+        found = json.loads(ok(*status, "--json"))
+        assert found["cluster"]["region_id"] == child and "drain" not in found["resume_hint"]
+        unasked = call(*status, "--tls-dir", tmp_path / "missing")
+        assert unasked.returncode == 0 and "the cluster was not asked" in unasked.stderr
+    finally:
+        ok("cluster", "down", "--db", folder)

@@ -93,16 +93,25 @@ def _find_status(
     now = directory_status(workdir)
     is_live = cluster is not None and now.mode == "cluster"
     running = [] if cluster is None or not is_live else [one for one in cluster.records if one.state == "running"]
-    addr = addr or next((one.address for one in running if (one.role, one.id) == ("store", now.store_id)), None)
-    if addr is not None:
-        stage = now.rollout["stage"] if now.rollout else ""
+    if addr is None and not running and not (is_live and directory is not None):
+        if region_id is not None:
+            note("warning: --region has no effect, because no running store is known; name one with --addr")
+        return now
+    try:
+        tls = current_tls()
+    except (UsageError, OSError) as error:
+        if addr is not None:
+            raise
+        note(f"warning: the cluster was not asked: {error}")
+        return now
+    stage = now.rollout["stage"] if now.rollout else ""
+    if store := addr or next((one.address for one in running if (one.role, one.id) == ("store", now.store_id)), None):
         name = recorded_coordinators(workdir) if cluster is None else ",".join(coordinators)
-        return with_view(now, view_at(addr, region_id or now.region_id or 1, stage, name, current_tls()))
-    if running or (is_live and directory is not None):
-        return with_view(now, view_through(coordinators, region_id, current_tls()))
-    if region_id is not None:
-        note("warning: --region has no effect, because no running store is known; name one with --addr")
-    return now
+        view = view_at(store, region_id or now.region_id or 1, stage, name, tls)
+        # If the region has merged or moved, the store's view would take that for an unfinished removal of the store.
+        if addr or view.error or view.local_hosted or stage.startswith("remove-peer"):
+            return with_view(now, view)
+    return with_view(now, view_through(coordinators, region_id, tls))
 
 
 def _view_text(view: ClusterView | None) -> str:
