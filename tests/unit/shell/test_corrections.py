@@ -177,6 +177,12 @@ def test_no_typed_warns_of_a_text_key_among_typed_ones(script, capsys, kind, key
     assert "among typed keys" in call("txn", f"put {word} null", "--no-typed", "--family", "f", *AT).stderr
 
 
+def test_a_long_transaction_reads_the_neighbours_of_few_puts():
+    with mock.patch("nokv.cli.selection.Neighbours", wraps=Neighbours) as reader:
+        ok("txn", *(f"put key{number} 1" for number in range(500)), "--no-typed", "--family", "f", *AT)
+    assert reader.call_count <= 50
+
+
 @pytest.mark.parametrize(
     "read", [lambda view: list(view.scan()), lambda view: view.get("tea"), lambda view: view.get_many(["a", "tea"])]
 )

@@ -22,6 +22,8 @@ from nokv.errors import PreconditionFailed, UsageError
 __all__ = ["txn"]
 
 STEPS = {"get": "KEY", "put": "KEY VALUE", "del": "KEY", "expect": "KEY VALUE", "absent": "KEY"}
+CHECKED_PUTS_MAX = 50
+"""Only the first puts are compared with the stored rows, because each comparison takes two scans."""
 
 
 class TxnOperation(NamedTuple):
@@ -61,7 +63,7 @@ def txn(lines: tuple[str, ...], target: Target, any_shape: bool, dry_run: bool, 
         selection = Selection(db, target.family)
         steps = [_operation(selection, *words) for words in parsed]
         puts = [] if any_shape else [step for step in steps if step.action == "put"]
-        if sum(selection.check_shape(put.key, put.value or b"") for put in puts) and not dry_run:
+        if sum(selection.check_shape(put.key, put.value or b"") for put in puts[:CHECKED_PUTS_MAX]) and not dry_run:
             ask_yes("Run the transaction anyway?")
         reads = db.run(attempt, sync=True)
     writes = sum(step.action in ("put", "del") for step in steps)
