@@ -88,6 +88,7 @@ def test_a_typing_error_gets_a_suggestion(capsys: pytest.CaptureFixture[str]) ->
         (["migrate", "plan", "--workdir", "/nonexistent/x"], 3, "/nonexistent/x"),
         (["migrate", "init", "--workdir", "/nonexistent/x"], 3, "/nonexistent/x"),
         (["migrate", "status", "--workdir", "/nonexistent/x"], 3, "/nonexistent/x"),
+        (["migrate", "run", "--db", "/nonexistent/x", "--to", "127.0.0.1:1,", "--dry-run"], 3, "/nonexistent/x"),
         (["migrate", "report", "--workdir", "/nonexistent/x"], 3, "/nonexistent/x"),
         (["migrate", "init", "--workdir", "x", "--store", "0"], 2, "store"),
         (["migrate", "expand", "--addr", "127.0.0.1:1", "--target", "x"], 2, "<store>:<peer>"),
@@ -176,6 +177,14 @@ def test_version_is_quick_and_imports_little() -> None:
     assert done.stdout.startswith("nokv ")
     loaded = set(done.stderr.split())
     assert not loaded & {"grpc", "asyncio", "zstandard", "msgspec", "prometheus_client", "structlog", "google.protobuf"}
+
+
+def test_stats_of_a_directory_imports_no_cluster(tmp_path: Path) -> None:
+    nokv.open(tmp_path).close()
+    script = "import sys; from nokv.cli.main import run; run(sys.argv[1:]); print(*sys.modules, file=sys.stderr)"
+    words = [sys.executable, "-c", script, "stats", "--db", tmp_path]
+    done = subprocess.run(words, capture_output=True, text=True, check=True)
+    assert done.stdout and "nokv.local.cluster" not in done.stderr.split()
 
 
 def test_version_json(capsys: pytest.CaptureFixture[str]) -> None:

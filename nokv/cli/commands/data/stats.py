@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from nokv.cli.output import emit, note, output_option, table
-from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
+from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.errors import Unavailable, UsageError
 
 __all__ = ["stats"]
@@ -30,8 +30,6 @@ def stats(
     output: str,
 ) -> None:
     """Print the internal counters and sizes of a directory, or of each process of a cluster."""
-    from nokv.local.cluster import LocalCluster
-
     if sum(x is not None for x in (workdir, expvar, directory, coordinator or None)) != 1:
         raise UsageError("stats needs one target", hint="give exactly one of --db and --expvar")
     payload: dict[str, Any]
@@ -42,7 +40,7 @@ def stats(
             payload = {"source": "workdir", "workdir": workdir, "mode": db.mode, "stats": dict(db.stats())}
     elif expvar is not None:
         payload = {"source": "expvar", "url": expvar, "stats": _fetch(expvar)}
-    elif directory is None or not (records := LocalCluster.load(directory).records):
+    elif directory is None or not (records := load_cluster(directory).records):
         from nokv.operator import diagnostics
 
         found = diagnostics.survey(coordinators_of(coordinator, directory), current_tls(), diagnostics.stats)

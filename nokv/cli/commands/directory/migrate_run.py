@@ -130,7 +130,7 @@ def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
             raise UsageError(f"--{name.replace('_', '-')} {'needs' if to is None else 'cannot be combined with'} --to")
     if to is not None:
         destination = Destination(
-            coordinators=coordinators_at(to),
+            coordinators=coordinators_at(to.rstrip(", ")),  # A list from a script may end with its separator.
             tls_dir=current_tls_dir(),
             address=options["addr"],
             advertise_address=options["advertise_addr"],
