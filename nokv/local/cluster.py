@@ -361,11 +361,11 @@ class LocalCluster:
         coordinators = [option for c in self.role("coordinator") for option in ("--coordinator-addr", c.address)]
         return ["serve", "--store-id", str(record.id), "--workdir", record.workdir, *coordinators, *common]
 
-    def add_store(self, *, workdir: str | Path | None = None, store_id: int = 0) -> ProcessRecord:
+    def add_store(self, *, store_id: int = 0) -> ProcessRecord:
         """Add a store to the description without starting it."""
-        return self.add("store", workdir=workdir, number=store_id)
+        return self.add("store", number=store_id)
 
-    def add(self, role: str, *, workdir: str | Path | None = None, number: int = 0) -> ProcessRecord:
+    def add(self, role: str, *, number: int = 0) -> ProcessRecord:
         """Add a store or a coordinator to the description without starting it."""
         self.check_has_coordinator()
         number = number or max((r.id for r in self.role(role)), default=0) + 1
@@ -373,8 +373,7 @@ class LocalCluster:
             raise PreconditionFailed(f"{role} {number} is already part of {self.directory}")
         name = f"{role}-{number}"
         address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2, self._ports()))
-        directory = _whole(workdir) if workdir is not None else self.directory / name
-        record = ProcessRecord(name, role, number, address, metrics, str(directory), self.new_log(name))
+        record = ProcessRecord(name, role, number, address, metrics, str(self.directory / name), self.new_log(name))
         record.arguments = self.arguments(record)
         self.records.append(record)
         self.issue_certificates()
