@@ -43,8 +43,8 @@ LOCK_WAIT_NS = 50_000_000
 """A request with a timestamp waits this long for a lock. Then its client checks whether the lock's owner is alive."""
 INDEXING_WAIT_NS = 200_000_000
 """A request waits this long for the index. Then its client is told that the store is at work, and asks again."""
-WAITING_MAX = 4096
-"""At most this many requests wait in one region. Others get Busy."""
+WAITING_MAX = 65_536
+"""At most this many requests wait in one region, which may have been joined from many. Others get Busy."""
 READERS_MAX = 2
 """At most this many pages are read by other threads of one store. Other requests wait."""
 PAGE_BYTES_MAX = 1 << 20

@@ -6,6 +6,7 @@ import nokv
 from nokv._ext.cluster.command import pack_reads
 from nokv._ext.cluster.mvcc import TS_MAX, encode_write, versioned_key
 from nokv._ext.sst.residency import NotInMemory
+from nokv.errors import Busy
 from nokv.mvcc.changes import SCAN_CHANGES, decode_page
 from nokv.mvcc.locks import KIND_PUT
 from nokv.mvcc.requests import StepKind
@@ -72,6 +73,17 @@ def test_a_value_that_has_left_the_memory_is_read_by_another_thread(sim, monkeyp
         answer = ask(sim, before_ts)
     assert not answer
     assert page_of(sim, answer)[:3] == ([(put_ts, b"k", LONG, None)], b"l", put_ts)
+
+
+def test_a_joined_region_takes_the_watchers_of_its_parts_up_to_a_limit(sim, monkeypatch):
+    before_ts = watched_from(sim)
+    answers = [ask(sim, before_ts) for _ in range(5000)]
+    assert not any(answers)
+    monkeypatch.setattr(watchers, "WAITING_MAX", len(answers))
+    ((error, _, _),) = ask(sim, before_ts)
+    assert isinstance(error, Busy)
+    put_ts = sim.put({b"k": b"v"})
+    assert all(page_of(sim, answer).changes == [(put_ts, b"k", b"v", None)] for answer in answers)
 
 
 def test_a_fill_sorts_the_commits_by_time_and_skips_older_tables(tmp_path):
