@@ -187,6 +187,10 @@ class CoordinatorCalls:
             lost=answer.lost or legacy.says_lost(answer.token),
         )
 
+    async def slow_stores(self) -> set[int]:
+        """Return the ids of the stores whose disks are far slower than the others."""
+        return {view.store.store_id for view in (await self.stores_message()).stores if view.slow_disk}
+
     async def region_known(self, region_id: int) -> Region | None:
         """Return the coordinators' descriptor of a region, or None if they do not know it."""
         try:

@@ -46,6 +46,9 @@ class ControlPort(OraclePort, Protocol):
 
     async def get_store(self, store_id: int) -> Store | None: ...
 
+    async def slow_stores(self) -> set[int]:
+        """Return the ids of the stores whose disks are far slower than the others."""
+
     async def meet_coordinator(self, coordinator_id: str, address: str) -> None:
         """Use this coordinator too, for as long as it answers. This is idempotent."""
 

@@ -168,6 +168,23 @@ def test_a_join_that_has_timed_out_is_tried_again_after_a_rest(monkeypatch) -> N
     assert second - first == pytest.approx(REST_CHECKS * OPTIONS.join_after_s / WRITTEN_CHECKS, rel=0.1)
 
 
+@pytest.mark.long(ci=True)
+def test_regions_do_not_join_while_a_store_has_a_slow_disk() -> None:
+    async def script(sim: LargeRegion) -> None:
+        sim.written = [sim.written[0], sim.written[-1]]
+        await sim.split(b"k200", for_copy=True)
+        sim.stores[2].files.sync_s = 0.4
+        await asyncio.sleep(16)
+        for _ in range(20):
+            began_ns = sim.loop.now_ns
+            await sim.write()
+            assert sim.loop.now_ns - began_ns < 300_000_000
+        sim.stores[2].files.sync_s = 0.0
+        await sim.write_until(lambda: len(sim.regions()) == 1)
+
+    LargeRegion().play(script)
+
+
 def test_a_store_that_was_away_briefly_catches_up_from_the_log() -> None:
     async def script(sim: LargeRegion) -> None:
         late, (leader,) = await sim.outage(), sim.stores[0].hosted()

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Iterator, Sequence
 
 from nokv.errors import Busy, DeadlineExceeded, NoKVError
+from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.sizes import region_size
 from nokv.raftstore.operations.merger import Merger
 from nokv.raftstore.peer_stores import PeerStores
@@ -35,8 +36,11 @@ REST_CHECKS = 60
 
 
 class Joiner:
-    def __init__(self, store: RegionStore, peers: PeerStores, tasks: StoreTasks, merger: Merger) -> None:
+    def __init__(
+        self, store: RegionStore, control: ControlPort, peers: PeerStores, tasks: StoreTasks, merger: Merger
+    ) -> None:
         self._store = store
+        self._control = control
         self._peers = peers
         self._tasks = tasks
         self._merger = merger
@@ -68,6 +72,7 @@ class Joiner:
                     if total + size > size_max or await self._are_busy(target, source):
                         target, total = source, 0
                     elif _is_followed_by_all(target) and streaks.is_due(source) and _may_merge(target, source):
+                        await self._check_disks(source.region)
                         await self._merger.merge(target.region_id, source.region_id, reason=reason)
                         logger.info("region %d has taken in region %d: %s", target.region_id, source.region_id, reason)
                 except NoKVError as error:
@@ -76,6 +81,15 @@ class Joiner:
                         streaks.rest(run)
                     break
                 total += size
+
+    async def _check_disks(self, source: Region) -> None:
+        """Raise Busy if a replica has a slow disk, because a merge stops its source until every replica has synced."""
+        try:
+            slow = source.stores() & await self._control.slow_stores()
+        except DeadlineExceeded as error:  # No client was held up, so the regions need no rest.
+            raise Busy(str(error)) from error
+        if slow:
+            raise Busy(f"store {min(slow)} has a slow disk")
 
     async def _size_of(self, region: Region) -> int:
         return (await self._tasks.in_thread(lambda: region_size(self._store.storage.db, region))).used_bytes

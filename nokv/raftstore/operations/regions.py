@@ -31,7 +31,7 @@ class RegionOperations:
         self.members = MemberChanges(store, peers, control, self.publisher)
         self.splitter = Splitter(store, tasks, control, self.publisher)
         self.merger = Merger(store, peers, self.publisher)
-        self._joiner = Joiner(store, peers, tasks, self.merger)
+        self._joiner = Joiner(store, control, peers, tasks, self.merger)
         self.runner = OperationRunner(store.topology.transfer_leader, store.runtime.clock, change=self._change_members)
         self._store = store
         self._tasks = tasks

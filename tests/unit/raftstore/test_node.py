@@ -90,6 +90,10 @@ class MemoryControl:
         self._check()
         return self.state.stores.get(store_id)
 
+    async def slow_stores(self) -> set[int]:
+        self._check()
+        return set()
+
     async def store_heartbeat(self, report: StoreReport) -> tuple[int, list[StoreOperation]]:
         self._check()
         self.timestamp += 1 << 18
