@@ -38,7 +38,7 @@ from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.ports import Buffer
 from nokv.errors import Closed, Conflict, UsageError
 
-__all__ = ["Range", "Transaction"]
+__all__ = ["Range", "Transaction", "split_range"]
 
 D = TypeVar("D")
 Range = tuple[bytes, bytes | None]
@@ -297,11 +297,23 @@ class Transaction(TransactionMethods):
         """Return the first of the ranges that was written after `sequence`, or None.
 
         Creating a family may log a deletion for watchers. So a family that was empty and still is does not count."""
-        while (found := changed(store, sequence, ranges, tables)) and (family := found[0][0]) in self._families:
-            if any(self._reader(family).scan(limit=1)) or any(Family(store, "", family).scan(limit=1)):
-                break
-            ranges = [each for each in ranges if each[0][0] != family]
+        while (found := changed(store, sequence, ranges, tables)) and self._is_still_empty(store, found):
+            ranges = [each for each in ranges if each[0][0] != found[0][0]]
         return found
+
+    def _is_still_empty(self, store: Any, written: Range) -> bool:
+        """Return True if the range belongs to a named family that was empty at the snapshot, and is empty now."""
+        family, start, end = split_range(written)
+        if family not in self._families or self._is_dropped(family):
+            return False
+        readers = self._reader(family), Family(store, "", family)
+        # A real conflict nearly always has a key in the range. The whole family may begin with many dead keys.
+        scans = (each.scan(*bounds, limit=1, values=False) for bounds in ((start, end), ()) for each in readers)
+        return not any(map(list, scans))
+
+    def _is_dropped(self, family: int) -> bool:
+        """Return True if the family is gone. Its id is empty then, but its name may have keys under another id."""
+        return family in self._families and self._families[family]._dropped
 
     def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""
@@ -382,6 +394,12 @@ class Transaction(TransactionMethods):
 
     def __repr__(self) -> str:
         return f"<Transaction at {self._snapshot.sequence}, {'open' if self._open else 'ended'}>"
+
+
+def split_range(stored: Range) -> tuple[int, bytes, bytes | None]:
+    """Return the family id of a range, and its start and end within that family."""
+    lower, upper = stored
+    return lower[0], lower[1:], upper[1:] if upper is not None and upper[0] == lower[0] else None
 
 
 def _head(family: int, key: bytes) -> bytes:

@@ -8,7 +8,7 @@ from typing import Any
 from nokv._ext.db import db as compiled
 from nokv._ext.shared.db import PointTransaction
 from nokv.engine.handles import Family, Snapshot
-from nokv.engine.transaction import Range, Transaction
+from nokv.engine.transaction import Range, Transaction, split_range
 
 __all__ = ["SharedFamily", "SharedTransaction"]
 
@@ -61,14 +61,14 @@ class SharedTransaction(PointTransaction, Transaction):
     def _changed(self, db: Any, sequence: int, ranges: list[Range], _tables: bool) -> Range | None:
         self._compared = ranges
         tail = db._fresh()
+        db._see_families()
         if tail.versions.last_sequence <= sequence:
             return super()._changed(tail, sequence, ranges, False)
         # Newer writes have been flushed, and the holder may have dropped their sequence numbers and tombstones. Compare
         # the values instead: a transaction that would read the same again is equivalent to one that runs now.
         for lower, upper in ranges:
-            family, start = lower[0], lower[1:]
-            end = upper[1:] if upper is not None and upper[0] == family else None
+            family, start, end = split_range((lower, upper))
             then, now = self._reader(family).scan(start, end), compiled.Family(tail, "", family).scan(start, end)
-            if any(old != new for old, new in zip_longest(then, now)):
+            if self._is_dropped(family) or any(old != new for old, new in zip_longest(then, now)):
                 return lower, upper
         return None

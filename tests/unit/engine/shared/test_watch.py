@@ -142,3 +142,15 @@ def test_a_transaction_that_reads_a_new_family_still_checks_the_others(handles):
     other.family("done").clear()
     with pytest.raises(nokv.Conflict):
         txn.commit()
+
+
+def test_a_transaction_conflicts_if_an_empty_family_that_it_read_is_replaced(handles):
+    other, db = handles
+    db.family("jobs", create=True)
+    txn = db.transaction()
+    assert txn.get(b"owner", family="jobs") is None
+    txn.put(b"owner", b"first")
+    other.drop_family("jobs")
+    other.family("jobs", create=True).put(b"owner", b"second")
+    with pytest.raises(nokv.Conflict):
+        txn.commit()
