@@ -55,7 +55,7 @@ EXCERPTS = {
     "real": Excerpt("real", columns=r"(?!both).*"),
     "steady": Excerpt("steady", r"put p99|longest put|scans of|values of"),
     "cold": Excerpt("cold"),
-    "shared": Excerpt("shared", r"(get|put|put, synced|read and write.*) \| 16 ", r"(?!processes).*"),
+    "shared": Excerpt("shared", r"(get|put|read and write.*) \| 16 ", r"(?!processes).*"),
     "cache": Excerpt("cache", r".* \| 4 ", r"nokv.Cache|diskcache|ratio"),
     "cluster": Excerpt(
         "cluster",
@@ -65,7 +65,7 @@ EXCERPTS = {
     "scale-out": Excerpt("scale-out"),
     "growth": Excerpt("growth", columns=r"regions|stores with replicas|puts per second|ratio"),
     "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
-    "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis"),
+    "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis|of Valkey"),
     "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
 }
 HEADLINES = {
@@ -169,7 +169,8 @@ def headlines(appendix: str) -> str:
     """Return the table of HEADLINES, followed by the machines on which they were measured."""
     rows = [[label, row[-1]] for label, excerpt in HEADLINES.items() for row in select(appendix, excerpt)[1:]]
     captions = dict.fromkeys(line for excerpt in HEADLINES.values() for line in _captions(appendix, excerpt))
-    return "\n\n".join([markdown(["work", "ratio"], rows), *captions])
+    distinct = [line for line in captions if not any(other.startswith(line + " ") for other in captions)]
+    return "\n\n".join([markdown(["work", "ratio"], rows), *distinct])
 
 
 def draw(chart: Chart, rows: Rows) -> str:
