@@ -156,7 +156,7 @@ def judge(me: LocalMember, reports: Sequence[Report], others: Collection[int]) -
     missing = sorted(set(others) - {report.node_id for report in reports})
     if me.last_index:
         return _judge_log(me, reports, others, missing)
-    never_ran = not (me.peer_id or newest_incarnation(me, reports))
+    never_ran = not (me.peer_id or me.copied or newest_incarnation(me, reports))
     if never_ran and any(report.founders.get(me.node_id) == me.directory for report in known):
         return Judgement(Verdict.FOUND)  # Another founder started first, and recorded this directory.
     if known:
@@ -171,7 +171,18 @@ def judge(me: LocalMember, reports: Sequence[Report], others: Collection[int]) -
     if missing:
         silent = _names(me, missing)
         return Judgement(Verdict.WAIT, f"the first start needs every {me.noun}: {silent} did not answer yet")
+    if _is_copy(me, reports) and sum(not report.copied for report in reports) >= _majority(others):
+        # Its original has founded the cluster, and may have voted. The others will follow it, and rebuild this member.
+        return Judgement(Verdict.WAIT, "its directory was copied or restored: it waits for a leader")
     return Judgement(Verdict.FOUND)
+
+
+def _is_copy(me: LocalMember, reports: Sequence[Report]) -> bool:
+    return me.copied or newest_incarnation(me, reports) > me.incarnation
+
+
+def _majority(others: Collection[int]) -> int:
+    return (len(others) + 1) // 2 + 1
 
 
 def _judge_log(me: LocalMember, reports: Sequence[Report], others: Collection[int], missing: list[int]) -> Judgement:
@@ -185,8 +196,8 @@ def _judge_log(me: LocalMember, reports: Sequence[Report], others: Collection[in
         if match > me.last_index:
             text = f"its log ends at entry {me.last_index}, and it has acknowledged entry {match}"
             return Judgement(Verdict.REJOIN, text)
-    majority = (len(others) + 1) // 2 + 1
-    if not me.copied and newest_incarnation(me, reports) == me.incarnation:
+    majority = _majority(others)
+    if not _is_copy(me, reports):
         if len(reports) + 1 >= majority:
             return Judgement(Verdict.RUN)
         return Judgement(Verdict.WAIT, f"no majority can be reached: {_names(me, missing)} did not answer")
