@@ -43,6 +43,7 @@ __all__ = ["Range", "Transaction", "split_range"]
 D = TypeVar("D")
 Range = tuple[bytes, bytes | None]
 Bound = list[Any]  # [family id, first, end or None], which grows as a scan advances
+_RUN_AGAIN = "run it again: db.run(function) does"
 
 
 class Database(Protocol):
@@ -275,6 +276,7 @@ class Transaction(TransactionMethods):
 
     def _unchanged(self) -> None:
         """Raise Conflict if anything that was read has been written since. The caller blocks other writers."""
+        self._check_not_dropped()
         sequence = self._snapshot.sequence
         if self._db.sequence == sequence:
             return
@@ -290,7 +292,7 @@ class Transaction(TransactionMethods):
                 "something that this transaction read was written meanwhile",
                 first=found[0][1:],
                 end=None if found[1] is None else found[1][1:],
-                hint="run it again: db.run(function) does",
+                hint=_RUN_AGAIN,
             )
 
     def _changed(self, store: Any, sequence: int, ranges: list[Range], tables: bool) -> Range | None:
@@ -304,16 +306,17 @@ class Transaction(TransactionMethods):
     def _is_still_empty(self, store: Any, written: Range) -> bool:
         """Return True if the range belongs to a named family that was empty at the snapshot, and is empty now."""
         family, start, end = split_range(written)
-        if family not in self._families or self._is_dropped(family):
+        if family not in self._families:
             return False
         readers = self._reader(family), Family(store, "", family)
         # A real conflict nearly always has a key in the range. The whole family may begin with many dead keys.
         scans = (each.scan(*bounds, limit=1, values=False) for bounds in ((start, end), ()) for each in readers)
         return not any(map(list, scans))
 
-    def _is_dropped(self, family: int) -> bool:
-        """Return True if the family is gone. Its id is empty then, but its name may have keys under another id."""
-        return family in self._families and self._families[family]._dropped
+    def _check_not_dropped(self) -> None:
+        """Raise Conflict if a family that was read is gone, because its name may now have keys under another id."""
+        if any(handle._dropped and number in self._readers for number, handle in self._families.items()):
+            raise Conflict("a family that this transaction read was dropped meanwhile", hint=_RUN_AGAIN)
 
     def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""

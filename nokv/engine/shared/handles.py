@@ -56,12 +56,13 @@ class SharedTransaction(PointTransaction, Transaction):
     def _unchanged(self) -> list[Range] | None:  # type: ignore[override]
         """Raise Conflict, or return the ranges that were read. Return None if nothing at all has been written."""
         super()._unchanged()
+        self._db._see_families()  # type: ignore[attr-defined]
+        self._check_not_dropped()
         return self._compared
 
     def _changed(self, db: Any, sequence: int, ranges: list[Range], _tables: bool) -> Range | None:
         self._compared = ranges
         tail = db._fresh()
-        db._see_families()
         if tail.versions.last_sequence <= sequence:
             return super()._changed(tail, sequence, ranges, False)
         # Newer writes have been flushed, and the holder may have dropped their sequence numbers and tombstones. Compare
@@ -69,6 +70,6 @@ class SharedTransaction(PointTransaction, Transaction):
         for lower, upper in ranges:
             family, start, end = split_range((lower, upper))
             then, now = self._reader(family).scan(start, end), compiled.Family(tail, "", family).scan(start, end)
-            if self._is_dropped(family) or any(old != new for old, new in zip_longest(then, now)):
+            if any(old != new for old, new in zip_longest(then, now)):
                 return lower, upper
         return None

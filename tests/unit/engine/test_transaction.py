@@ -6,6 +6,7 @@ import itertools
 import random
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -300,3 +301,25 @@ def test_refused(tmp_path: Path, db: nokv.DB) -> None:
             assert txn.get(b"a") is None
         with pytest.raises(nokv.ReadOnly), reader.transaction() as txn:
             txn.put(b"a", b"")
+
+
+def test_a_transaction_that_begins_while_a_family_is_dropped_conflicts(tmp_path, monkeypatch):
+    with nokv.open(tmp_path / "db") as db, ThreadPoolExecutor(1) as thread:
+        db.family("jobs", create=True).put(b"owner", b"old")
+        empty_family, begun = type(db)._empty_family, []
+
+        def begin():
+            begun.append(db.transaction())
+            assert begun[0].get(b"owner", family="jobs") is None
+
+        def empty_and_begin(*arguments):
+            empty_family(*arguments)
+            thread.submit(begin).result()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(type(db), "_empty_family", empty_and_begin)
+            db.drop_family("jobs")
+        db.family("jobs", create=True).put(b"owner", b"second")
+        begun[0].put(b"owner", b"first")
+        with pytest.raises(nokv.Conflict):
+            begun[0].commit()
