@@ -298,15 +298,15 @@ class Transaction(TransactionMethods):
     def _changed(self, store: Any, sequence: int, ranges: list[Range], tables: bool) -> Range | None:
         """Return the first of the ranges that was written after `sequence`, or None.
 
-        Creating a family may log a deletion for watchers. So a family that was empty and still is does not count."""
+        Creating a family may log a deletion for watchers. So a new family that is still empty does not count."""
         while (found := changed(store, sequence, ranges, tables)) and self._is_still_empty(store, found):
             ranges = [each for each in ranges if each[0][0] != found[0][0]]
         return found
 
     def _is_still_empty(self, store: Any, written: Range) -> bool:
-        """Return True if the range belongs to a named family that was empty at the snapshot, and is empty now."""
+        """Return True if the range belongs to a family that was created after the snapshot, and is empty now."""
         family, start, end = split_range(written)
-        if family not in self._families:
+        if family not in self._families or self._snapshot._has_family(self._families[family].name, family):
             return False
         readers = self._reader(family), Family(store, "", family)
         # A real conflict nearly always has a key in the range. The whole family may begin with many dead keys.

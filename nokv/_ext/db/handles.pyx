@@ -94,6 +94,10 @@ cdef class Snapshot:
         self.check()
         return SnapshotFamily(self, name, self._family_number(name))
 
+    def _has_family(self, name, number):
+        """Return True if this family existed, under this id, when the snapshot was taken."""
+        return self.families.get(name) == number
+
     def _family_number(self, family):
         """Return the id to read.
 
