@@ -298,20 +298,23 @@ class Transaction(TransactionMethods):
     def _changed(self, store: Any, sequence: int, ranges: list[Range], tables: bool) -> Range | None:
         """Return the first of the ranges that was written after `sequence`, or None.
 
-        Creating a family may log a deletion for watchers. So a new family that is still empty does not count."""
-        while (found := changed(store, sequence, ranges, tables)) and self._is_still_empty(store, found):
-            ranges = [each for each in ranges if each[0][0] != found[0][0]]
+        Creating a family may log a deletion for watchers. So in a new family, an empty range does not count."""
+        while (found := changed(store, sequence, ranges, tables)) and self._is_new(family := found[0][0]):
+            for each in ranges:
+                if each[0][0] == family and self._has_keys(store, each):
+                    return each
+            ranges = [each for each in ranges if each[0][0] != family]
         return found
 
-    def _is_still_empty(self, store: Any, written: Range) -> bool:
-        """Return True if the range belongs to a family that was created after the snapshot, and is empty now."""
-        family, start, end = split_range(written)
-        if family not in self._families or self._snapshot._has_family(self._families[family].name, family):
-            return False
+    def _is_new(self, family: int) -> bool:
+        """Return True if the family was created after the snapshot."""
+        return family in self._families and not self._snapshot._has_family(self._families[family].name, family)
+
+    def _has_keys(self, store: Any, stored: Range) -> bool:
+        """Return True if the range has a key in the snapshot, or has one now."""
+        family, start, end = split_range(stored)
         readers = self._reader(family), Family(store, "", family)
-        # A real conflict nearly always has a key in the range. The whole family may begin with many dead keys.
-        scans = (each.scan(*bounds, limit=1, values=False) for bounds in ((start, end), ()) for each in readers)
-        return not any(map(list, scans))
+        return any(list(reader.scan(start, end, limit=1, values=False)) for reader in readers)
 
     def _check_not_dropped(self) -> None:
         """Raise Conflict if a family that was read is gone, because its name may now have keys under another id."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -131,6 +132,20 @@ def test_the_deletion_that_announces_a_new_family_is_no_conflict(handles, is_wri
     assert dict(jobs) == {b"next": b"other" if is_written else b"own"}
 
 
+@pytest.mark.parametrize("written", [b"a", b"b", b"c", b"d1", b"e"])
+def test_in_a_new_family_only_a_write_to_what_was_read_conflicts(handles, written):
+    other, db = handles
+    db.family("old", create=True)
+    db.drop_family("old")
+    with pytest.raises(nokv.Conflict) if written in (b"a", b"c", b"d1") else contextlib.nullcontext():
+        with db.transaction() as txn:
+            users = db.family("users", create=True)
+            other.family("users").put(written, b"other")
+            assert txn.get_many([b"a", b"c"], family=users) == [None, None]
+            assert list(txn.scan(prefix=b"d", family=users)) == []
+            txn.put(b"own", b"", family=users)
+
+
 def test_a_transaction_that_reads_a_new_family_still_checks_the_others(handles):
     other, db = handles
     db.family("jobs", create=True)
@@ -154,3 +169,39 @@ def test_a_transaction_conflicts_if_an_empty_family_that_it_read_is_replaced(han
     other.family("jobs", create=True).put(b"owner", b"second")
     with pytest.raises(nokv.Conflict):
         txn.commit()
+
+
+def test_a_commit_that_is_checked_while_another_process_drops_a_family_conflicts(join, monkeypatch):
+    holder = join()
+    holder.family("jobs", create=True)
+    db = join()
+    emptied, checked = threading.Event(), threading.Event()
+    empty_family, make_room = nokv.DB._empty_family, type(db)._make_room
+
+    def empty_and_pause(*arguments):
+        empty_family(*arguments)
+        emptied.set()
+        assert checked.wait(60)
+
+    def replace_family():
+        holder.drop_family("jobs")
+        holder.family("jobs", create=True).put(b"owner", b"second")
+
+    def make_room_late(handle, *arguments):
+        if handle is db:
+            checked.set()
+            replacing.result()
+            assert db.get(b"claim") is None  # Any read lets the handle catch up, as one of another thread would.
+        make_room(handle, *arguments)
+
+    txn = db.transaction()
+    assert txn.get(b"owner", family="jobs") is None
+    txn.put(b"claim", b"first")
+    monkeypatch.setattr(nokv.DB, "_empty_family", empty_and_pause)
+    monkeypatch.setattr(type(db), "_make_room", make_room_late)
+    with ThreadPoolExecutor(1) as thread:
+        replacing = thread.submit(replace_family)
+        assert emptied.wait(60)
+        with pytest.raises(nokv.Conflict):
+            txn.commit()
+    assert checked.is_set()
