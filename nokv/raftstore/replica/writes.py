@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from operator import attrgetter
 
-from nokv._ext.cluster.command import batch_proposal_id, pack_batch, pack_done
+from nokv._ext.cluster.command import batch_proposal_id, is_part, pack_batch, pack_done
 from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_records
 from nokv.errors import Indeterminate, NoKVError
 from nokv.multiraft.host import MultiRaftHost
@@ -314,6 +314,8 @@ class WriteQueue:
     def dropped(self, payload: bytes, refusal: NoKVError) -> None:
         """Refuse the requests of an entry that Raft did not take."""
         proposal_id = batch_proposal_id(payload)
+        if is_part(payload):
+            self._parts_ahead = max(0, self._parts_ahead - 1)
         if self._parts_of == proposal_id:
             self._parts = None  # the parts that are in the log will never be complete
         elif proposal_id == undated.OPEN_ID:

@@ -284,6 +284,18 @@ def test_a_large_write_ends_with_its_first_dropped_part(leader, large):
     assert outcomes(*large) == [Busy, None] and leader.queue.writes.accepts_entries
 
 
+@pytest.mark.parametrize("count", [1, writes.PARTS_AHEAD_MAX])
+def test_dropped_parts_do_not_hold_back_the_next_large_write(leader, large, count):
+    dropped, leader.proposals = leader.proposals[-count:], leader.proposals[:-count]
+    leader.queue.dropped(dropped, leads=True)
+    leader.settle()
+    again = leader.put(b"a", value=bytes(1150))
+    leader.queue.flush()
+    assert len(leader.proposals) == writes.PARTS_AHEAD_MAX
+    leader.settle()
+    assert outcomes(*large, again) == [Busy, DONE, DONE]
+
+
 @pytest.mark.parametrize(("leads", "error"), [(True, Busy), (False, NotLeader)])
 def test_a_dropped_entry_frees_its_keys(leader, leads, error):
     put, first = leader.put(b"b"), leader.step(AT_ONCE, NOW, b"a")
