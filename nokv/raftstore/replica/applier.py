@@ -147,6 +147,7 @@ class Applier:
         self._default_family: int = db.family(FAMILY_DEFAULT).id
         self._lock_family: int = db.family(FAMILY_LOCK).id
         self._parts = PartJoiner()
+        self._part_index = 0  # the newest entry that held a part of a batch without completing it
         self._loaded_index = 0
         self._load_view()
 
@@ -155,9 +156,17 @@ class Applier:
         """The timestamp of each key below which its versions may be gone."""
         return Horizon(self.collected_ts, self.kept)
 
+    @property
+    def readable_index(self) -> int:
+        """The newest read index that this replica can serve.
+
+        It includes the parts of an incomplete batch. They have changed nothing, and the rest may never follow.
+        """
+        return max(self.state.index, self._part_index)
+
     def apply(self, entries: list[Entry]) -> Applied:
         """Write these entries to the engine together with the apply state, except for `Applied.rest`."""
-        batch, done, before = WriteBatch(), Applied([]), self.state
+        batch, done, before, part_index = WriteBatch(), Applied([]), self.state, self._part_index
         state = ApplyState(before.index, before.term, before.max_ts, False, before.conf_state, before.undated)
         if not self.counts_versions and (
             plain := apply_plain(entries, state, batch, self._write_family, self._default_family, done.writes)
@@ -174,6 +183,7 @@ class Applier:
                 done.parts += 1
                 whole = self._parts.take(entry.data)
                 if whole is None:
+                    part_index = entry.index
                     continue  # the rest follows; the apply state stays before the first part
                 self._apply_writes(whole, batch, state, done)
             else:
@@ -192,7 +202,7 @@ class Applier:
                     self._apply_writes(entry.data, batch, state, done)
             state.index, state.term = entry.index, entry.term
         self._write(batch, state)
-        self.state = state
+        self.state, self._part_index = state, part_index
         if done.splits or done.merges:
             self._load_view()
         return done

@@ -153,7 +153,7 @@ class ReadQueue:
             waiting = self._rounds.pop(state.context, None)
             if waiting is None:
                 continue
-            lag = state.index - self._applier.state.index
+            lag = state.index - self._applier.readable_index
             if lag > FOLLOWER_LAG_MAX and not self.leads:
                 self._replies.refuse(waiting, Busy(f"region {self._region_id}: this replica is {lag} entries behind"))
             elif lag > 0 or self._confirmed:
@@ -165,7 +165,7 @@ class ReadQueue:
     def run_confirmed(self) -> None:
         """Run every confirmed read that has nothing left to wait for."""
         if self._confirmed:
-            index = self._applier.state.index
+            index = self._applier.readable_index
             ready = [waiting for read_index, waiting in self._confirmed if read_index <= index]
             self._confirmed = [(read_index, waiting) for read_index, waiting in self._confirmed if read_index > index]
             for waiting in ready:

@@ -296,6 +296,23 @@ def test_dropped_parts_do_not_hold_back_the_next_large_write(leader, large, coun
     assert outcomes(*large, again) == [Busy, DONE, DONE]
 
 
+@pytest.mark.parametrize("applied_first", [0, 2])
+def test_a_read_does_not_wait_for_the_rest_of_a_large_write_that_was_dropped(leader, large, applied_first):
+    index = leader.applier.state.index
+    entries = [Entry(1, index + 1 + at, data=data) for at, data in enumerate(leader.proposals[:2])]
+    leader.queue.dropped(leader.proposals[2:], leads=True)
+    leader.queue.refuse_queued()
+    leader.queue.applied(leader.applier.apply(entries[:applied_first]))
+    get = leader.get(b"a")
+    leader.queue.flush()
+    leader.queue.reads.confirmed([ReadState(entries[-1].index, *leader.rounds)])
+    for entry in entries[applied_first:]:
+        assert outcomes(get) == [None]
+        leader.queue.applied(leader.applier.apply([entry]))
+        leader.queue.reads.run_confirmed()
+    assert outcomes(get) == [[None]] and leader.applier.state.index == index
+
+
 @pytest.mark.parametrize(("leads", "error"), [(True, Busy), (False, NotLeader)])
 def test_a_dropped_entry_frees_its_keys(leader, leads, error):
     put, first = leader.put(b"b"), leader.step(AT_ONCE, NOW, b"a")
