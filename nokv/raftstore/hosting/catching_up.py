@@ -44,4 +44,4 @@ def _is_behind(peer: StorePeer) -> bool:
     """Return True if the peer is a voter that may lack committed entries. A learner does not count for a quorum."""
     if not peer.hosted or peer.serves_own_term or peer.raw.state.is_learner:
         return False
-    return not 0 < peer.leader_commit <= peer.applied_index
+    return not 0 < peer.leader_commit <= peer.applier.readable_index

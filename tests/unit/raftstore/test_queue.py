@@ -1,6 +1,7 @@
 """The request queue of one region, with a real applier. The test plays Raft and the coordinator by hand."""
 
 import itertools
+from unittest.mock import Mock
 
 import pytest
 
@@ -30,6 +31,7 @@ from nokv.mvcc.requests import (
 from nokv.mvcc.steps import Outcome
 from nokv.raft import ReadState
 from nokv.raft.types import Entry
+from nokv.raftstore.hosting.catching_up import CatchingUp
 from nokv.raftstore.key_loads import KeyLoads
 from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta
 from nokv.raftstore.replica import parts, reads, request_queue, step_queue, writes
@@ -311,6 +313,18 @@ def test_a_read_does_not_wait_for_the_rest_of_a_large_write_that_was_dropped(lea
         leader.queue.applied(leader.applier.apply([entry]))
         leader.queue.reads.run_confirmed()
     assert outcomes(get) == [[None]] and leader.applier.state.index == index
+
+
+def test_a_follower_has_caught_up_with_a_log_that_ends_in_the_middle_of_a_large_write(leader, large):
+    entries = [Entry(1, leader.applier.state.index + 1 + at, data=data) for at, data in enumerate(leader.proposals)]
+    follower = Mock(region_id=1, serves_own_term=False, applier=leader.applier, leader_commit=entries[-1].index)
+    follower.raw.state.is_learner, follower.applied_index = False, leader.applier.state.index
+    catching_up = CatchingUp()
+    catching_up.add([follower])
+    leader.applier.apply(entries[:-1])
+    assert catching_up.regions() == [1]
+    leader.applier.apply(entries[-1:])
+    assert catching_up.regions() == []
 
 
 @pytest.mark.parametrize(("leads", "error"), [(True, Busy), (False, NotLeader)])
