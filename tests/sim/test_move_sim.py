@@ -27,6 +27,11 @@ def test_a_client_without_a_coordinator_keeps_a_route_that_a_lagging_replica_ref
     MoveSim(3378).run()
 
 
+@pytest.mark.long(ci=True)
+def test_a_move_that_meets_a_join_can_be_tried_again() -> None:
+    MoveSim(799000733).run()
+
+
 @pytest.mark.long(ci=False)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", MOVE_MUTANTS)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 
-from nokv.errors import EpochNotMatch, Indeterminate, NoKVError, PreconditionFailed, RetryError, Unavailable
+from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, PreconditionFailed, RetryError, Unavailable
 from nokv.metaroot.changes import source_of_merge
 from nokv.metaroot.events import (
     PeerAdditionCancelled,
@@ -156,6 +156,9 @@ class EventPublisher:
             diagnostics.transition(
                 change.transition_id, outcome=TopologyOutcome.REJECTED, publish=PublishState.BLOCKED, detail=str(error)
             )
+            if isinstance(error, PreconditionFailed) and not self._topology.changes_nothing(region.region_id):
+                # A join or a division has come first. It ends by itself, so the caller may try again.
+                raise Busy(f"region {region.region_id}: another change is in flight") from error
             raise
         else:
             diagnostics.transition(change.transition_id, publish=PublishState.PLANNED_PUBLISHED, attempts=1)

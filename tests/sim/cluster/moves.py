@@ -19,7 +19,7 @@ from itertools import product
 from typing import Any
 
 from nokv.coordinator import replicas
-from nokv.errors import NoKVError
+from nokv.errors import Busy, NoKVError
 from nokv.operator.retire import drain_store
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.topology.swaps import Swaps
@@ -124,7 +124,13 @@ class MoveSim(RepairSim):
         ((store, _),) = self._leaders()
         peer_id = await self.operator._ids.alloc_id()
         with self._witness().connections.store(store.config.address) as leader, suppress(NoKVError):  # It may be lost.
-            await leader.add_learner(1, peer_id, target.node_id, target.config.address, 5.0, destination=destination)
+            while True:
+                with suppress(Busy):  # A join may come first. The command tries again too.
+                    await leader.add_learner(
+                        1, peer_id, target.node_id, target.config.address, 5.0, destination=destination
+                    )
+                    return
+                await asyncio.sleep(TICK_S)
 
     def _leaders(self) -> list[tuple[StoreProcess, StorePeer]]:
         return [(store, peer) for store, peer in self.operator.leaders() if peer.region_id == 1]
