@@ -158,7 +158,7 @@ class EventPublisher:
             )
             if isinstance(error, PreconditionFailed) and not self._topology.changes_nothing(region.region_id):
                 # A join or a division has come first. It ends by itself, so the caller may try again.
-                raise Busy(f"region {region.region_id}: another change is in flight") from error
+                raise Busy(str(error)) from error
             raise
         else:
             diagnostics.transition(change.transition_id, publish=PublishState.PLANNED_PUBLISHED, attempts=1)
