@@ -423,7 +423,8 @@ class SharedDB(SharedCore, DB):
         """Commit a transaction. `check` runs without the lock, and returns the ranges that were read if it had to
         compare them. Compiled code then checks them against the few writes that came in between."""
         while True:
-            # The tail may already have the deletion of a family whose drop `check` cannot see yet. The page does not.
+            # While another process drops a family, the tail gets the deletion before `check` can see the drop.
+            # The control page's sequence advances only after both, so a commit during a drop is checked again.
             sequence = self._membership()[1][Word.SEQUENCE]
             if self._write_after(batch, sequence, check(), sync):
                 return

@@ -130,7 +130,7 @@ class MoveSim(RepairSim):
                         1, peer_id, target.node_id, target.config.address, 5.0, destination=destination
                     )
                     return
-                await asyncio.sleep(TICK_S)
+                await asyncio.sleep(TICK_S)  # This pause passes virtual time.
 
     def _leaders(self) -> list[tuple[StoreProcess, StorePeer]]:
         return [(store, peer) for store, peer in self.operator.leaders() if peer.region_id == 1]

@@ -317,6 +317,7 @@ def test_a_read_does_not_wait_for_the_rest_of_a_large_write_that_was_dropped(lea
 
 def test_a_follower_has_caught_up_with_a_log_that_ends_in_the_middle_of_a_large_write(leader, large):
     entries = [Entry(1, leader.applier.state.index + 1 + at, data=data) for at, data in enumerate(leader.proposals)]
+    # Only the applier has to be real. The other attributes describe a voter that has asked its leader.
     follower = Mock(region_id=1, serves_own_term=False, applier=leader.applier, leader_commit=entries[-1].index)
     follower.raw.state.is_learner, follower.applied_index = False, leader.applier.state.index
     catching_up = CatchingUp()

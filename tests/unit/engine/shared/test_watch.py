@@ -172,6 +172,7 @@ def test_a_transaction_conflicts_if_an_empty_family_that_it_read_is_replaced(han
 
 
 def test_a_commit_that_is_checked_while_another_process_drops_a_family_conflicts(join, monkeypatch):
+    """The two patches only fix the order of the threads. Each still calls the real method."""
     holder = join()
     holder.family("jobs", create=True)
     db = join()
