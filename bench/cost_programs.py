@@ -330,11 +330,14 @@ def redis_commands() -> None:
 
 @program
 def redis_scan() -> None:
-    def use(wire: Any) -> None:
+    def load(wire: Any) -> None:
         assert wire("MSET", *(word for pair in pairs(4000, 20).items() for word in pair)) == "+OK"
+
+    def scan(wire: Any) -> None:
         with measured():
             cursor = None
             while cursor != b"0":
                 cursor, _ = wire("SCAN", cursor or 0, "COUNT", 2)
 
-    serve_redis(use)
+    serve_redis(load)  # The background work that follows a write would otherwise fall into the measurement by chance.
+    serve_redis(scan)
