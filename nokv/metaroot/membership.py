@@ -66,6 +66,7 @@ class MemberHost(Protocol):
         """Remove the log and set the checkpoints aside, because they belong to a peer that no longer exists."""
         ...
 
+    async def finish_checkpoint(self) -> None: ...
     def change(self, change: ConfChangeV2) -> None: ...
     def transfer(self, peer_id: int, reason: str) -> None: ...
 
@@ -251,7 +252,9 @@ class MemberNode:
         record = self._driver.record
         root = RootPeer(self._node.node_id, record.peer_id, self._address, record.directory)
         async with self._client(self._known_nodes()) as client:
-            return (await client.join(root, empty=True)).peer_id
+            granted = await client.join(root, empty=True)
+        await self._host.finish_checkpoint()  # It belongs to the old log, which is discarded next.
+        return granted.peer_id
 
     def discard_log(self) -> None:
         self._host.discard_log()
@@ -280,7 +283,8 @@ class MemberNode:
                     joining.cancel()
                 if not joining.done():
                     return  # This member became the leader, so `_lead` records its new address.
-                joining.result()
+                with suppress(MemberRefused):  # It was replaced or removed, which the code below finds out.
+                    joining.result()
         if known is not None and not known.address:
             name = f"cluster {node.machine.state.cluster_id}"
             self._refuse(MemberRefused(f"meta-root {node.node_id} was removed from {name}"))

@@ -314,12 +314,16 @@ class RootServer:
             voters = self._voters_at_end
         return sorted({node_of(peer_id) for peer_id in voters or self.node.configured} - {self.config.node_id})
 
+    async def finish_checkpoint(self) -> None:
+        while self._checkpoint_task is not None:
+            await asyncio.wait([self._checkpoint_task])
+
     def discard_log(self) -> None:
         assert self._host is not None and self.node is not None
         self._host.remove_group(ROOT_GROUP_ID)
         self.node.group = None
+        self._raftlog.remove(ROOT_GROUP_ID)  # This comes first, because a log is unreadable without its checkpoint.
         self._checkpoints.set_aside()
-        self._raftlog.remove(ROOT_GROUP_ID)
         self.node.machine.reset()
         self.node.membership = ConfState()
         self._newest, self._voters_at_end = None, ()
@@ -389,7 +393,9 @@ class RootServer:
             driver.save(MemberRecord(random_id(self._ports.rng), config.node_id if whole else 0))
         self._ports.cluster.learn(driver.record.cluster_id)
         if not whole:
-            if self._checkpoints.load() != (None, []):
+            if driver.record.copied:  # A crash may have interrupted `discard_log`.
+                self._checkpoints.set_aside()
+            elif self._checkpoints.load() != (None, []):
                 raise Corruption("there are checkpoints but no log", path=config.workdir)
             return
         restored = restore(config.workdir, self._checkpoints, raftlog, node.machine)

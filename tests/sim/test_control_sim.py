@@ -21,6 +21,8 @@ FOUND_BY: dict[int, str] = {
     171: "a coordinator that had been silent was left out after it had taken over the lease",
     485: "a copy took part beside its original, which had moved, because all others had been restored from copies",
     493: "a member that moved while there was no leader was not found by the one that waited for it",
+    798993103: "a member that had moved, and was replaced before the log had its address, asked to be recorded forever",
+    798993241: "a crash left the log of a member that was to be rebuilt without its checkpoints",
     799000096: "a copy founded the cluster beside its original, while the other members were still empty",
 }
 """Seeds that once found a bug in the product, with a description of that bug."""

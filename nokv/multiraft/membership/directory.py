@@ -55,8 +55,8 @@ class Incarnations:
     """The contents of INCARNATIONS.json.
 
     `own` rises at each start, and from time to time while the member runs. `behind` means that the directory is an
-    old copy that has not caught up yet. `others` maps the node id of each other member to its directory id and its
-    newest known incarnation.
+    old copy that has not caught up yet, or that its log is being discarded. `others` maps the node id of each other
+    member to its directory id and its newest known incarnation.
     """
 
     own: int = 0

@@ -233,6 +233,8 @@ class MembershipDriver:
         peer_id = await member.request_peer_id()
         if not peer_id:
             return False
+        # After a crash, this mark tells a log that was discarded from one that has gone missing.
+        self._store(replace(self._known, behind=True))
         member.discard_log()
         self.save(MemberRecord(directory, peer_id))
         self.begin()
