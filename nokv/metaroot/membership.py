@@ -66,7 +66,10 @@ class MemberHost(Protocol):
         """Remove the log and set the checkpoints aside, because they belong to a peer that no longer exists."""
         ...
 
-    async def finish_checkpoint(self) -> None: ...
+    async def finish_checkpoint(self) -> None:
+        """Wait until no checkpoint is being written."""
+        ...
+
     def change(self, change: ConfChangeV2) -> None: ...
     def transfer(self, peer_id: int, reason: str) -> None: ...
 
@@ -103,10 +106,19 @@ class MemberNode:
 
     # -- life cycle ----------------------------------------------------------------------------------------------------
     def begin_alone(self) -> bool:
-        """Start at once if this is the only member. Return False if there are others to ask first."""
+        """Start at once if this is the only member. Return False if there are others to ask first.
+
+        Raises PreconditionFailed if it has given up the log that named the others, so that it founds no second cluster.
+        """
         if self._host.others():
             return False
-        self._begin(self._driver.decide(self._host.local_member(), [], ()).verdict, NO_FLOOR)
+        me = self._host.local_member()
+        if not me.last_index and (me.copied or me.peer_id not in (0, me.node_id)):
+            raise PreconditionFailed(
+                f"meta-root {me.node_id} was being rebuilt, and no longer knows the addresses of the other members",
+                hint="name each member with --peer ID=HOST:PORT",
+            )
+        self._begin(self._driver.decide(me, [], ()).verdict, NO_FLOOR)
         return True
 
     async def run(self) -> None:
@@ -253,7 +265,7 @@ class MemberNode:
         root = RootPeer(self._node.node_id, record.peer_id, self._address, record.directory)
         async with self._client(self._known_nodes()) as client:
             granted = await client.join(root, empty=True)
-        await self._host.finish_checkpoint()  # It belongs to the old log, which is discarded next.
+        await self._host.finish_checkpoint()  # A checkpoint of the old log must not appear beside the new log.
         return granted.peer_id
 
     def discard_log(self) -> None:
@@ -283,8 +295,9 @@ class MemberNode:
                     joining.cancel()
                 if not joining.done():
                     return  # This member became the leader, so `_lead` records its new address.
-                with suppress(MemberRefused):  # It was replaced or removed, which the code below finds out.
-                    joining.result()
+                if isinstance(joining.exception(), MemberRefused):
+                    await self._ask_whether_replaced()
+                joining.result()
         if known is not None and not known.address:
             name = f"cluster {node.machine.state.cluster_id}"
             self._refuse(MemberRefused(f"meta-root {node.node_id} was removed from {name}"))
@@ -298,6 +311,10 @@ class MemberNode:
             await self._pause(LEAD_S)
             if self._driver.must_rejoin or (node.leader_id and self._driver.record.peer_id in node.peers):
                 return
+        await self._ask_whether_replaced()
+
+    async def _ask_whether_replaced(self) -> None:
+        """Begin to rejoin if the others have replaced this member, and end the process if they have removed it."""
         reports = await self._ask(self._known_nodes())
         try:
             if self._driver.was_replaced(reports):

@@ -221,8 +221,11 @@ def _start_new_log(
     membership = ConfState(voters=(member.peer_id,))
     checkpoint = machine.checkpoint()
     checkpoint.membership = membership
-    # Once this file is written, a restart sees an installed snapshot and completes the remaining steps itself.
+    # The checkpoint counts as an installed snapshot, so the directory is readable after a crash at any later step.
     CheckpointFiles(f"{workdir}/root", files).write(checkpoint.index, encode_checkpoint(checkpoint), installed=True)
-    raftlog.remove(ROOT_GROUP_ID)
-    raftlog.group(ROOT_GROUP_ID).initialise(checkpoint.index, checkpoint.term, membership)
+    group = raftlog.group(ROOT_GROUP_ID)
+    if raftlog.has_group(ROOT_GROUP_ID):
+        group.recover_applied(checkpoint.index, checkpoint.term, membership, from_snapshot=True)
+    else:
+        group.initialise(checkpoint.index, checkpoint.term, membership)
     write_member(workdir, member, files)

@@ -393,10 +393,11 @@ class RootServer:
             driver.save(MemberRecord(random_id(self._ports.rng), config.node_id if whole else 0))
         self._ports.cluster.learn(driver.record.cluster_id)
         if not whole:
-            if driver.record.copied:  # A crash may have interrupted `discard_log`.
+            if self._checkpoints.load() != (None, []):
+                if not driver.record.copied:  # The mark is set if a crash has interrupted `discard_log`.
+                    raise Corruption("there are checkpoints but no log", path=config.workdir)
+                log.warning("%s is outdated and has no log, so its checkpoints are renamed to *.old", config.workdir)
                 self._checkpoints.set_aside()
-            elif self._checkpoints.load() != (None, []):
-                raise Corruption("there are checkpoints but no log", path=config.workdir)
             return
         restored = restore(config.workdir, self._checkpoints, raftlog, node.machine)
         self.damage = restored.damage

@@ -1,4 +1,4 @@
-"""A meta-root gives up its log to be rebuilt, while it crashes or while its disk is slow."""
+"""A meta-root gives up its log or its place in the cluster, while it crashes or moves, or while its disk is slow."""
 
 import threading
 from contextlib import asynccontextmanager
@@ -6,20 +6,22 @@ from dataclasses import replace
 
 import pytest
 
-from nokv.errors import Corruption
+from nokv.errors import Corruption, MemberRefused, PreconditionFailed
 from nokv.metaroot.directory import ROOT_GROUP_ID
 from nokv.metaroot.events import StoreJoined
+from nokv.metaroot.recovery import recover
 from nokv.metaroot.server import RootServer, ServerPorts
 from nokv.raft.errors import LogLost
 from nokv.region import Store
 from nokv.testing.files import CrashFiles
+from tests.support.addresses import free_addresses
 from tests.unit.metaroot.harness import Roots, eventually
 
 pytestmark = pytest.mark.long(ci=True)
 
 
-async def start(roots, node_id, disk):
-    config = replace(roots.config(node_id), workdir="root")
+async def start(roots, node_id, disk, **options):
+    config = replace(roots.config(node_id), workdir="root", **options)
     server = RootServer(config, ports=ServerPorts(files=disk))
     await server.start()
     roots.servers[node_id] = server
@@ -59,6 +61,19 @@ def report_lost_entries(server):
     server._on_lost(LogLost("it has lost entries"))
 
 
+def collect_crashes(disk, monkeypatch, when=lambda: True):
+    """Return a list that receives what a crash would leave of `disk` before each of its operations."""
+    crashed, begin_operation = [], disk._begin
+
+    def crash_before(*operation):
+        if when():
+            crashed.extend(disk.crash_clone(mode, seed=len(crashed)) for mode in ("process", "drop", "random"))
+        return begin_operation(*operation)
+
+    monkeypatch.setattr(disk, "_begin", crash_before)
+    return crashed
+
+
 def is_rebuilt(server):
     peer_id = server.driver.record.peer_id
     return peer_id != server.config.node_id and peer_id in server.node.voters and not server.waits_for()
@@ -66,15 +81,8 @@ def is_rebuilt(server):
 
 async def test_a_member_starts_after_a_crash_at_any_point_of_discarding_its_log(tmp_path, monkeypatch):
     async with follower_with_a_truncated_log(tmp_path) as (roots, follower):
-        node_id, disk, crashed = follower.config.node_id, follower._ports.files, []
-        begin_operation = disk._begin
-
-        def crash_before(*operation):
-            if follower.driver.must_rejoin:
-                crashed.extend(disk.crash_clone(mode, seed=len(crashed)) for mode in ("process", "drop", "random"))
-            return begin_operation(*operation)
-
-        monkeypatch.setattr(disk, "_begin", crash_before)
+        node_id = follower.config.node_id
+        crashed = collect_crashes(follower._ports.files, monkeypatch, lambda: follower.driver.must_rejoin)
         report_lost_entries(follower)
         await eventually(lambda: is_rebuilt(follower), "the member is rebuilt")
         await roots.stop(node_id)
@@ -85,12 +93,63 @@ async def test_a_member_starts_after_a_crash_at_any_point_of_discarding_its_log(
         halfway = next(filter(is_half_set_aside, crashed)).crash_clone("process")
         alone = Roots(tmp_path, 3)  # Nobody answers at these addresses, so each start ends with the recovery.
         for files in crashed:
-            await start(alone, node_id, files)
+            assert (await start(alone, node_id, files)).member.standing != "member"
             await alone.close()
 
         restarted = await start(roots, node_id, halfway)
         await eventually(lambda: is_rebuilt(restarted), "the member is rebuilt after the crash")
         assert sorted(restarted.node.machine.state.stores) == list(range(1, 25))
+
+
+async def test_a_member_without_the_option_peer_founds_no_second_cluster_after_such_a_crash(tmp_path, monkeypatch):
+    async with follower_with_a_truncated_log(tmp_path) as (_, follower):
+        node_id = follower.config.node_id
+        crashed = collect_crashes(follower._ports.files, monkeypatch, lambda: follower.driver.must_rejoin)
+        report_lost_entries(follower)
+        await eventually(lambda: is_rebuilt(follower), "the member is rebuilt")
+
+    alone, refusals = Roots(tmp_path, 3), []
+    for files in crashed:
+        try:
+            assert (await start(alone, node_id, files, peers={})).member.standing != "member"
+        except PreconditionFailed as error:
+            refusals.append(error)
+        finally:
+            await alone.close()
+    assert 0 < len(refusals) < len(crashed)
+    assert all("--peer" in error.hint for error in refusals)
+
+
+async def test_recover_can_be_repeated_after_a_crash_at_any_point(tmp_path, monkeypatch):
+    async with follower_with_a_truncated_log(tmp_path) as (_, follower):
+        await eventually(lambda: 24 in follower.node.machine.state.stores, "the follower has everything")
+    disk = follower._ports.files
+    crashed = collect_crashes(disk, monkeypatch)
+    recover("root", disk, directory="first", time_ms=1)
+    assert crashed
+    for files in crashed:
+        assert sorted(recover("root", files, directory="second", time_ms=1).state.stores) == list(range(1, 25))
+
+
+async def test_a_member_that_is_removed_while_it_moves_stops(tmp_path, monkeypatch):
+    async with follower_with_a_truncated_log(tmp_path) as (roots, follower):
+        node_id, leader = follower.config.node_id, roots.servers[await roots.leader()].member
+        await roots.stop(node_id)
+        join = leader.join
+
+        async def remove_first(root, *, empty):
+            monkeypatch.setattr(leader, "join", join)
+            await leader.change_member("remove", node_id, "", dry_run=False)
+            return await join(root, empty=empty)
+
+        monkeypatch.setattr(leader, "join", remove_first)
+        monkeypatch.setattr(leader, "met", lambda *_: None)  # The leader's log does not reach the new address.
+        [address] = free_addresses(1)
+        moved = await start(
+            roots, node_id, follower._ports.files, address=address, peers={**roots.peers, node_id: address}
+        )
+        await eventually(lambda: moved.refusal, "the member stops")
+        assert isinstance(moved.refusal, MemberRefused) and "was removed" in str(moved.refusal)
 
 
 async def test_a_log_that_goes_missing_after_a_rebuild_is_still_reported(tmp_path):
