@@ -108,7 +108,7 @@ class MemberNode:
     def begin_alone(self) -> bool:
         """Start at once if this is the only member. Return False if there are others to ask first.
 
-        Raises PreconditionFailed if it has given up the log that named the others, so that it founds no second cluster.
+        Raises PreconditionFailed if a rebuild has discarded the log. Starting alone would found a second cluster.
         """
         if self._host.others():
             return False
@@ -116,7 +116,7 @@ class MemberNode:
         if not me.last_index and (me.copied or me.peer_id not in (0, me.node_id)):
             raise PreconditionFailed(
                 f"meta-root {me.node_id} was being rebuilt, and no longer knows the addresses of the other members",
-                hint="name each member with --peer ID=HOST:PORT",
+                hint="add --join, and name each member with --peer ID=HOST:PORT",
             )
         self._begin(self._driver.decide(me, [], ()).verdict, NO_FLOOR)
         return True

@@ -221,7 +221,7 @@ def _start_new_log(
     membership = ConfState(voters=(member.peer_id,))
     checkpoint = machine.checkpoint()
     checkpoint.membership = membership
-    # The checkpoint counts as an installed snapshot, so the directory is readable after a crash at any later step.
+    # The checkpoint counts as an installed snapshot, so `recover` can be repeated after a crash at any later step.
     CheckpointFiles(f"{workdir}/root", files).write(checkpoint.index, encode_checkpoint(checkpoint), installed=True)
     group = raftlog.group(ROOT_GROUP_ID)
     if raftlog.has_group(ROOT_GROUP_ID):

@@ -394,9 +394,9 @@ class RootServer:
         self._ports.cluster.learn(driver.record.cluster_id)
         if not whole:
             if self._checkpoints.load() != (None, []):
-                if not driver.record.copied:  # The mark is set if a crash has interrupted `discard_log`.
+                if not driver.record.copied:  # `rejoin` marks the directory as a copy before it discards the log.
                     raise Corruption("there are checkpoints but no log", path=config.workdir)
-                log.warning("%s is outdated and has no log, so its checkpoints are renamed to *.old", config.workdir)
+                log.warning("%s has no log and must be rebuilt; its checkpoints are renamed to *.old", config.workdir)
                 self._checkpoints.set_aside()
             return
         restored = restore(config.workdir, self._checkpoints, raftlog, node.machine)

@@ -1,5 +1,6 @@
 """A meta-root gives up its log or its place in the cluster, while it crashes or moves, or while its disk is slow."""
 
+import asyncio
 import threading
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -135,19 +136,22 @@ async def test_a_member_that_is_removed_while_it_moves_stops(tmp_path, monkeypat
     async with follower_with_a_truncated_log(tmp_path) as (roots, follower):
         node_id, leader = follower.config.node_id, roots.servers[await roots.leader()].member
         await roots.stop(node_id)
-        join = leader.join
+        join, has_asked, is_removed = leader.join, asyncio.Event(), asyncio.Event()
 
-        async def remove_first(root, *, empty):
-            monkeypatch.setattr(leader, "join", join)
-            await leader.change_member("remove", node_id, "", dry_run=False)
+        async def join_after_the_removal(root, *, empty):
+            has_asked.set()
+            await is_removed.wait()
             return await join(root, empty=empty)
 
-        monkeypatch.setattr(leader, "join", remove_first)
+        monkeypatch.setattr(leader, "join", join_after_the_removal)
         monkeypatch.setattr(leader, "met", lambda *_: None)  # The leader's log does not reach the new address.
         [address] = free_addresses(1)
         moved = await start(
             roots, node_id, follower._ports.files, address=address, peers={**roots.peers, node_id: address}
         )
+        await eventually(has_asked.is_set, "the member has started and announces its address")
+        await leader.change_member("remove", node_id, "", dry_run=False)
+        is_removed.set()
         await eventually(lambda: moved.refusal, "the member stops")
         assert isinstance(moved.refusal, MemberRefused) and "was removed" in str(moved.refusal)
 
