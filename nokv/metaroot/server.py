@@ -56,6 +56,7 @@ if TYPE_CHECKING:
 __all__ = ["ROOT_GROUP_ID", "ROOT_SERVICE", "RootConfig", "RootServer", "ServerPorts"]
 
 ROOT_SERVICE = root_pb2.DESCRIPTOR.services_by_name["Root"].full_name
+CHECKPOINT_RETRY_S = 5.0
 CUT_AGAIN_S = 1.0
 HELD_CHECKPOINTS_MAX = 8
 """For a member that catches up, the log is kept for this many further checkpoints."""
@@ -192,6 +193,7 @@ class RootServer:
         self._server: Any = None
         self.service: RootService | None = None
         self._checkpoint_task: asyncio.Task[None] | None = None
+        self._retry_checkpoint_at_s = 0.0
         self.member: MemberNode | None = None
         self.driver = MembershipDriver(
             config.node_id, "meta-root", config.workdir, self._ports.files, config.timeout_scale
@@ -268,15 +270,15 @@ class RootServer:
             self._membership.cancel()
             await asyncio.wait([self._membership])
             self._membership = None
-        if self._checkpoint_task is not None:
-            await asyncio.wait([self._checkpoint_task])
-            self._checkpoint_task = None
         if self._server is not None:
             await self._server.stop(grace=0.2)
             self._server = None
         if self._host is not None:
             self._host.stop()
             self._host = None
+        if self._checkpoint_task is not None:  # This comes after the host has stopped, because Raft can start one.
+            await asyncio.wait([self._checkpoint_task])
+            self._checkpoint_task = None
         if self._transport is not None:
             await self._transport.close()
             self._transport = None
@@ -441,7 +443,13 @@ class RootServer:
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
     def _snapshot(self) -> RaftSnapshot:
-        """Return a snapshot for a follower whose next entry has been compacted."""
+        """Return a snapshot for a follower whose next entry has been compacted, and start a checkpoint if one is due.
+
+        The checkpoint for a new learner may have been skipped or have failed, and an idle cluster applies no entry that
+        would retry it. Raft asks at every heartbeat, so a failed checkpoint is retried only after a pause.
+        """
+        if asyncio.get_running_loop().time() >= self._retry_checkpoint_at_s:
+            self._maybe_checkpoint()
         if self._newest is None or self.node is None:
             raise SnapshotTemporarilyUnavailable
         members = self._newest.conf_state if self._newest.conf_state.voters else self.node.membership
@@ -483,6 +491,7 @@ class RootServer:
             self._cut_log()
         except OSError:
             log.exception("checkpoint failed; the log is unchanged, and the checkpoint will be retried")
+            self._retry_checkpoint_at_s = asyncio.get_running_loop().time() + CHECKPOINT_RETRY_S
         finally:
             self._checkpoint_task = None
 

@@ -1,6 +1,7 @@
 """A meta-root gives up its log or its place in the cluster, while it crashes or moves, or while its disk is slow."""
 
 import asyncio
+import errno
 import threading
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -171,14 +172,16 @@ async def test_a_log_that_goes_missing_after_a_rebuild_is_still_reported(tmp_pat
 async def test_a_slow_checkpoint_of_the_old_log_does_not_end_up_beside_the_new_log(tmp_path, monkeypatch):
     async with follower_with_a_truncated_log(tmp_path) as (roots, follower):
         node_id, disk, crashed = follower.config.node_id, follower._ports.files, []
-        is_writing, has_new_log = threading.Event(), threading.Event()
+        leader = roots.servers[await roots.leader()]
+        is_writing, has_rejoined, has_new_log = threading.Event(), threading.Event(), threading.Event()
         write, start_empty = follower._checkpoints.write, follower.member.start_empty
 
         def write_slowly(index, data, *, installed=False):
             if installed or is_writing.is_set():
                 return write(index, data, installed=installed)
             is_writing.set()
-            has_new_log.wait(3)  # The disk takes this long, unless the worst moment comes earlier.
+            has_rejoined.wait(30)
+            has_new_log.wait(1)  # The disk takes this much longer, unless the worst moment comes earlier.
             write(index, data)
             return crashed.append(disk.crash_clone("process"))
 
@@ -191,8 +194,77 @@ async def test_a_slow_checkpoint_of_the_old_log_does_not_end_up_beside_the_new_l
         await append(roots, range(25, 35))
         await eventually(is_writing.is_set, "a checkpoint is being written")
         report_lost_entries(follower)
+        await eventually(lambda: leader.node.membership.learners, "the leader has replaced the member's old peer")
+        has_rejoined.set()
         await eventually(lambda: crashed, "the checkpoint is written")
         await roots.stop(node_id)
 
         restarted = await start(roots, node_id, crashed[0])
         await eventually(lambda: is_rebuilt(restarted), "the member is rebuilt after the crash")
+
+
+async def test_an_idle_leader_rebuilds_a_member_that_rejoined_while_it_wrote_a_checkpoint(tmp_path, monkeypatch):
+    async with follower_with_a_truncated_log(tmp_path) as (roots, follower):
+        leader = roots.servers[await roots.leader()]
+        is_writing, may_finish, write = threading.Event(), threading.Event(), leader._checkpoints.write
+
+        def write_slowly(index, data):
+            is_writing.set()
+            may_finish.wait(30)
+            write(index, data)
+
+        monkeypatch.setattr(leader._checkpoints, "write", write_slowly)
+        await append(roots, range(25, 35))
+        await eventually(is_writing.is_set, "a checkpoint is being written")
+        report_lost_entries(follower)
+        await eventually(lambda: not follower.driver.must_rejoin, "the member has rejoined")
+        may_finish.set()
+        await eventually(lambda: is_rebuilt(follower), "the member is rebuilt without another append")
+        assert sorted(follower.node.machine.state.stores) == list(range(1, 35))
+
+
+@asynccontextmanager
+async def leader_without_a_checkpoint_for_its_learner(tmp_path, monkeypatch):
+    """The leader's disk is full at first. Also yield the list of its failed checkpoints."""
+    async with follower_with_a_truncated_log(tmp_path) as (roots, follower):
+        leader, failures = roots.servers[await roots.leader()], []
+
+        def fail(index, data):
+            failures.append(index)
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+        monkeypatch.setattr(leader._checkpoints, "write", fail)
+        report_lost_entries(follower)
+        await eventually(lambda: not follower.driver.must_rejoin, "the member has rejoined")
+        await eventually(lambda: failures and leader._checkpoint_task is None, "a checkpoint has failed")
+        yield leader, follower, failures
+
+
+async def test_an_idle_leader_rebuilds_a_member_after_its_disk_was_full(tmp_path, monkeypatch):
+    monkeypatch.setattr("nokv.metaroot.server.CHECKPOINT_RETRY_S", 0.1)
+    async with leader_without_a_checkpoint_for_its_learner(tmp_path, monkeypatch) as (_, follower, _):
+        monkeypatch.undo()
+        await eventually(lambda: is_rebuilt(follower), "the member is rebuilt without another append")
+        assert sorted(follower.node.machine.state.stores) == list(range(1, 25))
+
+
+async def test_a_leader_with_a_full_disk_does_not_try_a_checkpoint_at_every_heartbeat(tmp_path, monkeypatch):
+    monkeypatch.setattr("nokv.metaroot.server.CHECKPOINT_RETRY_S", 3600)
+    async with leader_without_a_checkpoint_for_its_learner(tmp_path, monkeypatch) as (leader, _, failures):
+        before, ticks = len(failures), leader._host.stats()["ticks"]
+        await eventually(lambda: leader._host.stats()["ticks"] > ticks + 40, "many heartbeats have been sent")
+        assert len(failures) - before <= 2  # Applying an entry, as after an election, causes an attempt of its own.
+
+
+async def test_stop_waits_for_a_checkpoint_that_raft_starts_meanwhile(tmp_path, monkeypatch):
+    async with leader_without_a_checkpoint_for_its_learner(tmp_path, monkeypatch) as (leader, _, _):
+        stop_listening, started = leader._server.stop, []
+
+        async def stop_and_start_a_checkpoint(grace):
+            await stop_listening(grace)
+            leader._maybe_checkpoint()
+            started.append(leader._checkpoint_task)
+
+        monkeypatch.setattr(leader._server, "stop", stop_and_start_a_checkpoint)
+        await leader.stop()
+        assert started[0].done()
