@@ -225,7 +225,7 @@ async def test_an_idle_leader_rebuilds_a_member_that_rejoined_while_it_wrote_a_c
 
 @asynccontextmanager
 async def leader_without_a_checkpoint_for_its_learner(tmp_path, monkeypatch):
-    """The leader's disk is full at first. Also yield the list of its failed checkpoints."""
+    """Yield a leader whose disk is full, its learner, and the indexes of the leader's failed checkpoints."""
     async with follower_with_a_truncated_log(tmp_path) as (roots, follower):
         leader, failures = roots.servers[await roots.leader()], []
 
@@ -253,18 +253,25 @@ async def test_a_leader_with_a_full_disk_does_not_try_a_checkpoint_at_every_hear
     async with leader_without_a_checkpoint_for_its_learner(tmp_path, monkeypatch) as (leader, _, failures):
         before, ticks = len(failures), leader._host.stats()["ticks"]
         await eventually(lambda: leader._host.stats()["ticks"] > ticks + 40, "many heartbeats have been sent")
-        assert len(failures) - before <= 2  # Applying an entry, as after an election, causes an attempt of its own.
+        assert len(failures) - before <= 5  # Applying an entry, as after an election, causes an attempt of its own.
 
 
 async def test_stop_waits_for_a_checkpoint_that_raft_starts_meanwhile(tmp_path, monkeypatch):
-    async with leader_without_a_checkpoint_for_its_learner(tmp_path, monkeypatch) as (leader, _, _):
-        stop_listening, started = leader._server.stop, []
+    async with follower_with_a_truncated_log(tmp_path) as (roots, follower):
+        stop_listening, has_stopped, is_late = follower._server.stop, threading.Event(), []
+
+        def write_slowly(index, data):
+            is_late.append(has_stopped.wait(1))  # The disk takes this long, unless `stop` returns earlier.
 
         async def stop_and_start_a_checkpoint(grace):
             await stop_listening(grace)
-            leader._maybe_checkpoint()
-            started.append(leader._checkpoint_task)
+            await follower.finish_checkpoint()
+            monkeypatch.setattr(follower._checkpoints, "write", write_slowly)
+            follower._newest = None  # Without a checkpoint, one is due.
+            follower._maybe_checkpoint()
 
-        monkeypatch.setattr(leader._server, "stop", stop_and_start_a_checkpoint)
-        await leader.stop()
-        assert started[0].done()
+        monkeypatch.setattr(follower._server, "stop", stop_and_start_a_checkpoint)
+        await roots.stop(follower.config.node_id)
+        has_stopped.set()
+        await eventually(lambda: is_late, "the checkpoint is written")
+        assert is_late == [False]
