@@ -72,6 +72,8 @@ class DiskFaults:
         self.twins: list[RootProcess] = []
         self.foreign: list[Life] = []
         self.moves = 0
+        self.damaged: RootProcess | None = None
+        """The member that lost data last."""
 
     def _table(self) -> dict[str, Callable[[], None]]:
         return {
@@ -110,16 +112,22 @@ class DiskFaults:
     def whole(self) -> bool:
         return all(root.whole for root in self.sim.roots)
 
+    def _may_lose_data(self, root: RootProcess) -> bool:
+        """Return True if all members vote, and no copy of another member can still take its original's place."""
+        copies = [twin for twin in self.twins if twin.up and twin.config.node_id != root.config.node_id]
+        return self.whole() and all(twin.server is not None and twin.server.refusal for twin in copies)
+
     def _replace_disk(self, kind: str, root: RootProcess, files: CrashFiles) -> None:
         self.sim._count(kind)
         root.kill()
-        root.files = files
+        root.files, self.damaged = files, root
         self.sim.loop.world_later(self.random.uniform(0.05, 1.0), self.sim._back, root)
 
     def _wipe(self) -> None:
         if self.whole():
             root = self.random.choice(self.sim.roots)
-            self._replace_disk("wipe_root", root, CrashFiles(seed=self.random.getrandbits(32)))
+            if self._may_lose_data(root):
+                self._replace_disk("wipe_root", root, CrashFiles(seed=self.random.getrandbits(32)))
 
     def _has_old_backup(self, root: RootProcess) -> bool:
         others = [other.files for other in self.sim.roots if other is not root]
@@ -127,7 +135,7 @@ class DiskFaults:
 
     def _restore(self) -> None:
         root = self.random.choice(self.sim.roots)
-        if self.whole() and self._has_old_backup(root):
+        if self._may_lose_data(root) and self._has_old_backup(root):
             self._replace_disk("restore_root", root, root.backup)
             root.backup = None
 
@@ -150,6 +158,8 @@ class DiskFaults:
         root = self.random.choice(sim.roots)
         if not (root.whole and self._has_old_backup(root)):
             return
+        if self.damaged is not None and not self.damaged.whole:
+            return  # The copy may take the original's place, and then a second member would lose data.
         sim._count("second_root")
         number = 40 + len(self.twins)
         address = f"twin:{number}"
@@ -173,7 +183,7 @@ class DiskFaults:
                 raise Violation(f"{twin.name} and {root.name}, whose copy it is, take part as one")
             if not self.sim.healing:  # an operator stops both, and the member gets a new disk
                 root.kill()
-                root.files = CrashFiles(seed=self.random.getrandbits(32))
+                root.files, self.damaged = CrashFiles(seed=self.random.getrandbits(32)), root
                 self.sim.loop.world_later(0.2, self.sim._back, root)
         twin.kill()
 
