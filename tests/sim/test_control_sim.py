@@ -24,8 +24,9 @@ FOUND_BY: dict[int, str] = {
     798993103: "a member that had moved, and was replaced before the log had its address, asked to be recorded forever",
     798993241: "a crash left the log of a member that was to be rebuilt without its checkpoints",
     799000096: "a copy founded the cluster beside its original, while the other members were still empty",
+    799028220: "the simulator let a copy replace a paused member while another member waited to be rebuilt",
 }
-"""Seeds that once found a bug in the product, with a description of that bug."""
+"""Seeds that once found a bug in the product or the simulator, with a description of that bug."""
 SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(4, 5)}
 """Seeds that are known to find these mutants quickly. The full search is a long test."""
 

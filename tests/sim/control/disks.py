@@ -73,7 +73,7 @@ class DiskFaults:
         self.foreign: list[Life] = []
         self.moves = 0
         self.damaged: RootProcess | None = None
-        """The member that lost data last."""
+        """The member that has lost data and does not vote again yet."""
 
     def _table(self) -> dict[str, Callable[[], None]]:
         return {
@@ -93,6 +93,8 @@ class DiskFaults:
         sim = self.sim
         if sim.healing:
             return
+        if self.damaged is not None and self.damaged.whole:
+            self.damaged = None
         self._table()[self.random.choice(self.kinds)]()
         self._back_up()
         sim.loop.world_later(self.random.uniform(0.3, 1.5), self._next)
@@ -158,7 +160,7 @@ class DiskFaults:
         root = self.random.choice(sim.roots)
         if not (root.whole and self._has_old_backup(root)):
             return
-        if self.damaged is not None and not self.damaged.whole:
+        if self.damaged is not None:
             return  # The copy may take the original's place, and then a second member would lose data.
         sim._count("second_root")
         number = 40 + len(self.twins)
