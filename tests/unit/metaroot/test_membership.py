@@ -163,6 +163,12 @@ def all_vote(roots: Roots) -> bool:
     )
 
 
+def is_outdated(backup: Path, node_id: int, witness: Path) -> bool:
+    """Return whether the directory `witness` knows of a later incarnation than that of a member's backup."""
+    _, known = read_incarnations(str(witness), OsFiles()).others.get(node_id, ("", 0))
+    return known > read_incarnations(str(backup), OsFiles()).own
+
+
 @pytest.mark.long(ci=True)
 async def test_an_empty_disk_is_filled_again_and_votes_then(tmp_path: Path) -> None:
     async with Roots(tmp_path, 3) as roots, asyncio.timeout(60):
@@ -271,6 +277,47 @@ async def test_a_copy_beside_the_original_is_refused(tmp_path: Path, newest: boo
         finally:
             await second.stop()
         assert all_vote(roots)
+
+
+@pytest.mark.long(ci=True)
+async def test_a_copy_is_refused_when_its_original_has_moved_and_the_others_were_restored(tmp_path: Path) -> None:
+    """Copies that meet only copies may vote, and there is no leader that could refuse this one."""
+    live, backup = tmp_path / "live", tmp_path / "backup"
+    async with Roots(live, 3) as roots, asyncio.timeout(60):
+        await roots.close()
+        shutil.copytree(live, backup)
+        for node_id in roots.peers:
+            await roots.start(node_id)
+        await eventually(
+            lambda: all(is_outdated(backup / f"root-{node_id}", node_id, live / "root-3") for node_id in (1, 2)),
+            "member 3 knows that the others have run since the backup",
+        )
+        await roots.close()
+        for node_id in (1, 2):
+            shutil.rmtree(live / f"root-{node_id}")
+            shutil.copytree(backup / f"root-{node_id}", live / f"root-{node_id}")
+        roots.peers[3], elsewhere = free_addresses(2)
+        roots.options["tick_interval_s"] = 3600  # No election starts, and no question times out.
+        for node_id in (3, 2, 1):
+            await roots.start(node_id)
+        await eventually(
+            lambda: all(is_outdated(backup / "root-3", 3, live / f"root-{node_id}") for node_id in (1, 2)),
+            "the restored members have met the original",
+        )
+        await eventually(
+            lambda: all(roots.servers[node_id].driver.record.copied for node_id in (1, 2)),
+            "the restored members know that they are copies",
+        )
+
+        config = RootConfig(3, elsewhere, str(backup / "root-3"), {**roots.peers, 3: elsewhere})
+        second = RootServer(config, ports=ServerPorts(rng=random.Random(9)))
+        await second.start()
+        try:
+            await eventually(lambda: second.refusal or second.driver.takes_part, "the copy has decided")
+            assert not second.driver.takes_part
+            assert f"meta-root 3 runs at {roots.peers[3]}" in str(second.refusal)
+        finally:
+            await second.stop()
 
 
 @pytest.mark.long(ci=True)
