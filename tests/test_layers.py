@@ -27,6 +27,7 @@ ROWS: tuple[frozenset[str], ...] = (
             "eviction",
             "region",
             "_ext.runtime",
+            "hints",
             "literal",
             "timestamps",
             "varint",

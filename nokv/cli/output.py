@@ -17,6 +17,7 @@ from typing import Any, TextIO, TypeVar
 import click
 
 from nokv.cli.host import current_host
+from nokv.hints import Hint
 from nokv.literal import json_bytes, printable, printable_json
 
 __all__ = [
@@ -75,7 +76,12 @@ def _default(value: object) -> object:
 
 
 def json_text(kind: str, payload: Mapping[str, object], indent: int | None = None) -> str:
-    """Serialize `payload` as a document with `schema_version` and `kind`."""
+    """Serialize `payload` as a document with `schema_version` and `kind`.
+
+    If "next" is a list of hints, "hints" repeats them with their parts.
+    """
+    if isinstance(steps := payload.get("next"), list) and all(isinstance(step, Hint) for step in steps):
+        payload = {**payload, "hints": [step.as_json() for step in steps]}
     return to_json({"schema_version": SCHEMA_VERSION, "kind": kind, **payload}, indent)
 
 

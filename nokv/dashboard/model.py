@@ -22,6 +22,7 @@ from nokv.dashboard.regions import RegionTable, Row, changes
 from nokv.dashboard.responses import Json, Responses
 from nokv.dashboard.samples import Sampler
 from nokv.errors import NotFound
+from nokv.hints import NO_TARGET, Target
 from nokv.local.reports import DrillReport
 
 __all__ = ["Cursor", "Model"]
@@ -48,7 +49,9 @@ class Cursor:
 
 
 class Model:
-    def __init__(self, responses: Responses, now_ms: int, workdir: str | None = None, target: str = "") -> None:
+    def __init__(
+        self, responses: Responses, now_ms: int, workdir: str | None = None, target: Target = NO_TARGET
+    ) -> None:
         """`workdir` is a directory whose promotion is shown. `target` names the cluster in suggested commands."""
         self.responses = responses
         self.events: deque[Json] = deque(maxlen=EVENTS_MAX)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from nokv.coordinator.disks import Disk
 from nokv.dashboard.regions import RegionTable
 from nokv.dashboard.responses import Json, Process, Responses
+from nokv.hints import Hint, Needs, Target, aimed
 from nokv.operator.facts import Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
 from nokv.operator.health import LAG_ENTRIES, Finding, Severity, cluster_findings, next_commands
 
@@ -13,8 +14,8 @@ __all__ = ["planes"]
 PROBLEMS_MAX = 8
 
 
-def planes(responses: Responses, regions: RegionTable, now_ms: int, target: str) -> Json:
-    """Return the page's picture of the cluster. `target` is the option that names it in suggested commands."""
+def planes(responses: Responses, regions: RegionTable, now_ms: int, target: Target) -> Json:
+    """Return the page's picture of the cluster. `target` names it in suggested commands."""
     lags = [
         (lag.region_id, lag.store_id, lag.entries)
         for store in responses.answering("store")
@@ -88,7 +89,7 @@ def _store(
     }
 
 
-def _health(responses: Responses, regions: RegionTable, stores: list[Json], facts: Facts, target: str) -> Json:
+def _health(responses: Responses, regions: RegionTable, stores: list[Json], facts: Facts, target: Target) -> Json:
     """Return the level, the problems and the commands to run next.
 
     The level is "loading", "unreachable", "down" (some client requests fail), "weak" or "well".
@@ -99,20 +100,21 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], fact
     if not up:
         asked = all(one.error for one in processes)
         errors = [f"{one.name}: {one.error.removeprefix(one.name + ': ')}" for one in processes if asked]
-        commands = [f"nokv cluster {'up' if responses.stopped else 'status'} {target}"] if asked else []
+        remedy = Hint("cluster up", needs=Needs.FOLDER) if responses.stopped else Hint("cluster status")
+        commands = [remedy.at(target)] if asked else []
         level = "unreachable" if asked else "loading"
         return {"level": level, "problems": errors[:PROBLEMS_MAX], "next": commands, **counts}
-    details = [f"nokv cluster status {target}"]
+    details = [Hint("cluster status")]
     grave, slight = regions.problems()
     slight += [f"{store['name']} is {store['lag']:,} entries behind" for store in stores if store["lag"] > LAG_ENTRIES]
     findings = [Finding(Severity.STOPS, text, details) for text in grave]
-    findings += cluster_findings(facts, regions.by_voters, target)
+    findings += cluster_findings(facts, regions.by_voters)
     findings += [Finding(Severity.WEAKENS, text, details) for text in slight]
     findings.sort(key=lambda one: one.severity)
     level = "well" if not findings else "down" if findings[0].severity is Severity.STOPS else "weak"
     silent = sorted(one.name for one in processes if one.error)
-    starts = [f"nokv cluster start {name} {target}" for name in silent if name in responses.stopped]
-    problems, commands = [one.text for one in findings], starts or next_commands(findings)
+    starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in silent if name in responses.stopped]
+    problems, commands = [one.text for one in findings], aimed(starts, target) or next_commands(findings, target)
     return {"level": level, "problems": problems[:PROBLEMS_MAX], "next": commands[:PROBLEMS_MAX], **counts}
 
 

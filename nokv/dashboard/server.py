@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shlex
 import ssl
 import time
 from collections.abc import Iterator, Sequence
@@ -21,6 +20,7 @@ from nokv.dashboard.responses import Responses
 from nokv.dashboard.service import DashboardService
 from nokv.dashboard.tokens import Token
 from nokv.errors import NoKVError, Unavailable, UsageError
+from nokv.hints import Target
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.listeners import open_listeners
 from nokv.rpc.tls import Tls, server_context, split_address
@@ -64,7 +64,7 @@ class DashboardServer:
     def __init__(self, config: DashboardConfig) -> None:
         self.url = ""
         self.failed = asyncio.Event()
-        self.model = Model(Responses(), _now_ms(), config.workdir, _target_options(config))
+        self.model = Model(Responses(), _now_ms(), config.workdir, _target(config))
         self._config = config
         self._watcher = _watcher(config, self.model.responses)
         self._drills: DrillRunner | None = None
@@ -184,10 +184,12 @@ def _watcher(config: DashboardConfig, responses: Responses) -> Watcher:
     return watcher
 
 
-def _target_options(config: DashboardConfig) -> str:
-    """Return the option with which a `nokv` command reaches this cluster."""
-    target = str(config.cluster.directory) if config.cluster is not None else ",".join(config.coordinators)
-    return f"--db {shlex.quote(target)}"
+def _target(config: DashboardConfig) -> Target:
+    """Return the names with which a `nokv` command reaches this cluster."""
+    tls_dir = str(config.tls.directory or "") if config.tls else ""
+    if config.cluster is None:
+        return Target(",".join(config.coordinators), tls_dir)
+    return Target(str(config.cluster.directory), tls_dir, implies_tls_dir=config.cluster.client_tls_dir is not None)
 
 
 def _now_ms() -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict, cast
 
+from nokv.hints import Hint
 from nokv.operator.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ class ClusterStatus(Verdict, total=False):
     """The fields of an `Overview` if the cluster has coordinators, and those about its processes if it is local."""
 
     healthy: bool
-    next: list[str]
+    next: list[Hint]
     root_leader: str | None
     lease_holder: str | None
     meta_roots: list[RootRow]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 
+from nokv.hints import Hint, Needs, Target, aimed
 from nokv.local.cluster import OWN_FOLDER, LocalCluster
 from nokv.local.reports import ClusterStatus
 from nokv.operator.health import IF_LOST, NEW_STORE, START_IT, disruptions
@@ -23,7 +23,8 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
     A value that no process reports is None or empty. For a cluster on several machines, `tls_dir` replaces the
     folder's certificate.
     """
-    directory = shlex.quote(str(found.directory))
+    tls_dir = (tls_dir if found.outside is not None else None) or found.client_tls_dir
+    target = Target(str(found.directory), tls_dir or "", implies_tls_dir=tls_dir == found.client_tls_dir)
     payload: ClusterStatus = {
         "directory": str(found.directory),
         "processes": found.describe(),
@@ -33,20 +34,18 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         "warnings": [],
     }
     if found.outside is not None:
-        tls_dir = tls_dir or found.client_tls_dir
-        option = "" if tls_dir == found.client_tls_dir else f" --tls-dir {shlex.quote(str(tls_dir))}"
-        overview = cluster(found.coordinator_addresses, load_tls(tls_dir), target=f"--db {directory}{option}")
+        overview = cluster(found.coordinator_addresses, load_tls(tls_dir), target=target)
         payload = {**payload, **overview, "coordinators": found.coordinator_addresses}
         if found.promotion is None:  # The source of a move does not know how the other machines are run.
             is_site = found.outside.tls_dir == OWN_FOLDER
-            payload["next"] = list(dict.fromkeys(_for_machines(one, is_site=is_site) for one in payload["next"]))
+            payload["next"] = aimed((_for_machines(one, is_site=is_site) for one in payload["next"]), target)
     elif found.role("coordinator"):
         overview = cluster(
             found.coordinator_addresses,
             load_tls(found.client_tls_dir),
             stores={record.id: record.address for record in found.role("store")},
             meta_roots={record.id: record.address for record in found.role("meta-root")},
-            target=f"--db {directory}",
+            target=target,
             stopped={record.id for record in found.role("store") if record.state != "running"},
         )
         payload = {**payload, **overview}
@@ -58,24 +57,25 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         payload["healthy"] = payload.get("healthy", True) and not problems
     states = {record.name: record.state for record in found.records}
     if "running" in states.values():
-        starts = [f"nokv cluster start {name} --db {directory}" for name in states if states[name] == "dead"]
-        payload["next"] = starts or payload.get("next", [])
+        starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in states if states[name] == "dead"]
+        payload["next"] = aimed(starts, target) or payload.get("next", [])
     elif found.outside is not None:
-        payload["next"] = [f"nokv cluster up --db {directory}"] if states else payload["next"]
+        payload["next"] = [Hint("cluster up", needs=Needs.FOLDER, target=target)] if states else payload["next"]
     else:
         payload["problems"] = ["no process of this cluster runs"]
-        payload["next"] = [f"nokv cluster up --db {directory}"]
+        payload["next"] = [Hint("cluster up", needs=Needs.FOLDER, target=target)]
     return payload
 
 
-def _for_machines(command: str, *, is_site: bool) -> str:
+def _for_machines(command: Hint, *, is_site: bool) -> Hint:
     """Replace advice about single servers, if `nokv cluster up` runs the machines, or `init` has prepared them."""
     if is_site and command == NEW_STORE:
-        return "nokv cluster init SITE --host NEW_HOST  # add a machine"
-    if is_site and command.endswith(IF_LOST):
-        return f"nokv cluster init SITE --host NEW_HOST --replace HOST{IF_LOST}"
-    if command.endswith(START_IT):
-        return "nokv cluster up --db FOLDER  # on the machine that does not answer; if it runs, read the logs there"
+        return Hint("cluster init SITE --host NEW_HOST", needs=Needs.NOTHING, note="add a machine")
+    if is_site and command.condition == IF_LOST:
+        return Hint("cluster init SITE --host NEW_HOST --replace HOST", needs=Needs.NOTHING, condition=IF_LOST)
+    if command.note == START_IT:
+        where = "on the machine that does not answer; if it runs, read the logs there"
+        return Hint("cluster up --db FOLDER", needs=Needs.NOTHING, note=where)
     return command
 
 

@@ -8,7 +8,6 @@ majority. The coordinator's view is not enough, because it may be several second
 from __future__ import annotations
 
 import re
-import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -16,6 +15,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING
 
 from nokv.coordinator.repairs import Basis, empty_stores, wanted_replicas
+from nokv.hints import NO_TARGET, Hint, Needs, Target, aimed
 from nokv.operator.facts import Facts, OperationFacts, RootFacts, StoreFacts, lease_witness
 from nokv.region import Peer, PeerRole, Region
 
@@ -63,11 +63,17 @@ _BASES = {
     Basis.REMOVED_STORE: "after a store was removed",
     Basis.OTHER_REGIONS: "while others have {wanted}",
 }
-START_IT = "...  # start it on its machine"
-"""The end of each command that starts a server which does not answer."""
-IF_LOST = "  # if it is lost for good"
-NEW_STORE = "nokv serve --store-id NEW_ID ...  # start another store"
-_READVERTISE = "nokv coordinator --advertise-addr HOST:PORT ...  # restart it with an address that all can reach"
+START_IT = "start it on its machine"
+"""The note of each hint that starts a server which does not answer."""
+IF_LOST = "if it is lost for good"
+"""The condition of replacing a store that does not answer."""
+NEW_STORE = Hint("serve --store-id NEW_ID ...", needs=Needs.NOTHING, note="start another store")
+_READVERTISE = Hint(
+    "coordinator --advertise-addr HOST:PORT ...",
+    needs=Needs.NOTHING,
+    note="restart it with an address that all can reach",
+)
+_SHOW_LOAD = Hint("hot", note="shows the keys and clients that cause the load")
 
 
 class Severity(IntEnum):
@@ -78,11 +84,11 @@ class Severity(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem, and the commands that fix it or show its cause. Capitals in a command are for the operator to fill."""
+    """A problem, and the commands that fix it or show its cause."""
 
     severity: Severity
     text: str
-    commands: Sequence[str]
+    commands: Sequence[Hint]
     is_cause: bool = False
     """True if a process is missing, which explains the problems of regions and reads."""
 
@@ -97,12 +103,12 @@ class _RegionFinding:
     in_general: str
 
 
-def judge(facts: Facts, target: str = "") -> Health:
+def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
     """Return the health report: "healthy", "problems", "next", and a row for each process, region and operation.
 
-    `target` is the option that names the cluster in commands. By default it lists the coordinators.
+    `target` names the cluster in commands. By default they list the coordinators.
     """
-    target = target or f"--db {shlex.quote(','.join(c.address for c in facts.coordinators))}"
+    target = target._replace(db=target.db or ",".join(c.address for c in facts.coordinators))
     regions: list[RegionRow] = []
     of_regions: list[_RegionFinding] = []
     voters: dict[int, list[int]] = {}
@@ -111,10 +117,10 @@ def judge(facts: Facts, target: str = "") -> Health:
         regions.append(row)
         of_regions += found
         voters.setdefault(sum(peer["voter"] for peer in row["peers"]), []).append(region.region_id)
-    counted = _count_regions(of_regions, [f"nokv regions {target}"])
+    counted = _count_regions(of_regions, [Hint("regions")])
     # A region that is down explains failed reads. One that is only weak is the effect of a store's problem.
     findings = [one for one in counted if one.severity is Severity.STOPS]
-    findings += cluster_findings(facts, voters, target)
+    findings += cluster_findings(facts, voters)
     findings += [one for one in counted if one.severity is not Severity.STOPS]
     findings.sort(key=lambda one: (not one.is_cause, one.severity))
     replicas = Counter(peer["store_id"] for row in regions for peer in row["peers"])
@@ -123,7 +129,7 @@ def judge(facts: Facts, target: str = "") -> Health:
         "healthy": not findings,
         "problems": [one.text for one in findings],
         "warnings": [one.text for one in findings if one.severity is Severity.WARNS] + _zone_risks(regions, facts),
-        "next": next_commands(findings),
+        "next": next_commands(findings, target),
         "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
         "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),
         "root_leader": next((_name(root) for root in facts.meta_roots if root.leads), None),
@@ -140,25 +146,27 @@ def judge(facts: Facts, target: str = "") -> Health:
     }
 
 
-def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]], target: str) -> list[Finding]:
+def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]]) -> list[Finding]:
     """Return all problems except those of single regions, the worst first.
 
     `voters` maps a number of voters to the ids of the regions that have that many. The work does not grow with the
     number of regions, so the dashboard can repeat it several times a second.
     """
+    renew = Hint("cert issue CA NAME --renew", needs=Needs.NOTHING)
     findings = [
-        *_judge_meta_roots(facts.meta_roots, target),
-        *_judge_coordinators(facts, target),
-        *_judge_stores(facts, target),
-        *_judge_probes(facts, target),
-        *(Finding(Severity.WARNS, text, ["nokv cert issue CA NAME --renew"]) for text in facts.certificates),
-        *_judge_replicas(facts, voters, target),
-        *(
-            Finding(Severity.WARNS, text, [f"nokv regions {target}", f"nokv root log {target}"])
-            for text in facts.coverage
-        ),
+        *_judge_meta_roots(facts.meta_roots),
+        *_judge_coordinators(facts),
+        *_judge_stores(facts),
+        *_judge_probes(facts),
+        *(Finding(Severity.WARNS, text, [renew]) for text in facts.certificates),
+        *_judge_replicas(facts, voters),
+        *(Finding(Severity.WARNS, text, [Hint("regions"), Hint("root log")]) for text in facts.coverage),
     ]
     return sorted(_count_alike(findings), key=lambda one: one.severity)
+
+
+def _start(command: str, name: object) -> Hint:
+    return Hint(f"{command} {{}} ...", name, needs=Needs.NOTHING, note=START_IT)
 
 
 def _count_alike(findings: Iterable[Finding]) -> Iterator[Finding]:
@@ -173,9 +181,9 @@ def _count_alike(findings: Iterable[Finding]) -> Iterator[Finding]:
             yield replace(alike[0], text=f"{alike[0].text} (and {len(alike) - 1:,} more like this)")
 
 
-def next_commands(findings: Iterable[Finding]) -> list[str]:
+def next_commands(findings: Iterable[Finding], target: Target) -> list[Hint]:
     """Return the commands of the findings in their order, each once."""
-    return list(dict.fromkeys(command for one in findings for command in one.commands))
+    return aimed((command for one in findings for command in one.commands), target)
 
 
 def disruptions(health: Verdict) -> list[str]:
@@ -189,7 +197,7 @@ def risks(health: Verdict) -> list[str]:
 
 
 # -- meta-roots and coordinators --------------------------------------------------------------------------------------
-def _judge_meta_roots(found: list[RootFacts], target: str) -> Iterator[Finding]:
+def _judge_meta_roots(found: list[RootFacts]) -> Iterator[Finding]:
     """Yield the problems of the meta-root. All missing members share a sentence, since their number is what matters."""
     if not found:
         return
@@ -197,8 +205,8 @@ def _judge_meta_roots(found: list[RootFacts], target: str) -> Iterator[Finding]:
     idle = [root for root in found if not root.error and not _votes(root)]
     causes = [f"{_listed([_name(root) for root in silent])} {_do(silent)} not answer"] if silent else []
     causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in idle]
-    details = [f"nokv root status {target}"]
-    starts = [f"nokv meta-root --node-id {root.node_id} {START_IT}" for root in silent]
+    details = [Hint("root status")]
+    starts = [_start("meta-root --node-id", root.node_id) for root in silent]
     spare = _spare(len(found), len(silent) + len(idle))
     stops = "scans, snapshots and changes of the cluster"
     if spare < 0:
@@ -217,12 +225,12 @@ def _judge_meta_roots(found: list[RootFacts], target: str) -> Iterator[Finding]:
         yield Finding(Severity.WEAKENS, text, details)
 
 
-def _judge_coordinators(facts: Facts, target: str) -> Iterator[Finding]:
+def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
     silent = [c.address for c in facts.coordinators if c.error]
     answering = [c for c in facts.coordinators if not c.error]
     has_holder = lease_witness(facts.coordinators) is not None
     missing = f"{_coordinators(silent)} {_do(silent)} not answer" if silent else ""
-    starts = [f"nokv coordinator --addr {shlex.quote(address)} {START_IT}" for address in silent]
+    starts = [_start("coordinator --addr", address) for address in silent]
     if missing and not answering:
         yield Finding(
             Severity.STOPS, f"{missing}: without one, scans, snapshots and new clients fail", starts, is_cause=True
@@ -230,14 +238,14 @@ def _judge_coordinators(facts: Facts, target: str) -> Iterator[Finding]:
         return
     if answering and not has_holder:
         text = "no coordinator holds the lease: without ids and timestamps, scans and snapshots wait"
-        yield Finding(Severity.STOPS, text, [f"nokv lease {target}"])
+        yield Finding(Severity.STOPS, text, [Hint("lease")])
     if missing:
         others = f"{len(answering)} {'other does' if len(answering) == 1 else 'others do'}"
         yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", starts, is_cause=True)
     for state, text in DEGRADED.items():
         saying = [c.address for c in answering if c.degraded == state]
         if saying and (state != "coordinator-degraded" or has_holder):
-            yield Finding(Severity.WEAKENS, text.format(_coordinators(saying)), [f"nokv root status {target}"])
+            yield Finding(Severity.WEAKENS, text.format(_coordinators(saying)), [Hint("root status")])
     if any(not store.error for store in _members(facts)):
         for c in answering:
             if c.reach is not None and not c.reach.is_whole:
@@ -282,39 +290,36 @@ def _answers(facts: Facts, store_id: int) -> bool:
     return store_id in facts.stores and not facts.stores[store_id].error
 
 
-def _inspection(facts: Facts, store_id: int) -> str:
-    return f"nokv execution --addr {shlex.quote(facts.stores[store_id].address)}"
+def _inspection(store: StoreFacts, note: str = "") -> Hint:
+    return Hint("execution --addr {}", store.address, needs=Needs.CERTIFICATE, note=note)
 
 
-def _judge_stores(facts: Facts, target: str) -> Iterator[Finding]:
+def _judge_stores(facts: Facts) -> Iterator[Finding]:
     members = _members(facts)
     if not members and any(not c.error for c in facts.coordinators):
         text = (
             "the coordinators know no store, so no key can be read: none has joined, or the meta-root has lost its log"
         )
-        recover = "nokv root recover --help  # if this cluster has had stores"
-        yield Finding(Severity.WARNS, text, ["nokv serve --store-id ID ...  # start the first store", recover])
+        start = Hint("serve --store-id ID ...", needs=Needs.NOTHING, note="start the first store")
+        recover = Hint("root recover --help", needs=Needs.NOTHING, condition="if this cluster has had stores")
+        yield Finding(Severity.WARNS, text, [start, recover])
     for store in filter(_is_silent, members):
-        yield _judge_silence(store, facts.now_ms, target)
+        yield _judge_silence(store, facts.now_ms)
     for store in members:
         for text in store.problems:
-            yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(facts, store.store_id)])
+            yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(store)])
         if store.slow_disk and not store.error:
             text = f"store {store.store_id} has a slow disk, so other stores take its leaders: {store.slow_disk}"
-            move = f"nokv store replace {store.store_id} --with NEW_ID {target}  # if its disk does not recover"
+            move = Hint("store replace {} --with NEW_ID", store.store_id, condition="if its disk does not recover")
             yield Finding(Severity.WARNS, text, [NEW_STORE, move])
         elif store.overloaded:
             text = f"store {store.store_id} is overloaded: writes wait for their turn, and some may be refused"
-            yield Finding(Severity.WARNS, text, [_show_load(target)])
+            yield Finding(Severity.WARNS, text, [_SHOW_LOAD])
         if store.disk.nearly_full and not store.error:
             free, needed = store.disk.free_bytes >> 20, store.disk.reserve_bytes >> 20
             text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
-            move = f"nokv store replace {store.store_id} --with NEW_ID {target}  # if its disk cannot grow"
+            move = Hint("store replace {} --with NEW_ID", store.store_id, condition="if its disk cannot grow")
             yield Finding(Severity.WARNS, text, [NEW_STORE, move])
-
-
-def _show_load(target: str) -> str:
-    return f"nokv hot {target}  # shows the keys and clients that cause the load"
 
 
 def _may_be_slow(store: StoreFacts | None, now_ms: int) -> bool:
@@ -330,16 +335,16 @@ def _is_unreachable(facts: Facts, store_id: int) -> bool:
     return store_id in facts.stores and facts.stores[store_id].still_beats
 
 
-def _judge_silence(store: StoreFacts, now_ms: int, target: str) -> Finding:
+def _judge_silence(store: StoreFacts, now_ms: int) -> Finding:
     """Return the problem of a store that has not answered."""
     name = f"store {store.store_id} at {store.address or 'an unknown address'}"
-    rebuild = f"nokv store replace {store.store_id} {target}"
-    inspect = f"nokv execution --addr {shlex.quote(store.address)}"
+    inspect = _inspection(store)
     since = f" for {duration(now_ms - store.heard_ms)}" if store.heard_ms else ""
     may_be_slow = _may_be_slow(store, now_ms)
     if store.stall:
         text = f"{name} stands still: {store.stall}"
-        commands = [inspect if may_be_slow else f"{rebuild}  # if it does not recover"]
+        rebuild = Hint("store replace {}", store.store_id, condition="if it does not recover")
+        commands = [inspect if may_be_slow else rebuild]
     elif store.slow_disk and may_be_slow:
         text = f"{name} has a slow disk, and has not answered in time: {store.slow_disk}"
         commands = [inspect]
@@ -348,20 +353,20 @@ def _judge_silence(store: StoreFacts, now_ms: int, target: str) -> Finding:
             f"{name} runs and sends heartbeats, but cannot be reached from here; "
             f"check the firewall and its --advertise-addr ({store.error})"
         )
-        commands = [f"{inspect}  # try this on another machine"]
+        commands = [_inspection(store, "try this on another machine")]
         if store.timed_out:
             text = (
                 f"{name} runs and sends heartbeats, but has not answered in time: "
                 "it is overloaded, or cannot be reached from here because of a firewall or its --advertise-addr"
             )
-            commands.append(_show_load(target))
+            commands.append(_SHOW_LOAD)
     elif may_be_slow:
         text = f"{name} is silent{since}: it may be overloaded, paused or cut off"
-        commands = [inspect, _show_load(target)]
+        commands = [inspect, _SHOW_LOAD]
     else:
         text = f"{name} is silent{since}"
-        start = f"nokv serve --store-id {store.store_id} {START_IT}"
-        commands = [start, rebuild + IF_LOST]
+        start = _start("serve --store-id", store.store_id)
+        commands = [start, Hint("store replace {}", store.store_id, condition=IF_LOST)]
     return Finding(Severity.WEAKENS, text, commands, is_cause=True)
 
 
@@ -396,7 +401,7 @@ def _operation_json(operation: OperationFacts, now_ms: int) -> OperationRow:
 
 
 # -- probes -----------------------------------------------------------------------------------------------------------
-def _judge_probes(facts: Facts, target: str) -> Iterator[Finding]:
+def _judge_probes(facts: Facts) -> Iterator[Finding]:
     """Yield the failures of the probes. Those of a silent store are left out, because its silence is reported."""
     probes, witness = facts.probes, lease_witness(facts.coordinators)
     if probes.timestamp_error and witness is not None and witness.holder_address == probes.holder_address:
@@ -404,20 +409,20 @@ def _judge_probes(facts: Facts, target: str) -> Iterator[Finding]:
             f"{witness.holder} holds the lease, but gives no timestamp at {probes.holder_address}, "
             f"the address to which clients are sent: {probes.timestamp_error}"
         )
-        yield Finding(Severity.STOPS, text, [f"nokv lease {target}", _READVERTISE])
+        yield Finding(Severity.STOPS, text, [Hint("lease"), _READVERTISE])
     for store_id, (region_id, error) in sorted(probes.read_errors.items()):
         if _answers(facts, store_id):
             text = f"a read of region {region_id} fails on store {store_id}: {error}"
-            yield Finding(Severity.STOPS, text, [_inspection(facts, store_id)])
+            yield Finding(Severity.STOPS, text, [_inspection(facts.stores[store_id])])
     for leader, voter in sorted(probes.unheard):
         runs = _answers(facts, voter) or _is_unreachable(facts, voter)
         if _answers(facts, leader) and runs and not facts.stores[voter].problems:
             text = f"the leaders on store {leader} hear nothing from store {voter}, so its replicas fall behind"
-            yield Finding(Severity.WEAKENS, text, [_inspection(facts, voter)])
+            yield Finding(Severity.WEAKENS, text, [_inspection(facts.stores[voter])])
 
 
 # -- the number of replicas -------------------------------------------------------------------------------------------
-def _judge_replicas(facts: Facts, voters: Mapping[int, Sequence[int]], target: str) -> Iterator[Finding]:
+def _judge_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> Iterator[Finding]:
     """Yield a warning for each number of voters that differs from the wanted one."""
     if not voters:
         return
@@ -425,12 +430,12 @@ def _judge_replicas(facts: Facts, voters: Mapping[int, Sequence[int]], target: s
     moving = {one.region_id for c in facts.coordinators for one in c.operations}
     for count, region_ids in sorted(voters.items()):
         if count < wanted:
-            commands = [f"nokv region replicate --replicas {wanted} {target}"]
+            commands = [Hint("region replicate --replicas {}", wanted)]
             if sum(not store.drains for store in _members(facts)) < wanted:
                 commands.insert(0, NEW_STORE)
             yield Finding(Severity.WARNS, f"{_have(region_ids)} only {_replicas(count)} {reason}", commands)
         elif count > wanted and not moving.issuperset(region_ids):
-            move = f"nokv region move {region_ids[0]} STORE... {target}"
+            move = Hint("region move {} STORE...", region_ids[0])
             yield Finding(Severity.WARNS, f"{_have(region_ids)} {_replicas(count)} {reason}", [move])
 
 
@@ -554,7 +559,7 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     return row, found
 
 
-def _count_regions(found: list[_RegionFinding], commands: Sequence[str]) -> list[Finding]:
+def _count_regions(found: list[_RegionFinding], commands: Sequence[Hint]) -> list[Finding]:
     """Count the regions that have the same problem. The stores are named unless there are many combinations of them."""
     kinds: dict[tuple[Severity, str], dict[str, list[str]]] = {}
     for one in found:

@@ -2,6 +2,8 @@
 
 from typing import Literal, NotRequired, Required, TypedDict
 
+from nokv.hints import Hint
+
 
 # -- regions ----------------------------------------------------------------------------------------------------------
 class EpochRow(TypedDict):
@@ -123,7 +125,7 @@ class Verdict(TypedDict):
 
 class _Cluster(Verdict):
     healthy: bool
-    next: list[str]  # the commands to run next, in the order of the problems
+    next: list[Hint]  # the commands to run next, in the order of the problems
     root_leader: str | None
     lease_holder: str | None
     meta_roots: list[RootRow]

@@ -6,13 +6,12 @@ The `nokv` commands print these values as tables or JSON, and the shell runs the
 
 from __future__ import annotations
 
-import re
-import shlex
 from collections.abc import Collection
 from typing import TYPE_CHECKING, cast
 
 from nokv.admin.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError, NotFound, Unavailable
+from nokv.hints import Target
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import judge, region_json
 from nokv.operator.messages import message_values
@@ -35,8 +34,6 @@ if TYPE_CHECKING:
 
 __all__ = ["cluster", "execution", "hosted_regions", "leases", "regions", "stores"]
 
-_DIRECT_CALL = re.compile(r"^nokv execution --addr \S+")
-
 
 def cluster(
     coordinators: list[str],
@@ -44,23 +41,22 @@ def cluster(
     *,
     stores: dict[int, str] | None = None,
     meta_roots: dict[int, str] | None = None,
-    target: str = "",
+    target: Target | None = None,
     stopped: Collection[int] = (),
 ) -> Overview:
     """Return an overview: health, leaders, meta-roots, stores and regions. Processes are named, as in "store-1".
 
     `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
-    Unavailable if no process answers and `stores` was not given. `target` is the option that names the cluster in
-    the suggested commands. `stopped` has the ids of the stores whose processes are known to have ended.
+    Unavailable if no process answers and `stores` was not given. `target` names the cluster in the suggested
+    commands. `stopped` has the ids of the stores whose processes are known to have ended.
     """
-    certificate = f" --tls-dir {shlex.quote(str(tls.directory))}" if tls is not None and tls.directory else ""
-    target = target or f"--db {shlex.quote(','.join(coordinators))}{certificate}"
+    target = target or Target(",".join(coordinators), str(tls.directory or "") if tls else "")
     found = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True, stopped=stopped), target)
     return {
         "healthy": found["healthy"],
         "problems": found["problems"],
         "warnings": found["warnings"],
-        "next": [_DIRECT_CALL.sub(lambda call: call[0] + certificate, command) for command in found["next"]],
+        "next": found["next"],
         "root_leader": found["root_leader"],
         "lease_holder": found["lease_holder"],
         "meta_roots": found["meta_roots"],

@@ -85,7 +85,7 @@ def _findings(
         if view is None:
             return
         yield from (("now", problem) for problem in view["problems"] or ["the cluster is healthy"])
-        yield from (("next", step.removeprefix("nokv ").partition(" --db ")[0]) for step in view["next"])
+        yield from (("next", step.for_prompt()) for step in view["next"])
         if isinstance(error, errors.Indeterminate):
             yield "next", MEANINGS[errors.Indeterminate][1]
         elif view["healthy"]:

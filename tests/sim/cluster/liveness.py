@@ -62,7 +62,7 @@ def _offers_only_to_a_reported_standby(original: Any) -> Any:
 
 def _ignores_probes(original: Any) -> Any:
     """The status believes what the processes say about themselves."""
-    return lambda facts, target: ()
+    return lambda facts: ()
 
 
 LIVENESS_MUTANTS: dict[str, tuple[Patch, ...]] = {

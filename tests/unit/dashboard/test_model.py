@@ -13,6 +13,7 @@ from nokv.dashboard.migration import LINGER_MS, Migration
 from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
 from nokv.dashboard.regions import UNCLAIMED_MS
 from nokv.dashboard.samples import Sampler
+from nokv.hints import Target
 from nokv.migrate.init import init
 from nokv.pb import admin_pb2, coordinator_pb2
 from tests.unit.dashboard.scenes import healthy
@@ -22,7 +23,7 @@ class Viewer:
     def __init__(self, regions: int) -> None:
         self.responses = healthy(regions)
         self.stores = {store.id: store for store in self.responses.of("store")}
-        self.model, self.cursor, self.now_ms = Model(self.responses, 0, target="--db c"), Cursor(), 0
+        self.model, self.cursor, self.now_ms = Model(self.responses, 0, target=Target("c")), Cursor(), 0
         assert self.look() == ("well", [])
 
     def look(self, after_ms: int = 200) -> tuple[str, list[str]]:

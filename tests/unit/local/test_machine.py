@@ -16,6 +16,7 @@ import pytest
 
 from nokv.client.address import locate
 from nokv.errors import PreconditionFailed, UsageError
+from nokv.hints import Hint
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster
 from nokv.local.machine import plan_machine
@@ -165,7 +166,7 @@ def test_the_first_machine_is_updated_when_regions_get_more_replicas() -> None:
 
 def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     ok(*INIT)
-    advice = {"next": [f"nokv serve {START_IT}", f"nokv store replace 3{IF_LOST}", NEW_STORE]}
+    advice = {"next": [Hint("serve ...", note=START_IT), Hint("store replace 3", condition=IF_LOST), NEW_STORE]}
     monkeypatch.setattr("nokv.local.status.cluster", lambda *_, **__: advice)
     commands = cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [command.split()[2] for command in commands] == ["up", "init", "init"]

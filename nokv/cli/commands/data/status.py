@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 import nokv
-from nokv.cli.output import counted, emit, output_option, quoted, size_text
+from nokv.cli.output import counted, emit, output_option, size_text
 from nokv.cli.target import Target, current_tls, current_tls_dir, familyless_options, load_cluster
 from nokv.errors import NoKVError, Unavailable
 
@@ -86,8 +86,8 @@ def cluster_view(target: Target) -> ClusterStatus:
         from nokv.local.status import cluster_status
 
         view = cluster_status(load_cluster(target.directory), current_tls_dir())
-        short = quoted(view["directory"]), quoted(target.directory)  # the directory as the user named it
-        return {**view, "next": [command.replace(*short) for command in view["next"]]}
+        # Name the directory as the user did.
+        return {**view, "next": [hint.at(hint.target._replace(db=target.directory)) for hint in view["next"]]}
     from nokv.local.reports import as_status
     from nokv.operator import views
 
