@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -21,6 +22,7 @@ import pytest
 import nokv
 from nokv.compat import plyvel
 from nokv.control import FORMATS
+from nokv.local.site import decode_site
 from nokv.migrate.rollback import rollback
 from tests.compat.surface import broken, surface
 from tests.e2e.commands import ROOT, ok
@@ -132,6 +134,17 @@ def test_a_cache_keeps_its_entries(release: Path, name: str, want: dict[str, Any
         assert cache.evict("tagged") == 1
 
 
+def test_a_site_of_an_earlier_release_gets_another_machine(tmp_path: Path) -> None:
+    site = tmp_path / "site"
+    ok("cluster", "init", site, "--host", "10.0.0.1")  # The stored sample has no keys.
+    shutil.copy(ROOT / "tests/data/released/e118e813/site.json", site)
+    ok("cluster", "init", site, "--host", "10.0.0.5")
+    stored = decode_site((site / "site.json").read_bytes(), "site.json")
+    machines = {node.machine.number: (node.machine.host, node.machine.zone) for node in stored.active}
+    assert machines == {1: ("10.0.0.1", "a"), 3: ("db3.example", "c"), 4: ("10.0.0.4", "b"), 5: ("10.0.0.5", "")}
+    assert stored.source.host == "10.0.0.9"
+
+
 def test_the_package_declares_the_version_that_it_reports() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert declared == nokv.__version__
@@ -171,6 +184,5 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
         for one in status["processes"]:
             assert (one["release"], one["formats"]) == (nokv.__version__, list(FORMATS))
         off = [one["format"] for one in status["formats"] if not one["enabled"]]
-        is_older = release.name in ("803c394", "48beb85", "a534cec", "df4a954", "f9b6f63a", "d869539e")
-        lacking = ["cluster-v4", "cluster-v5"] if is_older else ["cluster-v5"]
+        lacking = {"8039cb04": ["cluster-v5"], "e118e813": []}.get(release.name, ["cluster-v4", "cluster-v5"])
         assert off == (lacking if want["shape"] == "cluster" else [])  # A seed founds a new cluster.

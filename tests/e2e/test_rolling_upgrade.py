@@ -116,6 +116,7 @@ class Machines:
     def __init__(self, top: Path, old: Path, patch: pytest.MonkeyPatch) -> None:
         self._top, self._old, self._patch = top, old, patch
         self.lacks_v4 = any(old.glob("lib/*/site-packages/nokv-0.[1-6].*"))  # It is True for releases up to 0.6.0.
+        self.lacks_v5 = any(old.glob("lib/*/site-packages/nokv-0.[1-7].*"))
         self._free = free_ports(22)
         self._ports: dict[tuple[int, str], int] = {}
         self._running: dict[tuple[int, str], subprocess.Popen[bytes]] = {}
@@ -170,7 +171,7 @@ class Machines:
         upgrade.wait_healthy(Waiter(120))
         status = until(partial(complete_status, upgrade), "every process answers")
         off = [one["format"] for one in status["formats"] if not one["enabled"]]
-        assert off == ["cluster-v4"] * self.lacks_v4 + ["cluster-v5"]
+        assert off == ["cluster-v4"] * self.lacks_v4 + ["cluster-v5"] * self.lacks_v5
         return {one["release"] for one in status["processes"]}
 
     def add_store(self, node: int) -> None:
@@ -382,10 +383,10 @@ def test_a_cluster_of_0_3_needs_a_stop_although_it_has_every_format(machines: Ma
 
 
 @pytest.mark.parametrize(
-    "old", [pytest.param(PREVIOUS, marks=pytest.mark.long(ci=True)), "0.6.0", "0.4.0"], indirect=True
+    "old", [pytest.param(PREVIOUS, marks=pytest.mark.long(ci=True)), "0.7.0", "0.6.0", "0.4.0"], indirect=True
 )
 def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:
-    """A cluster of 0.7.0 has `cluster-v4` from the start, so its stores swap voters with those of this release."""
+    """Since 0.7.0, a cluster has `cluster-v4` from the start, so its stores swap voters with those of this release."""
     before, forward = blocks("A rolling upgrade")
     (back,) = blocks("Back to the release before")
     ((enable_v4, enable_v5),) = blocks("Switching the new format on")
@@ -405,7 +406,8 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     ):
         assert roll(forward, 1, 2) == {previous, nokv.__version__}
         db.family("users", create=True).put(b"b", b"Ada")
-        assert f"runs release {previous}" in refusal(enable_v4 if machines.lacks_v4 else enable_v5)
+        if machines.lacks_v5:
+            assert f"runs release {previous}" in refusal(enable_v4 if machines.lacks_v4 else enable_v5)
         machines.add_store(4)
         drain(3)
         assert roll(forward, 3) == {nokv.__version__}
@@ -424,12 +426,14 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
             ok("store", "drain", 4, "--undo")
             drain(3)
         assert {"swap-begun", "store-drain-set", "replicas-wanted", "holds-announced"} <= rooted_kinds()
-        machines.run([enable_v5])
-        until(lambda: "merge-committed" in rooted_kinds(), "the two regions join under the load", limit_s=120)
+        if machines.lacks_v5:
+            machines.run([enable_v5])
+            until(lambda: "merge-committed" in rooted_kinds(), "the two regions join under the load", limit_s=120)
     check_replicas(coordinators)
     run_as_the_container_would(machines, upgrade)
-    machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
-    assert "cluster-v5 is on" in machines.last_words(3, "nokv-store")
+    if machines.lacks_v5:
+        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
+        assert "cluster-v5 is on" in machines.last_words(3, "nokv-store")
 
 
 def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:

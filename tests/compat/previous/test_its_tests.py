@@ -22,42 +22,38 @@ from tests.support.releases import PREVIOUS, ROOT, extract
 # Their long tests are left out.
 PUBLIC = {
     "library": """
-        unit/aio/test_db.py unit/api/test_keys.py unit/api/test_python_data.py unit/api/test_round_trip.py
-        unit/api/test_reference.py::test_an_example unit/compat/test_mapping.py unit/compat/test_plyvel.py
+        unit/aio/test_cancellation.py unit/aio/test_db.py unit/aio/test_iterator.py unit/aio/test_watch.py
+        unit/api/test_declared_data.py unit/api/test_keys.py unit/api/test_python_data.py
+        unit/api/test_reference.py::test_an_example unit/api/test_round_trip.py unit/api/test_ttl_units.py
+        unit/cache/test_arguments.py unit/cache/test_cache.py unit/cache/test_diskcache.py unit/cache/test_types.py
+        unit/compat/test_mapping.py unit/compat/test_plyvel.py
         unit/engine/test_absent.py unit/engine/test_backups.py unit/engine/test_contract.py
         unit/engine/test_current_directory.py unit/engine/test_iterator.py unit/engine/test_key_versions.py
         unit/engine/test_mapping.py unit/engine/test_scan.py unit/engine/test_transaction.py unit/engine/test_ttl.py
-        unit/engine/test_typed.py shared/test_methods.py shared/test_watch.py
-        cache/test_cache.py cache/test_diskcache.py cache/test_types.py e2e/test_readme.py
-        cache/test_arguments.py unit/api/test_declared_data.py unit/aio/test_iterator.py unit/aio/test_watch.py
+        unit/engine/test_typed.py unit/engine/shared/test_methods.py unit/engine/shared/test_watch.py
+        e2e/test_readme.py
     """,
     "commands": """
-        unit/cli/test_files.py unit/cli/test_foreign.py unit/cli/test_keys.py unit/cli/test_main.py
-        unit/cli/test_transfer.py unit/transfer/test_parquet_types.py unit/transfer/test_tables.py
-        unit/shell/test_script.py unit/shell/test_scripts.py unit/backup/test_backup.py shared/test_commands.py
-        unit/cli/test_du.py unit/shell/test_families.py unit/transfer/test_ordinary_tables.py
-        unit/shell/test_corrections.py unit/shell/test_one_meaning.py
+        unit/cli/test_du.py unit/cli/test_files.py unit/cli/test_foreign.py unit/cli/test_keys.py unit/cli/test_main.py
+        unit/cli/test_transfer.py unit/transfer/test_ordinary_tables.py unit/transfer/test_parquet_types.py
+        unit/transfer/test_tables.py unit/backup/test_backup.py unit/engine/shared/test_commands.py
+        unit/shell/test_connections.py unit/shell/test_corrections.py unit/shell/test_families.py
+        unit/shell/test_one_meaning.py unit/shell/test_script.py unit/shell/test_scripts.py
     """,
     "servers": """
-        e2e/test_same_programs.py unit/etcd/test_differential.py
-        redis_gateway/test_back_ends.py redis_gateway/test_server.py
-        redis_gateway/test_logins.py grpc_api/test_data_service.py grpc_api/test_store_calls.py
+        e2e/test_same_programs.py unit/etcd/test_differential.py unit/redis/test_logins.py
+        e2e/redis_gateway/test_back_ends.py e2e/redis_gateway/test_server.py
+        e2e/grpc_api/test_data_service.py e2e/grpc_api/test_store_calls.py
     """,
 }
 
 # Tests in those files whose subject is not a public interface, and what they depend on instead.
 NOT_PUBLIC: dict[str, str] = {
-    "unit/shell/test_corrections.py::test_a_long_script_checks_some_puts_and_still_parses_all": "two constants",
-    "unit/engine/test_contract.py::test_handles_describe_themselves": "that put has no further keyword",
-    "redis_gateway/test_server.py::test_the_manual_and_the_printed_list_name_every_command": "the text of the manual",
-    "grpc_api/test_data_service.py::test_watches_are_limited_and_scans_wait_for_their_turn": "a connection's limit",
+    "e2e/redis_gateway/test_server.py::test_the_manual_and_the_printed_list_name_every_command": "the manual's text",
 }
 
 # Private modules, constants and files that those tests name, and their present names. A documented one never moves.
-MOVED = {
-    "beyond_json.py": "record_state.py",
-    "engine.tree.live_sample.": "engine.live_sample.",
-}
+MOVED: dict[str, str] = {}
 
 # The option --deselect would also drop each test whose name merely begins with a listed one.
 PLUGIN = """

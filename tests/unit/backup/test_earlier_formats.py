@@ -29,7 +29,7 @@ def unpacked(release, into):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("release", ["48beb85", "a534cec", "df4a954", "f9b6f63a", "d869539e", "8039cb04"])
+@pytest.mark.parametrize("release", ["48beb85", "a534cec", "df4a954", "f9b6f63a", "d869539e", "8039cb04", "e118e813"])
 def test_new_backups_join_the_old_ones_and_replace_them(tmp_path, release):
     place = unpacked(release, tmp_path)
     old = restore(place, tmp_path / "data")
