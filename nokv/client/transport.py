@@ -47,6 +47,7 @@ CONNECT_TIMEOUT_S = 1.0
 TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure
 QUEUED_S = 0.01  # after this time in the queue, the timeout that a request tells the store is corrected
 HANGS_S = 0.5  # a store that has answered nothing for this long may have lost its regions to others
+CHANCE_S = 0.05  # a store is silent only if the event loop was free for this long to send to it and to read from it
 IDLE_S = 20.0  # after this much silence a connection may have been dropped without notice
 
 Reply = tuple[RegionReply, bytes]
@@ -92,11 +93,14 @@ class StreamTracer(Protocol):
 
 
 class _Pending:
-    __slots__ = ("deadline", "doubt_s", "future", "parts", "sent", "silence_s", "since", "timer", "waits")
+    """A request under way. `began` is the time of its submission by the event loop, and `since` by the `WaitClock`."""
+
+    __slots__ = ("began", "deadline", "doubt_s", "future", "parts", "sent", "silence_s", "since", "timer", "waits")
 
     def __init__(
         self,
         future: asyncio.Future[Reply],
+        began: float,
         since: float,
         deadline: float,
         silence_s: float,
@@ -104,6 +108,7 @@ class _Pending:
         waits: bool,
     ) -> None:
         self.future = future
+        self.began = began
         self.since = since
         self.deadline = deadline
         self.silence_s = silence_s
@@ -115,7 +120,11 @@ class _Pending:
 
 
 class StoreStream:
-    """One bidirectional stream to one store. Its silence and the times of its answers are measured with `clock`."""
+    """One bidirectional stream to one store.
+
+    The evidence for holding calls back, which is `is_stalled` and `fastest_s`, is measured with `clock`. The silence
+    after which a request turns to another store is real time, as its deadline is, because asking elsewhere is harmless.
+    """
 
     def __init__(
         self,
@@ -182,8 +191,9 @@ class StoreStream:
         if self._tracer is not None:
             self._tracer.submitted(self.address, group)
         since = self._clock.now()
-        pending = self._waiting[group.request_id] = _Pending(future, since, deadline, silence_s, doubt_s, waits)
-        due = since + self._clock.paused_s + (silence_s if silence_s < doubt_s else doubt_s)
+        began = since + self._clock.paused_s
+        pending = self._waiting[group.request_id] = _Pending(future, began, since, deadline, silence_s, doubt_s, waits)
+        due = began + (silence_s if silence_s < doubt_s else doubt_s)
         if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
                 self._timer.cancel()
@@ -223,20 +233,23 @@ class StoreStream:
 
     def _check(self, request_id: int) -> None:
         pending = self._waiting[request_id]
-        silent_s, now = self._clock.now() - max(pending.since, self._heard), self._loop.time()
-        heard = now - silent_s
-        due = min(pending.deadline, heard + pending.silence_s)
+        waited_s, now = self._clock.now() - max(pending.since, self._heard), self._loop.time()
+        heard = max(pending.began, self._idle_from)
+        # After a pause of the program, the request may not have left yet, or its answer may not have been read.
+        earliest = now + max(CHANCE_S - waited_s, 0) if now - heard - waited_s > CHANCE_S else heard
+        due = min(pending.deadline, max(heard + pending.silence_s, earliest))
         if now < due:
-            if now >= heard + pending.doubt_s:
+            if now >= max(heard + pending.doubt_s, earliest):
                 pending.doubt_s = math.inf
                 if not (first := pending.future).done():
                     pending.future = self._loop.create_future()
                     first.set_exception(Overdue(pending.future))
-            pending.timer = self._loop.call_at(min(due, heard + pending.doubt_s), self._check, request_id)
+            next_check = min(due, max(heard + pending.doubt_s, earliest))
+            pending.timer = self._loop.call_at(next_check, self._check, request_id)
             return
         sent = self.forget(request_id)
         if not pending.future.done():
-            hangs = silent_s >= HANGS_S
+            hangs = now >= max(heard + HANGS_S, earliest)
             pending.future.set_exception(Silent(f"{self.address} did not answer", sent=sent, store_hangs=hangs))
             pending.future.exception()  # mark it as retrieved, in case the caller is gone
 

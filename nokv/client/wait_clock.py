@@ -1,7 +1,7 @@
 """A clock for the time that a client waits for its stores. It stands still while the program blocks the event loop.
 
 During such a pause no request is sent and no answer is read, so the pause says nothing about a store. Every decision
-that a store is slow or silent uses this clock. Deadlines do not, because a caller's timeout is real time.
+to hold back the calls to a store uses this clock. Deadlines do not, because a caller's timeout is real time.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ class WaitClock:
         self._loop_time = time.monotonic
         self._timer: asyncio.TimerHandle | None = None
         self._runs_until_s = -math.inf  # the time of the loop at which a pause begins, unless the timer fires first
+        self._stopped_s = -math.inf  # the time of the loop at which the timer was last stopped
+        self._is_sparse = False  # the timer has not fired yet, and had been stopped for more than a tick
 
     def now(self) -> float:
         self._was_read = True
@@ -39,11 +41,20 @@ class WaitClock:
             now_s = self._restart()
         return now_s - self.paused_s
 
+    def rest(self) -> None:
+        """Stop the timer after a call that came alone, so that it does not wake an idle program.
+
+        Calls that follow each other closely share one timer, which costs less than starting one for each."""
+        if self._is_sparse and not self._is_waiting():
+            self._stop(self._loop_time())
+
     def _restart(self) -> float:
         """Start the timer again, and return the time of the loop."""
         loop = asyncio.get_running_loop()
         self._loop_time, now_s = loop.time, loop.time()
+        is_sparse = self._timer is None and now_s - self._stopped_s > TICK_S
         self._stop(now_s)
+        self._is_sparse = is_sparse
         self._timer, self._runs_until_s = loop.call_at(now_s + TICK_S, self._tick), now_s + 2 * TICK_S
         return now_s
 
@@ -52,6 +63,7 @@ class WaitClock:
             self._timer.cancel()
             self.paused_s += max(now_s - self._runs_until_s, 0)
         self._timer, self._runs_until_s = None, -math.inf
+        self._stopped_s, self._is_sparse = now_s, False
 
     def _tick(self) -> None:
         if self._was_read or self._is_waiting():

@@ -47,6 +47,33 @@ def test_a_silent_store_is_noticed_although_the_program_blocks_its_event_loop():
     play(script)
 
 
+@pytest.mark.parametrize("step_s", [0.1, 0.3])
+def test_a_busy_program_gets_past_a_leader_that_hangs(step_s):
+    async def script(stage):
+        db = await stage.client()
+        await db.put(A, b"1")
+        stage.leader().life.pause()
+        read = asyncio.create_task(db.get(A, timeout_s=5))
+        while not read.done():
+            await block(stage, step_s)
+            await asyncio.sleep(0.005)
+        assert await read == b"1"
+
+    play(script)
+
+
+def test_a_call_that_comes_alone_leaves_no_timer_to_wake_the_program():
+    async def script(stage):
+        db = await stage.client()
+        await db.put(A, b"1")
+        for _ in range(3):
+            await asyncio.sleep(0.5)
+            await db.get(A)
+            assert db.backend.sender.pool.clock._timer is None
+
+    play(script)
+
+
 def test_a_scan_outlasts_a_pause_of_the_program_at_any_step_of_its_first_request():
     async def script(stage):
         db = await stage.client()

@@ -235,6 +235,8 @@ class Waves:
             lane.ended(began_s, self._clock)
             if lane.queue and not lane.under_way:
                 self._flush_soon(lane)  # after the callers that were just woken have added their next calls
+            elif not self._running:
+                self._clock.rest()
 
     async def _attempt(self, request: Request, more: bool) -> list[Any]:
         sender, route, deadline = self._sender, request.route, request.deadline
