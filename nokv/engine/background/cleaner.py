@@ -16,10 +16,11 @@ from typing import NamedTuple
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
+from nokv.engine.background.closing import FEW_ENTRIES_MAX, earns_survey, written_in
 from nokv.engine.compaction import cleanup
 from nokv.engine.compaction.cleanup import FLUSH, MEMTABLES, Flush, Waste, is_due, read_weight, tolerated
 from nokv.engine.compaction.picker import Compaction
-from nokv.engine.compaction.survey import FEW_ENTRIES_MAX, Garbage, Survey, dead_entries, hides_more
+from nokv.engine.compaction.survey import Garbage, Survey, dead_entries
 from nokv.engine.tree.versions import VersionSet
 
 __all__ = ["Cleaner", "unflushed"]
@@ -129,15 +130,17 @@ class Cleaner:
         return step
 
     def prepare_close(self, store: WritableStore, *, flushes: bool) -> None:
-        """Decide whether the close is worth a survey, which costs more than a few small writes. Call this before the
-        close `flushes` the memtable."""
+        """Decide whether the close is worth a survey (background/closing.py). Call this before the close `flushes` the
+        memtable."""
         versions, mem = self._versions, store._view.mem
         if self.measures_at_close or (store.sequence == self._opened_sequence and not flushes):
             return
         if versions.last_sequence > self._examined_sequence or mem.used_bytes >= cleanup.WASTE_BYTES_MIN:
             self.measures_at_close = True
         elif self.may_have_waste():
-            self.measures_at_close = hides_more(versions.current, mem, self._opened_sequence, is_flushed=flushes)
+            # A flush costs more than looking up its keys, so it also pays for the writes of earlier runs.
+            written = written_in(mem, 0 if flushes else self._opened_sequence)
+            self.measures_at_close = earns_survey(versions, written, store.sequence, store._expired_ms())
 
     def prepare_flush(self, store: WritableStore) -> None:
         """Examine a small memtable before a program's first flush, so that this flush costs the close no survey."""

@@ -12,31 +12,24 @@ import math
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, chain
+from itertools import accumulate
 from typing import NamedTuple
 
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
-from nokv._ext.sst.sample import referenced_size, sample_ranges, sample_references, seek_each
+from nokv._ext.sst.sample import sample_ranges, sample_references, seek_each
 from nokv._ext.sst.table import Table
-from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES, WASTE_BYTES_MIN
+from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
 from nokv.errors import Corruption
 
-__all__ = ["FEW_ENTRIES_MAX", "Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by", "hides_more"]
+__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
 READ_TIMES_MAX = 8  # a table is searched for references only if it is at most this many times as large as their values
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2  # the fractions of its multiples are spread evenly
-HIDDEN_STEP = 1 / 16  # a close surveys each time that the log hides another such share of the stored bytes
-HIDDEN_FLUSHED_MIN = 1 / 512  # or if it flushes a log that hides this much; level 0 is merged after 32 such flushes
-FEW_ENTRIES_MAX = 1024  # reading more entries than this one by one costs as much as a survey
-FEW_KEYS_MAX = 8192  # and so does looking for more keys than this
-INLINE_BYTES = 64 << 10  # by default, no larger value is stored in a table
 KIND_DELETE = 0
-KINDS_OF_REFERENCES = (4, 5)
-FIRST_TRAILER = bytes(8)
 
 Entry = tuple[bytes, int, int]  # family || user key, sequence, and expiry or 0
 
@@ -166,70 +159,6 @@ def dead_entries(version: Version, mems: Iterable[MemTable], oldest: int | None,
         if times := properties["expiries"]:  # by each of these times, another equal part of the values has expired
             dead[table.meta.number] += properties["expiring"] * bisect_right(times, expired_ms) // len(times)
     return Counter({number: count * ENTRY_BYTES for number, count in dead.items() if count})
-
-
-def hides_more(version: Version, mem: MemTable, after: int, *, is_flushed: bool = False) -> bool:
-    """Return True if the memtable's writes after this sequence have made enough garbage to be worth a survey.
-
-    A close leaves a small memtable in the log, so `mem` also has the writes of earlier programs. The total of what they
-    hide is thus carried from run to run, and one of many programs that each add a little does the survey. If the
-    memtable `is_flushed` now, that total is about to be lost, and far less counts. This reads no large value."""
-    if len(mem) > FEW_KEYS_MAX:
-        return True
-    step = max(version.stored_bytes(), 1) * (HIDDEN_FLUSHED_MIN if is_flushed else HIDDEN_STEP)
-    keys = {key: sequence for key, sequence, _, _ in mem.walk()}  # The oldest version comes last.
-    ranges = {(start, end): hiding[0] for part in mem.ranges() for start, end, hiding in part.fragments()}
-    if not ranges and _hidden_bytes_max(version, list(keys)) < (step if is_flushed else max(step, WASTE_BYTES_MIN)):
-        return False
-
-    def hidden_bytes(first: int, last: int, enough: float) -> float:
-        """Return how much the writes with first < sequence <= last hide, or infinity if that is `enough` or more."""
-        found = ((key, version.lookup(key)) for key, sequence in keys.items() if first < sequence <= last)
-        deleted = [bounds for bounds, sequence in ranges.items() if first < sequence <= last]
-        entries = chain(((key, *entry) for key, entry in found if entry), _entries_in(version, deleted))
-        size = 0
-        for count, (key, kind, value) in enumerate(entries):
-            is_reference = kind in KINDS_OF_REFERENCES
-            size += len(key) + (referenced_size(version.values, kind, value) if is_reference else len(value))
-            if size >= enough or count >= FEW_ENTRIES_MAX:
-                return math.inf
-        return size
-
-    with contextlib.suppress(Corruption):  # A survey passes over the damage.
-        newer = hidden_bytes(0 if is_flushed else after, SEQUENCE_MAX, step)
-        if is_flushed or newer >= step:
-            return newer >= step
-        if newer * FEW_ENTRIES_MAX < step:  # The memtable is flushed before such runs add up to a step.
-            return False
-        older = hidden_bytes(0, after, math.inf)
-        return older == math.inf or older % step + newer >= step
-    return True
-
-
-def _hidden_bytes_max(version: Version, keys: list[bytes]) -> float:
-    """Estimate an upper bound of what writes of these sorted keys hide, without reading a file."""
-    inline, referenced = float(INLINE_BYTES), 0
-    for table in (table for level in version.levels for table in level):
-        meta = table.meta
-        if count := bisect_right(keys, meta.largest) - bisect_left(keys, meta.smallest):
-            inline = max(inline, meta.size / max(meta.entries, 1))
-            referenced += sum(sorted(table.properties["value_files"].values())[-count:])
-    return len(keys) * inline + referenced
-
-
-def _entries_in(version: Version, ranges: list[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int, bytes]]:
-    """Yield the key, the kind and the stored value of the tables' entries in these ranges."""
-    if not ranges:
-        return
-    cursor = version.cursor()
-    for start, end in ranges:
-        cursor.seek(start + FIRST_TRAILER)
-        while cursor.valid:
-            key, _, kind, value = cursor.entry
-            if key >= end:
-                break
-            yield key, kind, value
-            cursor.next()
 
 
 def hidden_by(table: Table, entries: Sequence[tuple[bytes, int]], visible: int) -> list[int]:

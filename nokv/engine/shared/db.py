@@ -31,7 +31,7 @@ from nokv._ext.read.version import Version
 from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.shared.db import SharedCore
-from nokv._ext.wal.segment import TYPE_SYNCED, SegmentWriter
+from nokv._ext.wal.segment import TYPE_SYNCED, LiveSegmentReader, SegmentWriter
 from nokv.api.arguments import check_isolation
 from nokv.api.types import Isolation
 from nokv.engine.access import Access
@@ -105,6 +105,7 @@ class SharedDB(SharedCore, DB):
         self._caught_up = 0.0
         self._member: Member | None = None
         self._joined_sequence = 0
+        self._joined_end = NO_END  # the end of the log when this process joined
         self._closed_synced = False
         self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
         self._start_at = 0.0  # no helper is started for syncs before this time
@@ -131,6 +132,7 @@ class SharedDB(SharedCore, DB):
                 self._member = Member(self._setup, partial(_unmap_removed, weakref.ref(self)))
                 self._page = self._member.join()
                 self._joined_sequence = self._page[Word.SEQUENCE]
+                self._joined_end = self._page[Word.SEGMENT], self._page[Word.END]
             return self._member, self._page
 
     def _forget_directory(self) -> None:
@@ -636,18 +638,31 @@ class SharedDB(SharedCore, DB):
         with contextlib.suppress(NoKVError, OSError, ImportError, RuntimeError):
             if page.descriptor.sees_members() or page.has_holder():
                 return
-            if self._tails.manifest.read().current.stored_bytes() < CLEANED_BYTES_MIN:
+            versions = self._tails.manifest.read()
+            if versions.current.stored_bytes() < CLEANED_BYTES_MIN or not self._earns_survey(versions, page):
                 return
-            from nokv.engine.compaction.survey import Survey, hides_more
+            from nokv.engine.compaction.survey import Survey
 
             tail = self._fresh()
             view = tail._view
-            if not hides_more(view.version, view.mem, self._joined_sequence):
-                return
             garbage = Survey().measure(view.version, [view.mem], (), self._now_ms()).homes.total()
             garbage += sum(tail.versions.values.dead_bytes().values())
             if is_due_at_close(garbage, view.version.stored_bytes(), self._setup.lsm_options.table_garbage_percent):
                 member.ask("wait")
+
+    def _earns_survey(self, versions: VersionSet, page: ControlPage) -> bool:
+        """Apply the rule of background/closing.py to the writes since this process joined.
+
+        They are read from the log, because the tail would first have to read what all earlier runs have left there."""
+        from nokv.engine.background.closing import earns_survey, written_in, written_to
+
+        number, offset = self._joined_end
+        if number == page[Word.SEGMENT] and offset:
+            segment = LiveSegmentReader(self._files.map_file(self._segment_path(number)), number, offset)
+            written = written_to(segment, page[Word.END])
+        else:  # The log is new, or this run has filled a segment.
+            written = written_in(self._fresh()._view.mem, self._joined_sequence)
+        return earns_survey(versions, written, page[Word.SEQUENCE], self._now_ms())
 
     def _record_end(self) -> None:
         """Record how far this process has synced the log, because there may be no holder that does so at its close."""

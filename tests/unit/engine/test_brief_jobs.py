@@ -7,6 +7,7 @@ import pytest
 
 import nokv
 from nokv.engine.compaction.survey import Survey
+from nokv.engine.shared.tail import Tail
 from nokv.engine.tree.versions import VersionSet
 from nokv.testing.clock import FakeClock
 from tests.support.knobs import knobs
@@ -49,7 +50,7 @@ def test_a_nightly_job_stays_near_its_live_data(memory_path, way, shared, size):
             for key in list(db) if way == "keys" else ():
                 db.delete(key)
             for key, value in today.items():
-                db.put(key, value, ttl=DAY_MS // 2 if way == "expiry" else None)
+                db.put(key, value, ttl_ms=DAY_MS // 2 if way == "expiry" else None)
         assert stored_bytes(memory_path) < 3.5 * MB
         with nokv.open(memory_path, read_only=True, clock=clock) as db:
             assert dict(db) == today
@@ -171,9 +172,70 @@ def test_a_close_that_cannot_clean_up_leaves_that_to_a_later_one(memory_path, mo
 
 def test_a_flush_of_many_keys_leaves_the_measuring_to_the_close(memory_path, monkeypatch):
     keys, examined = fill(memory_path, 40), []
-    monkeypatch.setattr("nokv.engine.background.cleaner.hides_more", lambda *given, **_: examined.append(given))
+    monkeypatch.setattr("nokv.engine.background.cleaner.earns_survey", lambda *given, **_: examined.append(given))
     with nokv.open(memory_path) as db:
         db.put_many(dict.fromkeys([*keys, *(b"new %d" % number for number in range(2000))], b"done"))
         db.flush()
     assert not examined
     assert stored_bytes(memory_path) < 1.3 * MB
+
+
+def overwrite_large(db, run):
+    db.put_many(dict.fromkeys([b"large:%03d" % number for number in range(run, 100, 20)], b"done"))
+
+
+def delete_large(db, run):
+    db.delete_range(b"large:%03d" % (5 * run), b"large:%03d" % (5 * run + 5))
+
+
+def delete_locks(db, _run):
+    for number in range(32):
+        db.delete(b"lock:%d" % number)
+
+
+def put_one(db, run):
+    db.put(b"new:%d" % run, b"1")
+
+
+def delete_small(db, run):
+    db.delete(b"small:%04d" % run)
+
+
+# Which values have expired, the job, its runs, and whether it must free the large values. If not, it must not measure.
+CLOSES = {
+    "a new key": (None, put_one, 12, False),
+    "a small delete": (None, delete_small, 12, False),
+    "missing keys": (None, delete_locks, 12, False),
+    "only reads of an expired directory": ("both", lambda db, _: db.get(b"small:0001"), 2, False),
+    "small overwrites of large values": (None, overwrite_large, 20, True),
+    "range deletes of large values": (None, delete_large, 20, True),
+    "one write after everything has expired": ("both", put_one, 1, True),
+    "a few writes after the large values have expired": ("large", delete_locks, 1, True),
+}
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("shared", [False, pytest.param(True, marks=LONG)])
+@pytest.mark.parametrize("case", CLOSES)
+def test_a_close_pays_in_proportion_to_its_own_writes(memory_path, monkeypatch, case, shared):
+    expired, job, runs, frees = CLOSES[case]
+    with nokv.open(memory_path, clock=FakeClock()) as db:  # Its time is long past.
+        large = {b"large:%03d" % number: Random(number).randbytes(100_000) for number in range(100)}
+        db.put_many(large, ttl_ms=DAY_MS if expired else None)
+        small = {b"small:%04d" % number: b"1" for number in range(1000)}
+        db.put_many(small, ttl_ms=DAY_MS if expired == "both" else None)
+    if not frees:
+        monkeypatch.setattr(Survey, "measure", lambda *_: pytest.fail("the close has measured"))
+    for run in range(runs):
+        with nokv.open(memory_path, shared=shared) as db:
+            job(db, run)
+    assert stored_bytes(memory_path) < (8.4 if shared else 1.3) * MB if frees else stored_bytes(memory_path) > 10 * MB
+
+
+def test_a_shared_close_does_not_read_what_earlier_runs_have_logged(memory_path, monkeypatch):
+    fill(memory_path, 90)
+    with nokv.open(memory_path, shared=True) as db:
+        db.put_many(documents(1, 1000, 1))
+    monkeypatch.setattr(Tail, "reach", lambda *_: pytest.fail("the close has read the log"))
+    with nokv.open(memory_path, shared=True) as db:
+        db.put(b"new", b"1")
