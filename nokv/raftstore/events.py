@@ -23,6 +23,7 @@ from nokv.raftstore.replica.applier import Applied, AppliedChange, AppliedMerge,
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.storage import Storage
+from nokv.raftstore.topology.exports import RegionExports
 from nokv.raftstore.topology.merges import Merges
 from nokv.raftstore.topology.new_replicas import NewReplicas
 from nokv.raftstore.topology.outbox import EventOutbox
@@ -46,6 +47,7 @@ class ReplicaEvents:
     new_replicas: NewReplicas
     merges: Merges
     swaps: Swaps
+    exports: RegionExports
     snapshots: RegionSnapshots
     outbox: EventOutbox
     garbage: GarbageCollector
@@ -54,7 +56,7 @@ class ReplicaEvents:
     """Called after the role or the leader of a replica has changed."""
 
     def started(self, peer: StorePeer) -> None:
-        peer.log.snapshot_source = partial(self.snapshots.source, peer)
+        peer.log.snapshot_source = partial(self.exports.source, peer)
         self.merges.opened(peer)
         self.garbage.opened(peer)
 
@@ -62,6 +64,7 @@ class ReplicaEvents:
         if peer.applier.index is not None:
             self.watchers.applied(peer)
         for writes in done.writes:
+            peer.commands_applied += writes.commands
             self.garbage.written(peer, writes.commands, writes.size_bytes)
 
     def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None:
@@ -84,7 +87,7 @@ class ReplicaEvents:
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def snapshot_requested(self, peer: StorePeer, message: Message) -> SnapshotPayload:
-        return self.snapshots.payload(peer.region_id, message)
+        return self.exports.payload(peer.region_id, message)
 
     def snapshot_received(self, peer: StorePeer, snapshot: RaftSnapshot) -> None:
         self.watchers.indexes.data_arrived()

@@ -30,6 +30,7 @@ from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.storage import Storage
 from nokv.raftstore.topology.changes import RegionTopology
+from nokv.raftstore.topology.exports import RegionExports
 from nokv.raftstore.topology.merges import Merges
 from nokv.raftstore.topology.new_replicas import NewReplicas
 from nokv.raftstore.topology.outbox import EventOutbox
@@ -69,6 +70,7 @@ class RegionStore:
         self.new_replicas = NewReplicas(storage, replicas)
         self.merges = Merges(storage, replicas, runtime.now_ns)
         self.swaps = Swaps(storage.store_id)
+        self.exports = RegionExports(storage, router, runtime)
         self.snapshots = RegionSnapshots(storage, router, self.merges, runtime)
         self.topology = RegionTopology(storage.meta, router, self.merges, runtime)
         self.outbox = EventOutbox(storage.db, storage.meta, runtime.diagnostics)
@@ -88,6 +90,7 @@ class RegionStore:
             new_replicas=self.new_replicas,
             merges=self.merges,
             swaps=self.swaps,
+            exports=self.exports,
             snapshots=self.snapshots,
             outbox=self.outbox,
             garbage=self.garbage,
@@ -103,7 +106,8 @@ class RegionStore:
     def open(self, *, trusted: bool = True) -> None:
         """Check the store's identity, and start its replicas. `Replicas.open` explains `trusted`."""
         self.storage.check_identity()
-        self.snapshots.open()
+        self.exports.folder.open()
+        self.snapshots.folder.open()
         self.replicas.open(trusted=trusted)
 
     def trust(self, removed: Sequence[Region] = ()) -> None:
@@ -129,6 +133,7 @@ class RegionStore:
         self.cleanup.tick()
         self.watchers.tick()
         self.replicas.tick()
+        self.exports.tick()
         self.snapshots.tick()
         self.garbage.tick()
         self.sizes.tick()
@@ -137,10 +142,14 @@ class RegionStore:
         self.swaps.tick()
         self.storage.removed.tick()
 
+    def check(self) -> None:
+        """Test the invariants of the parts. The simulators call this after every step."""
+        self.exports.catch_ups.check()
+
     def cut_logs(self) -> None:
         """Truncate the Raft logs that are too long. Call this after a flush, and periodically."""
         try:
             self.merges.flushed()
-            cut_logs(self.hosted(), self.storage.meta, self.runtime.options, self.snapshots.exported)
+            cut_logs(self.hosted(), self.storage.meta, self.runtime.options, self.exports.exported_index)
         except (ReadOnly, OSError) as error:  # for example a full disk; reads continue
             logger.warning("the store cannot cut its logs: %s", error)

@@ -13,7 +13,7 @@ from nokv.pb import admin_pb2
 from nokv.raftstore.operations.joiner import REST_CHECKS, WRITTEN_CHECKS
 from nokv.raftstore.operations.merger import Merger
 from nokv.raftstore.options import StoreOptions
-from nokv.raftstore.topology import snapshots
+from nokv.raftstore.topology import exports
 from nokv.region import Boundary, Peer, PeerRole
 from nokv.rpc.regions import peer_to_pb
 from tests.sim.cluster.checks import covers_all
@@ -94,14 +94,14 @@ class LargeRegion(ClusterSim):
 @pytest.fixture
 def sizes(monkeypatch) -> list[int]:
     """Collect the size of each snapshot that is exported."""
-    found, export = [], snapshots.export_region
+    found, export = [], exports.export_region
 
     def measured(*arguments, **options):
         manifest = export(*arguments, **options)
         found.append(manifest.total_bytes)
         return manifest
 
-    monkeypatch.setattr(snapshots, "export_region", measured)
+    monkeypatch.setattr(exports, "export_region", measured)
     return found
 
 
@@ -118,6 +118,30 @@ def test_written_neighbours_join_but_not_across_an_operators_boundary_or_with_id
         assert {one.detail for one in changes if one.kind == "merge"} == {"both regions are being written"}
 
     LargeRegion().play(script)
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("merges_idle", [False, True])
+def test_the_empty_entries_for_a_watcher_are_no_writes(merges_idle) -> None:
+    """They make no unwritten regions join, and do not keep small ones from being merged."""
+
+    async def script(sim: LargeRegion) -> None:
+        async def watch() -> None:
+            async with sim.db.watch() as watcher:
+                async for change in watcher:
+                    seen.append(change)
+
+        sim.written, seen = [b"k399+"], []
+        for key in (b"k100", b"k200", b"k300"):
+            await sim.split(key, for_copy=True)
+        watching = asyncio.ensure_future(watch())
+        await sim.write(24)
+        watching.cancel()
+        assert len(seen) > 12
+        assert sim.starts() == ([b"", b"k300"] if merges_idle else [b"", b"k100", b"k200", b"k300"])
+        assert "both regions are being written" not in sim.reasons()
+
+    LargeRegion(merge_after_s=3 if merges_idle else 300).play(script)
 
 
 @pytest.mark.long(ci=True)
@@ -231,7 +255,8 @@ def test_a_large_region_is_copied_once_in_parts_which_join_again(cause, sizes) -
             await sim.write()
             if cause == "outage" and not covers_all([peer.region for peer in target.hosted()]):
                 assert target.node.waits_for()
-            assert sum(size for _, size in leader.node.store.snapshots._unsent.values()) <= 2 * PART_BYTES
+            unsent = [copy.size_bytes for copy in leader.node.store.exports.catch_ups if copy.is_unsent]
+            assert sum(unsent) <= 2 * PART_BYTES
         assert max(sizes) <= 1.2 * PART_BYTES and DATA_BYTES < sum(sizes) <= 1.2 * DATA_BYTES
         assert "the region is copied in parts" in sim.reasons()
         await sim.write_until(lambda: not target.node.waits_for())
@@ -263,9 +288,7 @@ def test_a_rebuild_finishes_if_its_parts_join_while_the_store_is_down() -> None:
 def test_a_region_that_cannot_be_divided_is_copied_in_one_piece(missing, monkeypatch, sizes) -> None:
     async def script(sim: LargeRegion) -> None:
         late = await sim.outage()
-        monkeypatch.setattr(
-            "nokv.raftstore.operations.splitter.DIVIDE_NS", (5 if missing == "coordinator" else 999) * 10**9
-        )
+        monkeypatch.setattr("nokv.raftstore.plans.catch_up.DIVIDE_NS", (5 if missing == "coordinator" else 999) * 10**9)
         stopped = sim.coordinators if missing == "coordinator" else [sim.stores[1]]
         for process in stopped:
             process.kill()

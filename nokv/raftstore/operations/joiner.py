@@ -13,12 +13,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from nokv.errors import Busy, DeadlineExceeded, NoKVError
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.sizes import region_size
 from nokv.raftstore.operations.merger import Merger
 from nokv.raftstore.peer_stores import PeerStores
+from nokv.raftstore.plans.catch_up import CatchUps
 from nokv.raftstore.replica.leadership import members_seen_by
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.store import RegionStore
@@ -46,8 +48,8 @@ class Joiner:
         self._merger = merger
 
     async def merge_idle(self, after_s: float) -> None:
-        """Run forever, and merge the small neighbours whose logs have had no entry for `after_s`."""
-        streaks = _Streaks(IDLE_CHECKS, written=False)
+        """Run forever, and merge the small neighbours that have not been written or changed for `after_s`."""
+        streaks = _Streaks(IDLE_CHECKS, self._store.exports.catch_ups, written=False)
         while True:
             await asyncio.sleep(after_s / IDLE_CHECKS)
             streaks.check(self._store.hosted())
@@ -56,7 +58,7 @@ class Joiner:
 
     async def join_written(self, after_s: float) -> None:
         """Run forever, and join the neighbours that have been written for `after_s`, with no copy beside them."""
-        streaks = _Streaks(WRITTEN_CHECKS, written=True)
+        streaks = _Streaks(WRITTEN_CHECKS, self._store.exports.catch_ups, written=True)
         while True:
             await asyncio.sleep(after_s / WRITTEN_CHECKS)
             if size_max := self._store.size_limits().join_bytes:
@@ -105,36 +107,51 @@ class Joiner:
         return 2 * load > split_above_ops
 
 
-class _Streaks:
-    """Counts the consecutive checks in which each replica's log has advanced or, unless `written`, has not."""
+class _Activity(NamedTuple):
+    """The state of a replica at one check. Its applied index would also advance with the empty entries for watchers."""
 
-    def __init__(self, checks: int, *, written: bool) -> None:
+    commands: int
+    region: Region
+
+    @classmethod
+    def of(cls, peer: StorePeer) -> _Activity:
+        return cls(peer.commands_applied, peer.region)
+
+
+class _Streaks:
+    """Counts the consecutive checks in which each replica was written or, unless `written`, has not changed."""
+
+    def __init__(self, checks: int, catch_ups: CatchUps, *, written: bool) -> None:
         self._checks = checks
+        self._catch_ups = catch_ups
         self._written = written
-        self._seen: dict[StorePeer, tuple[int, Region]] = {}  # the applied index and the descriptor at the last check
+        self._seen: dict[StorePeer, _Activity] = {}
         self._counts: dict[StorePeer, int] = {}
 
     def check(self, hosted: Sequence[StorePeer]) -> None:
-        before, self._seen = self._seen, {peer: (peer.applied_index, peer.region) for peer in hosted}
+        earlier, self._seen = self._seen, {peer: _Activity.of(peer) for peer in hosted}
         counts, self._counts = self._counts, {}
-        copying: set[frozenset[int]] = set()  # the old and the new voters of the regions that are being copied
-        for peer, (index, region) in before.items():
-            if peer not in self._seen:
+        incomplete: set[frozenset[int]] = set()  # the old and the new voters of the regions that lack a replica
+        for peer, before in earlier.items():
+            now = self._seen.get(peer)
+            if now is None:
                 continue
-            if (peer.applied_index > index) is self._written:
+            was_written, was_idle = now.commands > before.commands, now == before
+            if was_written if self._written else was_idle:
                 self._counts[peer] = counts.get(peer, 0) + 1
-            if self._written and _is_copied(peer, region):
-                copying |= {region.voter_stores(), peer.region.voter_stores(), frozenset(peer.region.destination)}
-        # The other regions of those voters may be parts that wait for their turn.
-        for peer in self._counts if copying else ():
-            if peer.region.voter_stores() in copying:
+            if self._written and (self._catch_ups.find(peer.region_id) or _lacks_member(peer, before.region)):
+                incomplete |= {before.region.voter_stores(), now.region.voter_stores()}
+                incomplete.add(frozenset(now.region.destination))
+        # The other regions of those voters may be parts that wait for their turn to be copied.
+        for peer in self._counts if incomplete else ():
+            if peer.region.voter_stores() in incomplete:
                 self._counts[peer] = min(self._counts[peer], 0)
 
     def due(self) -> list[StorePeer]:
         return sorted(filter(self.is_due, self._counts), key=lambda peer: peer.region.start_key)
 
     def is_due(self, peer: StorePeer) -> bool:
-        return self._counts[peer] >= self._checks and (self._written or peer.applied_index == self._seen[peer][0])
+        return self._counts[peer] >= self._checks and (self._written or _Activity.of(peer) == self._seen[peer])
 
     def rest(self, peers: Sequence[StorePeer]) -> None:
         self._counts.update(dict.fromkeys(peers, -REST_CHECKS))
@@ -157,12 +174,12 @@ def _may_merge(lower: StorePeer, upper: StorePeer) -> bool:
     return left.stores() == left.voter_stores() == right.voter_stores() == right.stores()
 
 
-def _is_copied(peer: StorePeer, before: Region) -> bool:
-    """Return True if the region has other members than `before`, or still lacks a replica."""
+def _lacks_member(peer: StorePeer, before: Region) -> bool:
+    """Return True if the region has other members than `before`, a learner, a single voter or a member that is down."""
     region = peer.region
     if region.peers != before.peers or not 1 < len(region.voters()) == len(region.peers):
         return True
-    return peer.is_leader and not peer.raw.quiet and not _is_followed_by_all(peer)
+    return peer.is_leader and not peer.raw.quiet and not all(member.ready for member in members_seen_by(peer))
 
 
 def _is_followed_by_all(peer: StorePeer) -> bool:

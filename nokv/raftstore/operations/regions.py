@@ -15,6 +15,7 @@ from nokv.raftstore.operations.publisher import EventPublisher
 from nokv.raftstore.operations.runner import OperationRunner
 from nokv.raftstore.operations.splitter import Splitter
 from nokv.raftstore.peer_stores import PeerStores
+from nokv.raftstore.plans.catch_up import Copy
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
 
@@ -35,6 +36,7 @@ class RegionOperations:
         self.runner = OperationRunner(store.topology.transfer_leader, store.runtime.clock, change=self._change_members)
         self._store = store
         self._tasks = tasks
+        store.exports.divide = self._divide
 
     def start(self) -> None:
         """Start the automatic merges and splits that the options ask for."""
@@ -46,6 +48,9 @@ class RegionOperations:
             self._tasks.loop(self._joiner.join_written(options.join_after_s))
         if options.split_above_ops:
             self._tasks.loop(self.splitter.split_busy(options.split_above_ops))
+
+    def _divide(self, copy: Copy) -> None:
+        self._tasks.spawn(self.splitter.divide(copy))
 
     def _change_members(self, operation: StoreOperation, done: Callable[[NoKVError | None], None]) -> None:
         async def step() -> None:

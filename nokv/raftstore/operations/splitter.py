@@ -18,6 +18,7 @@ from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.sizes import middle_key, region_size
 from nokv.raftstore.operations.hotkeys import NOTED_MIN, KeyNotes, load_middle
 from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, ON_REQUEST, EventPublisher
+from nokv.raftstore.plans.catch_up import Copy, CopyState
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
@@ -30,8 +31,6 @@ logger = logging.getLogger("nokv.raftstore")
 CHECK_S = 1.0
 REST_NS = 60_000_000_000
 """A region that could not be split is tried again after this time."""
-DIVIDE_NS = 30_000_000_000
-"""A region that could not be divided for this long, for example without a coordinator, is copied in one piece."""
 BUSY_CHECKS = 5
 """A region must be busy in this many consecutive checks before it is split."""
 NOTE_S = 1.0
@@ -103,27 +102,28 @@ class Splitter:
                 return False
         return True
 
-    async def _divide_oversized(self) -> None:
-        """Shrink the regions whose snapshots wait for that. The new regions come here when their own turn comes."""
-        snapshots = self._store.snapshots
-        for peer, since_ns in list(snapshots.oversized.items()):
+    async def divide(self, copy: Copy) -> None:
+        """Shrink the region of a copy in the state DIVIDING, and try again for as long as it stays in that state."""
+        catch_ups = self._store.exports.catch_ups
+        while copy.state is CopyState.DIVIDING:
             try:
-                goes_whole = peer.is_leader and not await self.shrink(peer.region_id)
+                is_small = await self.shrink(copy.region_id)
             except NoKVError as error:
-                if self._store.runtime.now_ns() - since_ns < DIVIDE_NS:
-                    continue
-                logger.warning("region %d is replicated in one piece: %s", peer.region_id, error)
-                goes_whole = True
-            snapshots.oversized.pop(peer, None)
-            if goes_whole and peer.is_leader and peer.applier.frozen is None:
-                snapshots.start_export(peer)
+                catch_ups.division_failed(copy, self._store.runtime.now_ns(), may_retry=True)
+                if copy.cannot_be_divided:
+                    logger.warning("region %d is replicated in one piece: %s", copy.region_id, error)
+                await asyncio.sleep(CHECK_S)
+                continue
+            if is_small:
+                catch_ups.divided(copy)
+            else:
+                catch_ups.division_failed(copy, self._store.runtime.now_ns(), may_retry=False)
 
     # -- automatic splits ---------------------------------------------------------------------------------------------
     async def split_large(self) -> None:
-        """Run forever, and halve the regions that are too large to serve or to be copied, one at a time."""
+        """Run forever, and halve the regions that are too large to serve, one at a time."""
         while True:
             await asyncio.sleep(CHECK_S)
-            await self._divide_oversized()
             above_bytes = self._store.size_limits().split_bytes
             for peer in self._store.leaders.led():
                 if 0 < above_bytes < self._store.sizes.of(peer.region_id).used_bytes and self._may_grow_apart(peer):

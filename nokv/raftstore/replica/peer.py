@@ -104,6 +104,8 @@ class StorePeer(GroupCallbacks):
         self.host = host
         self.removed = self.is_leader = False
         self.last_index_at_start = log.last_index()
+        self.commands_applied = 0
+        """The number of writes that this replica has applied since its start. Empty entries do not count."""
         self.leader_commit = 0
         """The answer to the first ReadIndex request of this replica, or 0."""
         self.requests = RequestQueue(applier, runtime, timestamps, host, self.not_leader, self._wake)

@@ -371,7 +371,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         store = self._store
         try:
             peer = self._router.leading(request.region_id)
-            directory = store.snapshots.export_directory(peer)
+            directory = store.exports.folder.new_path(peer.region_id, peer.applied.index)
             view, region, applied = self._db.snapshot(), peer.region, peer.applied
             try:
                 manifest = await self._in_thread(
@@ -395,4 +395,4 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                     chunk = bytes(data[at : at + CHUNK_BYTES])
                     yield raft_pb2.SnapshotChunk(file=file.name, data=chunk, crc32c=crc32c(chunk))
         finally:
-            store.snapshots.remove_directory(directory)
+            store.exports.folder.remove(directory)

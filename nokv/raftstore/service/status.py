@@ -119,7 +119,7 @@ def store_stats(store: RegionStore, link: ControlLink, runner: OperationRunner) 
             "leaderless": len(store.leaders.leaderless()),
             "problems": len(link.problems()),
             "pending_root_events": len(store.outbox),
-            "snapshots_exported": store.snapshots.exports,
+            "snapshots_exported": store.exports.count,
             "snapshots_installed": store.snapshots.installs,
             "rejected_entries": sum(peer.applier.rejected_entries for peer in store.router),
             "control_failures": link.heartbeats.failures,

@@ -202,11 +202,13 @@ class ClusterSim:
         return process
 
     def _stepped(self, process: Process) -> None:
-        """Kill the process if its disk has crashed in the middle of a write."""
+        """Kill the process if its disk has crashed in the middle of a write, or else check its invariants."""
         assert isinstance(process, (RootProcess, StoreProcess))
         disk = process.files if isinstance(process, RootProcess) else process.disk
         if disk.crashed:
             self.faults.down(process)
+        elif isinstance(process, StoreProcess) and process.serves:
+            process.node.store.check()
 
     def new_client(self) -> None:
         self.next_client += 1

@@ -230,7 +230,7 @@ STORE: Table = {
     "raftstore.service.reply_buffer.MESSAGE_BYTES": (1, 200),
     "raftstore.service.reply_buffer.PIECE_BYTES": (8, 64),
     "raftstore.service.reply_buffer.UNSENT_BYTES_MAX": (1, 200),
-    "raftstore.topology.snapshots.SECOND_LEARNER_BYTES": (0,),
+    "raftstore.plans.catch_up.SECOND_LEARNER_BYTES": (0,),
     "raftstore.topology.snapshots.STAGED_MAX": (1,),
     "raftstore.topology.new_replicas.EARLY_MAX": (1,),
     "raftstore.watch.watchers.AT_ONCE_ROWS_MAX": (0, 2),

@@ -111,6 +111,7 @@ class SimStore:
     def _tick(self, host: MultiRaftHost) -> None:
         if self.alive and self.host is host:
             self.store.tick()
+            self.store.check()
             self.check_lists()
             self.sim.loop.call_later(TICK_S, self._tick, host)
 

@@ -9,7 +9,7 @@ import pytest
 
 from nokv.errors import Corruption, PreconditionFailed
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE
-from nokv.raftstore.data.snapshot import decode_manifest, encode_manifest
+from nokv.raftstore.data.snapshot import decode_manifest, encode_manifest, export_region
 from nokv.raftstore.meta.collected import decode_collected, encode_collected
 
 from .sim import Sim, SimStore
@@ -132,9 +132,10 @@ def test_the_records_of_it(sim: Sim) -> None:
             decode_collected(bytes(damaged))
     store = sim.seed({b"a": b"1"})
     sim.loop.run_for(1.0)
-    store.store.snapshots.start_export(store.peer())
-    sim.loop.run_until(lambda: store.store.snapshots.exports > 0)
-    manifest = store.store.snapshots._ready[1].manifest
+    storage, peer = store.store.storage, store.peer()
+    with storage.db.snapshot() as view:
+        directory = store.store.exports.folder.new_path(1, 0)
+        manifest = export_region(storage.db, storage.files, directory, view, peer.region, peer.applied)
     assert b"collected_ts" not in encode_manifest(manifest)  # as the first release wrote it
     from dataclasses import replace
 

@@ -346,10 +346,10 @@ def test_a_long_log_is_cut_once_the_store_has_logged_much_since(sim: Sim) -> Non
 
 
 def test_a_received_snapshot_that_raft_does_not_take_is_freed_in_the_background(sim: Sim, monkeypatch) -> None:
-    monkeypatch.setattr("nokv.raftstore.topology.snapshots.EXPORT_TICKS_MAX", 1)
+    monkeypatch.setattr("nokv.raftstore.topology.snapshots.STAGED_TICKS_MAX", 1)
     store = sim.seed({})
     snapshots, tables = store.store.snapshots, [object()]
-    directory = Path(snapshots.export_directory(store.peer()))
+    directory = Path(snapshots.folder.new_path(1, 0))
     directory.mkdir()
     manifest = SimpleNamespace(linked=[], region=store.peer().region, applied_index=1, applied_term=1)
     snapshots._arrived(str(directory), manifest, tables)
@@ -374,7 +374,7 @@ def test_a_replica_that_just_came_outlives_a_restart(sim: Sim) -> None:
 
 
 def test_one_export_serves_two_learners_that_are_added_in_turn(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nokv.raftstore.topology.snapshots.SECOND_LEARNER_BYTES", 0)
+    monkeypatch.setattr("nokv.raftstore.plans.catch_up.SECOND_LEARNER_BYTES", 0)
     source, targets = sim.seed(PLAIN), [sim.empty(2), sim.empty(3)]
     for number, target in enumerate(targets, 2):
         peer = Peer(100 * number + 1, number, PeerRole.LEARNER)
@@ -382,7 +382,7 @@ def test_one_export_serves_two_learners_that_are_added_in_turn(sim: Sim, monkeyp
         sim.add_learner(peer, f"store-{number}")
         sim.loop.run_for(0.4)
     sim.loop.run_until(lambda: all(target.hosts() for target in targets))
-    assert source.store.snapshots.exports == 1
+    assert source.store.exports.count == 1
     assert [target.digest() for target in targets] == [source.digest()] * 2
 
 
