@@ -34,6 +34,7 @@ ARGUMENTS = {
     "hot_paths": "--entries=1000",
     "interpreters": "{python} --rounds 1",
     "joining": "--steady 5",
+    "outage": "--records 200000 --part-size 16 --missed 200 --settle 2 --later 1 --steady 2",
     "promotion": "--records 30000",
     "real_data": "--only counters --rounds 1",
     "redis_gateway": "always",
