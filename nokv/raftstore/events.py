@@ -63,9 +63,13 @@ class ReplicaEvents:
     def applied(self, peer: StorePeer, done: Applied) -> None:
         if peer.applier.index is not None:
             self.watchers.applied(peer)
-        for writes in done.writes:
-            peer.commands_applied += writes.commands
-            self.garbage.written(peer, writes.commands, writes.size_bytes)
+        if done.writes:
+            commands = size = 0
+            for writes in done.writes:
+                commands += writes.commands
+                size += writes.size_bytes
+            peer.commands_applied += commands
+            self.garbage.written(peer, commands, size, done.batch)
 
     def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None:
         if peer.is_leader and not was_leader:
@@ -123,7 +127,8 @@ class ReplicaEvents:
 
     def merge_applied(self, peer: StorePeer, applied: AppliedMerge) -> None:
         if (source := self.merges.applied(peer, applied)) is not None:
-            self.garbage.merged(peer, source)
+            assert applied.source is not None
+            self.garbage.merged(peer, source, applied.source)
             self._flush_soon()
             self._note_applied(peer, applied.entry.transition_id, "merge")
         self._region_changed(peer)

@@ -1,14 +1,12 @@
-"""Garbage collection: schedules the sweeps of a store, and limits how far back readers may look.
+"""Garbage collection: runs the sweeps of a store, and limits how far back readers may look.
 
-The coordinator names the safe point, and `_ext/cluster/sweep.pyx` decides which versions can go. This module schedules
-the sweeps of one store, and records the timestamp below which a region's versions may be gone.
+The coordinator names the safe point, `plans/sweeps.py` decides which keys are worth a sweep, and
+`_ext/cluster/sweep.pyx` which of their versions can go. This module runs one sweep at a time within the store's budget,
+and records the timestamp below which a region's versions may be gone.
 
-A sweep walks a region's commit records in steps. A background thread searches a snapshot, without the GIL, for the next
-key that has garbage. The store's thread then reads from that key again, where no write can come in between, and
-deletes. Every replica sweeps by itself, which does not change what readers see.
-
-Watched ranges may have older safe points than the other keys. A write then becomes due twice: when the safe point of
-the unwatched keys has passed it, and again when that of all keys has.
+A sweep walks commit records in steps. A background thread searches a snapshot, without the GIL, for the next key that
+has garbage. The store's thread then reads from that key again, where no write can come in between, and deletes. Every
+replica sweeps by itself, which does not change what readers see.
 
 See docs/internals/execution.md.
 """
@@ -17,104 +15,87 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_key
-from nokv._ext.cluster.sweep import sweep
+from nokv._ext.cluster.sweep import sample_keys, sweep
 from nokv.control import Horizon
 from nokv.errors import Busy, ReadOnly
-from nokv.mvcc import FAMILY_LOCK
+from nokv.keyspace import intersection
+from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
 from nokv.mvcc.promoted import Segment
 from nokv.mvcc.view import RegionView
+from nokv.raftstore.data.sizes import user_key
 from nokv.raftstore.meta.collected import collected_records
 from nokv.raftstore.meta.horizons import divide, from_pieces, lowest_in
+from nokv.raftstore.plans.sweeps import MARK_NS, REST_MIN_NS, Section, SectionSweep, SweepPlan
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.storage import Storage
+from nokv.region import Region
 from nokv.timestamps import physical_ms
 
 __all__ = ["GarbageCollector"]
 
-SEARCH_ENTRIES = 200_000
-"""Maximum number of entries that one background step reads."""
-DELETE_ENTRIES = 10_000
-"""Maximum number of entries that one step on the store's thread reads. That takes a few milliseconds."""
-WORTH = 50
-"""A sweep is due when the writes below the safe point amount to 1/WORTH of the region's entries."""
+SEARCH_ENTRIES = 25_000
+"""Limits one background step to the work of reading this many entries."""
+DELETE_ENTRIES = 5_000
+"""The same limit for a step on the store's thread. That takes about a millisecond."""
+APPLY_ENTRIES, APPLY_WRITES_MAX = 20, 10_000
+"""Applying a write takes as long as reading APPLY_ENTRIES entries. A step may take as long as the last batch of writes,
+up to APPLY_WRITES_MAX of them, because an event loop that applies large batches has few iterations for steps."""
 WRITE_BYTES = 4096
 """A larger write counts as several entries of this size."""
-REST = 10
-"""After a sweep, the next one waits this many times as long as the sweep took, and at least REST_MIN_NS."""
-STRETCH_NS = 2_000_000_000
-"""Maximum time that a sweep works before it rests, so that a large region does not occupy the disk for minutes."""
-REST_MIN_NS = 1_000_000_000
-REST_MAX_NS = 600_000_000_000
-"""After this time a sweep is due if anything at all was written."""
-MARK_NS = 500_000_000
-MARKS_MAX = 64
+SAMPLE_KEY_BYTES = 512
+"""A longer key is located by its beginning."""
+
+SHARE, TOMBSTONE_SHARE = 10, 2
+"""Sweeps work for one part in SHARE of the time. Those of deleted ranges get more, because the others wait for them."""
+SAVED_NS = 2_000_000_000
+"""The budget of this much time can be saved up, or spent in advance."""
+PACE, PACE_ENTRIES_MAX = 8, 250_000
+"""Each write entitles the sweeps to read PACE entries, however long that takes. Up to the maximum can be saved up."""
+
+_Found = tuple[bytes | None, int, int, int, int]
+"""The result of `sweep`."""
 
 
-@dataclass(slots=True)
-class _Backlog:
-    """Counts the writes of a region that one safe point has passed."""
+class _Budget:
+    """Limits the sweeps of the whole store to a share of the time, unless they would fall behind the writes.
 
-    old: int = 0
-    """The number of entries that were written before the safe point."""
-    swept: int = 0
-    """The value of `old` when the last sweep began."""
-    marks: list[tuple[int, int]] = field(default_factory=list)
-    """Samples of (newest timestamp, entries written), which tell how much is older than a safe point."""
-    marked_ns: int = 0
+    At PACE entries for each write, everything has been read when an eighth of it has been overwritten.
+    """
 
-    def mark(self, timestamp: int, written: int, now_ns: int) -> None:
-        if now_ns - self.marked_ns >= MARK_NS and (not self.marks or self.marks[-1][1] != written):
-            self.marked_ns = now_ns
-            self.marks.append((timestamp, written))
-            if len(self.marks) > MARKS_MAX:
-                del self.marks[1::2]
+    def __init__(self, now_ns: int) -> None:
+        self._rests_until_ns = now_ns - SAVED_NS
+        self._entries = 0
 
-    def unswept(self, safe: int) -> int:
-        """Advance to this safe point, and return the number of entries that it has passed since the last sweep."""
-        while self.marks and self.marks[0][0] <= safe:
-            self.old = self.marks.pop(0)[1]
-        return self.old - self.swept
+    def allows(self, now_ns: int) -> bool:
+        return now_ns >= self._rests_until_ns or self._entries > 0
+
+    def earn(self, writes: int) -> None:
+        self._entries = min(self._entries + PACE * writes, PACE_ENTRIES_MAX)
+
+    def spend(self, entries: int, time_ns: int, now_ns: int) -> None:
+        """Charge a step to both allowances, so that the larger one applies and not their sum."""
+        self._entries = max(self._entries - entries, -PACE_ENTRIES_MAX)
+        self._rests_until_ns = min(max(self._rests_until_ns, now_ns - SAVED_NS) + time_ns, now_ns + SAVED_NS)
 
 
 @dataclass(slots=True)
 class _Region:
-    """The write statistics from which the collector decides when to sweep a region."""
+    """What the collector knows about a replica."""
 
-    written: int = 0
-    """The number of entries written since the store started."""
-    all_keys: _Backlog = field(default_factory=_Backlog)
-    unwatched: _Backlog = field(default_factory=_Backlog)
+    plan: SweepPlan
     tombstones_ts: int = 0
     """The range tombstones up to this timestamp need no further sweep of their unwatched keys."""
-    seen: int = 0
-    """The number of entries that the last sweep examined."""
-    rests_until_ns: int = 0
-    due_ns: int = 0
-    expires_ms: int = 0
-    """The earliest expiry among the values that the last sweep met, or 0."""
-
-    def mark(self, timestamp: int, now_ns: int) -> None:
-        self.all_keys.mark(timestamp, self.written, now_ns)
-        self.unwatched.mark(timestamp, self.written, now_ns)
-
-    def note(self, seen: int, expires_ms: int) -> None:
-        """Record the result of one step of a sweep. `seen` is negative for entries that a tombstone has removed."""
-        self.seen = max(0, self.seen + seen)
-        self.expires_ms = min(filter(None, (self.expires_ms, expires_ms)), default=0)
-
-    def is_due(self, safe: int, unwatched_safe: int, now_ns: int) -> bool:
-        more = max(self.all_keys.unswept(safe), self.unwatched.unswept(unwatched_safe))
-        if now_ns >= self.due_ns and 0 < self.expires_ms <= physical_ms(unwatched_safe):
-            return True
-        return more > 0 and now_ns >= self.rests_until_ns and (more * WORTH >= self.seen or now_ns >= self.due_ns)
+    tombstones_due_ns: int = 0
+    plan_due_ns: int = 0
+    """The time of the next look at the sections, unless a safe point passes more writes."""
 
 
 class _Part(NamedTuple):
@@ -130,17 +111,22 @@ class _Sweep:
     """A sweep in progress. It is abandoned if a split, a merge or a snapshot gives the replica another view."""
 
     peer: StorePeer
-    stats: _Region
+    region: _Region
     view: RegionView
     horizon: Horizon
-    began_ns: int
-    """The time at which it began, or continued after its last rest."""
-    whole: bool
-    """False if it covers only the ranges of tombstones."""
+    found: SectionSweep | None
+    """None if it covers only the ranges of tombstones."""
     parts: deque[_Part]
     tombstones: list[bytes]
     """The keys of the tombstones that are not needed any more when all parts are done."""
-    done: Callable[[], None] | None = None
+    done: Callable[[], None] | None
+    """Set if the sweep was asked for. It then covers the whole region, and ignores the budget."""
+    paused_at: bytes | None = None
+    """The key to continue at, while the sweep waits for the budget."""
+
+    @property
+    def is_outdated(self) -> bool:
+        return not self.peer.hosted or self.peer.applier.view is not self.view
 
 
 class GarbageCollector:
@@ -150,135 +136,177 @@ class GarbageCollector:
         self._storage = storage
         self._timestamps = timestamps
         self._runtime = runtime
-        self._regions: dict[StorePeer, _Region] = {}
-        self._unknown: deque[StorePeer] = deque()  # replicas whose data was written before the statistics began
-        self._unknown_due_ns = 0
+        self._budget = _Budget(runtime.now_ns())
+        # A replica is in at most one of these three.
+        self._regions: dict[StorePeer, _Region] = {}  # in the order of their turns
+        self._clean: WeakKeyDictionary[StorePeer, _Region] = WeakKeyDictionary()  # large ones without garbage
+        self._unknown: dict[StorePeer, None] = {}  # those whose data was written before the statistics began
         self._asked: deque[tuple[StorePeer, Callable[[], None]]] = deque()
         self._sweep: _Sweep | None = None
-        self._resting: dict[StorePeer, tuple[_Sweep, bytes]] = {}  # unfinished sweeps, and the keys to continue at
+        self._writes = 0
+        self._largest_batch = 0  # the most writes that were applied at once since the last step
         self.sweeps = 0
         self.deletes = 0
 
     def opened(self, peer: StorePeer) -> None:
         """Sweep this replica once, because a restart or a snapshot may have brought garbage with it."""
-        self._unknown.append(peer)
+        self._regions.pop(peer, None)
+        self._clean.pop(peer, None)
+        self._unknown[peer] = None
 
     def sweep_now(self, peer: StorePeer, done: Callable[[], None]) -> None:
         """Sweep this replica before any that is merely due, and call `done` afterwards."""
         self._asked.append((peer, done))
         self._begin_asked()
 
-    def written(self, peer: StorePeer, commands: int, size: int) -> None:
-        region = self._regions.get(peer)
-        if region is None:
-            region = self._regions[peer] = _Region(due_ns=self._runtime.now_ns() + REST_MAX_NS)
-        region.written += commands + size // WRITE_BYTES
+    def written(self, peer: StorePeer, commands: int, size: int, batch: WriteBatch) -> None:
+        """Note that the replica has applied this many commands of `size` bytes, with the records in `batch`."""
+
+        def sample(count: int) -> list[bytes]:
+            view = peer.applier.view
+            keys = sample_keys(batch, view.family_ids[1], count, self._writes, SAMPLE_KEY_BYTES)
+            return [user_key(FAMILY_WRITE, key, view.promoted) for key in keys]
+
+        writes = commands + size // WRITE_BYTES
+        self._writes += writes
+        self._largest_batch = max(self._largest_batch, commands)
+        self._budget.earn(writes)
+        (self._regions.get(peer) or self._track(peer)).plan.written(writes, sample)
 
     def split(self, parent: StorePeer, child: StorePeer) -> None:
-        """Give the child the parent's statistics, because the garbage may be in either half."""
-        region = self._regions.get(parent)
-        if region is not None:
-            self._regions[child] = deepcopy(region)
-        if parent in self._resting:
-            self.opened(child)
+        """Give the child what is known about its keys. It has just been opened, but has brought no new garbage."""
+        if parent not in self._unknown:
+            self._unknown.pop(child, None)
+            self._regions[child] = _Region(self._track(parent).plan.split_off(child.region.start_key))
 
-    def merged(self, target: StorePeer, source: StorePeer) -> None:
-        """Add the source's unswept writes to the statistics of the target."""
-        region = self._regions.pop(source, None)
-        if region is not None:
-            self.written(target, region.written - region.all_keys.swept, 0)
-        if self._resting.pop(source, None) or source in self._unknown:
-            self.opened(target)
+    def merged(self, target: StorePeer, source: StorePeer, source_region: Region) -> None:
+        """Add what is known about the source, whose last descriptor was `source_region`, to the target."""
+        lower, upper, border = self._track(target).plan, self._track(source).plan, source_region.start_key
+        if border == target.region.start_key:
+            lower, upper, border = upper, lower, source_region.end_key
+        lower.append(upper, border)
+        del self._regions[source]
+        self._regions[target] = _Region(lower)
 
     def writes_kept(self) -> int:
         """Return the number of entries written after the safe point of the unwatched keys."""
-        return sum(region.written - region.unwatched.old for region in self._regions.values())
+        return sum(region.plan.writes_kept() for region in self._regions.values())
 
     def tick(self) -> None:
-        if not self._regions and not self._unknown:
+        if not self._regions and not self._unknown and self._sweep is None:
             return
         now_ns = self._runtime.now_ns()
         safe, (unwatched_safe, _) = self._timestamps.collectable()
-        if self._unknown and safe and self._sweep is None and now_ns >= self._unknown_due_ns:
-            peer = self._unknown.popleft()  # one at a time, so that a restart does not read the whole store at once
-            if peer.hosted and peer.applied.max_ts > 1:  # otherwise the cluster has never written to it
-                self.written(peer, max(1, self._regions.get(peer, _Region()).seen), 0)
-        for peer, stats in list(self._regions.items()):
+        if self._sweep is not None and self._sweep.paused_at is not None:
+            self._search(self._sweep, self._sweep.paused_at)
+        may_begin = bool(safe) and self._budget.allows(now_ns)
+        if self._unknown and may_begin and self._sweep is None:
+            self._track(next(iter(self._unknown)))  # one at a time, because each tracked replica costs every tick
+        for peer, region in list(self._regions.items()):
             if not peer.hosted:
                 del self._regions[peer]
-                self._resting.pop(peer, None)
                 continue
-            stats.mark(peer.applied.max_ts, now_ns)
-            if self._sweep is not None or not safe:
+            region.plan.mark(peer.applied.max_ts, now_ns)
+            if region.plan.advance(safe, unwatched_safe, now_ns):
+                region.plan_due_ns = now_ns
+            if not may_begin or self._sweep is not None:
                 continue
-            whole = stats.is_due(safe, unwatched_safe, now_ns)
-            if peer in self._resting:
-                if now_ns >= stats.rests_until_ns:
-                    self._sweep, low = self._resting.pop(peer)
-                    self._sweep.began_ns = now_ns
-                    self._search(self._sweep, low)
-                    return
-            elif whole and _time_of(peer) < stats.expires_ms <= physical_ms(unwatched_safe):
-                if peer.is_leader:  # an idle region must advance its time
-                    peer.pass_time()
-            elif whole or (now_ns >= stats.rests_until_ns and _has_old_tombstone(peer, stats, safe, unwatched_safe)):
-                self._begin(peer, stats, whole=whole)
-                return
+            if now_ns >= region.tombstones_due_ns and _has_old_tombstone(peer, region, safe, unwatched_safe):
+                self._begin(peer, region, None)
+            elif now_ns >= region.plan_due_ns:
+                self._follow_plan(peer, region, physical_ms(unwatched_safe), now_ns)
+
+    def _track(self, peer: StorePeer) -> _Region:
+        """Return what is known about the replica, and look at it in every tick from now on."""
+        region = self._regions.get(peer) or self._clean.pop(peer, None) or _Region(SweepPlan(self._runtime.now_ns()))
+        self._regions[peer] = region
+        if peer in self._unknown:
+            del self._unknown[peer]
+            if peer.applied.max_ts > 1:  # otherwise the cluster has never written to it
+                region.plan.written(1, lambda _count: [])
+        return region
+
+    def _follow_plan(self, peer: StorePeer, region: _Region, safe_ms: int, now_ns: int) -> None:
+        plan, expired_ms = region.plan, min(safe_ms, _time_of(peer))
+        if (section := plan.most_urgent(expired_ms, now_ns)) is not None:
+            self._begin(peer, region, section)
+            return
+        region.plan_due_ns = now_ns + MARK_NS
+        if plan.is_clean() and not peer.applier.view.ranges.tombstones:
+            del self._regions[peer]
+            if len(plan.sections) > 1:  # Without its sections, the next write would cause a sweep of all of it.
+                self._clean[peer] = region
+        elif peer.is_leader and expired_ms < safe_ms and plan.most_urgent(safe_ms, now_ns) is not None:
+            peer.pass_time()  # An idle region must advance its time before its values can go.
 
     def _begin_asked(self) -> None:
         while self._asked and self._sweep is None:
             peer, done = self._asked.popleft()
             if self._timestamps.collectable()[0] and peer.hosted:
-                self.written(peer, 0, 0)
-                self._resting.pop(peer, None)
-                self._begin(peer, self._regions[peer], whole=True, done=done)
+                region = self._track(peer)
+                self._begin(peer, region, region.plan.join_all(), done)
             else:
                 done()
 
     # -- one sweep ----------------------------------------------------------------------------------------------------
-    def _begin(self, peer: StorePeer, stats: _Region, *, whole: bool, done: Callable[[], None] | None = None) -> None:
-        view, region = peer.applier.view, peer.region
-        if whole:
-            stats.seen = stats.expires_ms = 0
-            for backlog in (stats.all_keys, stats.unwatched):
-                backlog.swept = backlog.old
+    def _begin(
+        self, peer: StorePeer, region: _Region, section: Section | None, done: Callable[[], None] | None = None
+    ) -> None:
+        """Begin to sweep a section, or the ranges of the old tombstones if `section` is None."""
+        view, now_ns = peer.applier.view, self._runtime.now_ns()
         safe, named = self._timestamps.collectable()
-        pieces = divide(region.start_key, region.end_key, named, Horizon(safe))
+        pieces = divide(peer.region.start_key, peer.region.end_key, named, Horizon(safe))
         horizon = Horizon(named.timestamp, tuple(piece for piece in pieces if piece.after_ts < named.timestamp))
+        bounds = (b"", b"") if section is None else region.plan.bounds(section)
         parts = deque(
             _Part(segment, floor, piece.after_ts)
             for piece in pieces
-            for low, high, floor in view.ranges.pieces(*piece)
-            if whole or floor
+            if (inside := intersection(piece.low, piece.high, *bounds)) is not None
+            for low, high, floor in view.ranges.pieces(*inside, piece.after_ts)
+            if section is not None or floor
             for segment in view.promoted.joined_segments(low, high)
         )
         tombstones = [
-            key for key, one in view.ranges.tombstones.items() if one.commit_ts <= lowest_in(one.low, one.high, horizon)
+            key
+            for key, one in view.ranges.tombstones.items()
+            if bounds == (b"", b"") and one.commit_ts <= lowest_in(one.low, one.high, horizon)
         ]
-        stats.tombstones_ts = horizon.timestamp
-        self._sweep = _Sweep(peer, stats, view, horizon, self._runtime.now_ns(), whole, parts, tombstones, done)
+        found = None
+        if section is None:
+            region.tombstones_ts = horizon.timestamp
+        else:  # A replica that lags may still apply commits below the safe point.
+            found = SectionSweep(section, section.unswept, now_ns, min(safe, peer.applied.max_ts))
+        self._regions[peer] = self._regions.pop(peer)  # The other regions have their turns first.
+        self._sweep = _Sweep(peer, region, view, horizon, found, parts, tombstones, done)
         self._next_part(self._sweep)
 
     def _next_part(self, run: _Sweep) -> None:
         try:
             if not run.parts:
                 self._remove_tombstones(run)
-                self._end(run)
-                return
-            segment, floor, _ = run.parts[0]
-            if floor and segment.space is not None:
+            elif (part := run.parts[0]).floor and part.segment.space is not None:
                 batch = WriteBatch()
-                batch.delete_range(*segment.engine_range(), segment.space.id)
-                self._write(run, batch, floor)
+                batch.delete_range(*part.segment.engine_range(), part.segment.space.id)
+                self._write(run, batch, part.floor)
         except (Busy, ReadOnly):  # the engine has no room for deletes now; the next sweep finds them again
-            self._end(run, finished=False)
+            self._abandon(run)
             return
-        self._search(run, encode_key(segment.low) if segment.low else b"")
+        if run.parts:
+            low = run.parts[0].segment.low
+            self._search(run, encode_key(low) if low else b"")
+            return
+        if run.found is not None:
+            run.region.plan.swept(run.found)
+        self._end(run)
 
     def _step(
-        self, run: _Sweep, sequence: int, low: bytes, now_ms: int, batch: WriteBatch | None
-    ) -> tuple[bytes | None, int, int, int]:
-        """Sweep the current part from `low` on. Without a batch it only searches. Any thread may call this."""
+        self, run: _Sweep, sequence: int, low: bytes, now_ms: int, entries: int, batch: WriteBatch | None
+    ) -> _Found:
+        """Sweep about `entries` of the current part from `low` on.
+
+        Without a batch it only searches, and reads as many ahead so that `_delete` waits for no disk. Any thread may
+        call this.
+        """
         segment, floor, safe = run.parts[0]
         _, write_family, default_family = run.view.family_ids
         return sweep(
@@ -290,7 +318,7 @@ class GarbageCollector:
             write_family,
             default_family,
             promoted=segment.space is not None and not floor,
-            limit=SEARCH_ENTRIES if batch is None else DELETE_ENTRIES,
+            limit=SEARCH_ENTRIES if batch is None else entries,
             now_ms=now_ms,
             batch=batch,
             locks=batch is not None and bool(self._storage.locked_keys),
@@ -298,51 +326,72 @@ class GarbageCollector:
             plain_family=0 if segment.space is None else segment.space.id,
             keep=segment.keep,
             skip=segment.skip,
-            read_ahead=DELETE_ENTRIES,  # so that `_delete` waits for no disk
+            read_ahead=entries,
+            swept_ts=0 if run.found is None else run.found.section.swept_ts,
         )
 
     def _search(self, run: _Sweep, low: bytes) -> None:
         """Find the next key that has garbage in the background, delete from there on, and continue."""
-        snapshot, now_ms, peer = self._storage.db.snapshot(), _time_of(run.peer), run.peer
+        now_ns = self._runtime.now_ns
+        if run.is_outdated:
+            self._abandon(run)
+            return
+        if run.done is None and not self._asked and not self._budget.allows(now_ns()):
+            run.paused_at = low
+            return
+        entries = max(DELETE_ENTRIES, APPLY_ENTRIES * min(self._largest_batch, APPLY_WRITES_MAX))
+        run.paused_at, self._largest_batch = None, 0
+        snapshot, now_ms = self._storage.db.snapshot(), _time_of(run.peer)
 
-        def work() -> tuple[bytes | None, int, int, int]:
+        def work() -> tuple[_Found, int]:
+            began_ns = now_ns()
             with snapshot:
-                return self._step(run, snapshot.sequence, low, now_ms, None)
+                return self._step(run, snapshot.sequence, low, now_ms, entries, None), now_ns() - began_ns
 
-        def done(found: tuple[bytes | None, int, int, int] | None, error: BaseException | None) -> None:
-            if found is None or not peer.hosted or peer.applier.view is not run.view:
-                self._end(run, finished=False)
+        def done(result: tuple[_Found, int] | None, error: BaseException | None) -> None:
+            if result is None or run.is_outdated:
+                self._abandon(run)
                 if error is not None:
                     raise error
                 return
-            go_on, timestamp, seen, expires_ms = found
-            run.stats.note(seen if run.whole else 0, expires_ms)
-            if go_on is not None and timestamp:
+            go_on, has_garbage = self._count(run, *result), result[0][1]
+            if go_on is not None and has_garbage:
                 try:
-                    go_on = self._delete(run, go_on)
+                    go_on = self._delete(run, go_on, entries)
                 except (Busy, ReadOnly):  # the engine has no room for deletes now; the next sweep finds them again
-                    self._end(run, finished=False)
+                    self._abandon(run)
                     return
-            if go_on is None:
-                run.parts.popleft()
-                self._next_part(run)
-            elif run.whole and run.done is None and self._runtime.now_ns() - run.began_ns >= STRETCH_NS:
-                self._resting[peer] = run, go_on
-                self._rest(run)
-                self._begin_asked()
-            else:
-                self._search(run, go_on)
+            self._continue(run, go_on)
 
         self._runtime.background(work, done)
 
-    def _delete(self, run: _Sweep, low: bytes) -> bytes | None:
+    def _delete(self, run: _Sweep, low: bytes, entries: int) -> bytes | None:
         """Read and delete on the store's thread, so that a key that was written since the search is seen."""
-        batch = WriteBatch()
-        go_on, timestamp, seen, expires_ms = self._step(run, self._storage.db.sequence, low, _time_of(run.peer), batch)
-        run.stats.note(0 if run.whole else -seen, expires_ms)
+        batch, began_ns = WriteBatch(), self._runtime.now_ns()
+        found = self._step(run, self._storage.db.sequence, low, _time_of(run.peer), entries, batch)
         if len(batch):
-            self._write(run, batch, timestamp)
+            self._write(run, batch, found[1])
+        return self._count(run, found, self._runtime.now_ns() - began_ns)
+
+    def _count(self, run: _Sweep, found: _Found, took_ns: int) -> bytes | None:
+        """Charge a step to the budget, and note what it has found. Return the key to continue at."""
+        go_on, _, seen, expires_ms, removed = found
+        self._budget.spend(seen, took_ns * (TOMBSTONE_SHARE if run.found is None else SHARE), self._runtime.now_ns())
+        if run.found is not None:
+            run.found.note(seen, expires_ms, removed)
         return go_on
+
+    def _continue(self, run: _Sweep, go_on: bytes | None) -> None:
+        if go_on is None:
+            run.parts.popleft()
+            self._next_part(run)
+            return
+        if run.found is not None and run.found.may_cut(key := user_key(FAMILY_WRITE, go_on, run.view.promoted)):
+            run.found = run.region.plan.cut(run.found, key)
+            if run.done is None:  # The rest stays due, but another section may be more urgent.
+                self._end(run)
+                return
+        self._search(run, go_on)
 
     def _remove_tombstones(self, run: _Sweep) -> None:
         """Remove the tombstones whose hidden versions are all gone."""
@@ -368,28 +417,23 @@ class GarbageCollector:
         applier.collected_ts, applier.kept = collected
         self.deletes += count
 
-    def _rest(self, run: _Sweep) -> None:
-        self._sweep, now_ns = None, self._runtime.now_ns()
-        self._unknown_due_ns = now_ns + REST * (now_ns - run.began_ns)
-        run.stats.rests_until_ns = max(self._unknown_due_ns, now_ns + REST_MIN_NS)
+    def _abandon(self, run: _Sweep) -> None:
+        """End a sweep early. What it has not reached stays due."""
+        run.region.plan_due_ns = self._runtime.now_ns() + REST_MIN_NS
+        run.region.tombstones_ts = 0
+        self._end(run)
 
-    def _end(self, run: _Sweep, *, finished: bool = True) -> None:
-        self._rest(run)
+    def _end(self, run: _Sweep) -> None:
+        self._sweep = None
         self.sweeps += 1
-        stats, now_ns = run.stats, self._runtime.now_ns()
-        if run.whole:
-            stats.due_ns = max(stats.rests_until_ns, now_ns + REST_MAX_NS)
-        if not finished:
-            self.opened(run.peer)
-        is_swept = stats.all_keys.swept == stats.written
-        if is_swept and not stats.expires_ms and not run.peer.applier.view.ranges.tombstones:
-            self._regions.pop(run.peer, None)  # nothing is left that a later safe point could free
+        if run.found is None:
+            run.region.tombstones_due_ns = self._runtime.now_ns() + REST_MIN_NS
         if run.done is not None:
             run.done()
         self._begin_asked()
 
 
-def _has_old_tombstone(peer: StorePeer, stats: _Region, safe: int, unwatched_safe: int) -> bool:
+def _has_old_tombstone(peer: StorePeer, region: _Region, safe: int, unwatched_safe: int) -> bool:
     """Return True if the first range tombstone is at or below `safe`, or if `unwatched_safe` has just passed one.
 
     The first is the oldest, unless they were just loaded.
@@ -397,9 +441,9 @@ def _has_old_tombstone(peer: StorePeer, stats: _Region, safe: int, unwatched_saf
     tombstones = peer.applier.view.ranges.tombstones.values()
     if tombstones and next(iter(tombstones)).commit_ts <= safe:
         return True
-    if unwatched_safe <= max(safe, stats.tombstones_ts):
+    if unwatched_safe <= max(safe, region.tombstones_ts):
         return False
-    checked_ts, stats.tombstones_ts = stats.tombstones_ts, unwatched_safe
+    checked_ts, region.tombstones_ts = region.tombstones_ts, unwatched_safe
     return any(checked_ts < one.commit_ts <= unwatched_safe for one in tombstones)
 
 

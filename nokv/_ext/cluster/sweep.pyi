@@ -20,7 +20,9 @@ def sweep(
     keep: int = 0,
     skip: int = 0,
     read_ahead: int = 0,
-) -> tuple[bytes | None, int, int, int]: ...
+    swept_ts: int = 0,
+) -> tuple[bytes | None, int, int, int, int]: ...
+def sample_keys(batch: WriteBatch, write_family: int, count: int, seed: int, key_bytes_max: int) -> list[bytes]: ...
 def find_commits(
     core: Store,
     sequence: int,

@@ -8,7 +8,7 @@ drop unread.
 `sweep` only reads. If it is given a batch, nothing may be written between the call and the write of that batch.
 
 `find_commits` is another pass over stored records, which deletes nothing. `index_batch` does for a batch what
-`find_commits` does for the stored records.
+`find_commits` does for the stored records. `sample_keys` tells the collector where a batch writes.
 
 See docs/internals/formats/mvcc.md.
 """
@@ -36,6 +36,8 @@ from nokv.errors import Corruption
 
 cdef enum:
     STEPS_MAX = 4                       # after this many versions of a key, seek instead of stepping
+    LOOKUP_ENTRIES = 20                 # looking for a promoted record takes as long as reading this many entries
+    DROP_ENTRIES = 2                    # and so does deleting the garbage of a key
     BAD_RECORD = -1
     BAD_CURSOR = -2
     NO_MEMORY = -3
@@ -45,6 +47,7 @@ cdef Py_ssize_t POINTS_MAX = 8  # up to this many records are deleted one by one
 _KNOBS = {"POINTS_MAX": <size_t>&POINTS_MAX}
 
 cdef uint64_t NEVER = 0xFFFFFFFFFFFFFFFF
+cdef uint64_t GOLDEN_RATIO = 0x9E3779B97F4A7C15     # of 2**64; its multiples spread evenly
 
 cdef struct Buffer:
     uint8_t* data
@@ -69,6 +72,8 @@ cdef struct Sweep:
     const uint8_t* high                 # encoded; size 0: to the end of the family
     size_t high_size
     uint64_t seen
+    uint64_t other_work                 # besides reading, as a number of entries
+    uint64_t swept_ts                   # the puts up to it hide no promoted record any more
     # Family || versioned key of the last entry examined; later entries with this key are older.
     Buffer last
     Buffer key                          # family || encoded user key that was looked at
@@ -219,9 +224,12 @@ cdef int _look(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
         if found < 0:
             return found
         if found == 0 or s.last.size != n + TIMESTAMP_BYTES or memcmp(s.last.data, s.key.data, n) != 0:
+            s.seen -= found             # the next call counts the next key's record
             break
     s.last.size = 0                     # the cursor may be on a record that has not been examined
-    if plain != NULL and s.kind != 0:
+    # A delete is always checked: once it is removed, a promoted record that was overlooked would be visible again.
+    if plain != NULL and (s.kind == WRITE_DELETE or (s.kind == WRITE_PUT and s.decided.commit_ts > s.swept_ts)):
+        s.other_work += LOOKUP_ENTRIES
         return _look_plain(plain, s)
     return 1
 
@@ -259,9 +267,9 @@ cdef int _look_plain(Cursor* c, Sweep* s) noexcept nogil:
 
 cdef int _read_ahead(Cursor* c, Cursor* plain, Sweep* s, uint64_t entries) noexcept nogil:
     """Bring about this many entries into memory. Keep `seen` and `next_ms` unchanged, and return the last result of `_look`."""
-    cdef uint64_t seen = s.seen, next_ms = s.next_ms
+    cdef uint64_t seen = s.seen, next_ms = s.next_ms, end = s.seen + s.other_work + entries
     cdef int found = 1
-    while found == 1 and s.seen - seen < entries:
+    while found == 1 and s.seen + s.other_work < end:
         found = _look(c, plain, s)
     s.seen, s.next_ms = seen, next_ms
     return found
@@ -369,25 +377,27 @@ cdef int _drop(Run run, Sweep* s, bint locks) except -1:
 
 def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high not None, uint64_t safe, int write_family,
           int default_family, *, bint promoted, uint64_t limit, uint64_t now_ms=0, WriteBatch batch=None, bint locks=False,
-          uint64_t deleted_below=0, uint8_t plain_family=0, size_t keep=0, size_t skip=0, uint64_t read_ahead=0):
+          uint64_t deleted_below=0, uint8_t plain_family=0, size_t keep=0, size_t skip=0, uint64_t read_ahead=0,
+          uint64_t swept_ts=0):
     """Find the garbage among the encoded keys [low, high) at `sequence`, and add its deletes to `batch`.
 
-    An empty `high` means no bound. The sweep stops after about `limit` entries. Without a batch it only searches: it stops at the
-    first key that has garbage, and the next call begins with that key. Before it returns, a search reads about `read_ahead`
-    entries after that key, so that the next call finds them in memory.
+    An empty `high` means no bound. The sweep stops after about as much work as reading `limit` entries. Without a batch it only
+    searches: it stops at the first key that has garbage, and the next call begins with that key. Before it returns, a search reads
+    what a call with the limit `read_ahead` would read after that key, so that the next call finds it in memory.
 
     Values that have expired by `now_ms` are absent for every reader. A range tombstone has deleted the versions below
     `deleted_below`. `promoted` says that `plain_family` may hold promoted records, each under its key without the bytes
-    [keep, skip). `locks` says that transactions may have uncommitted values here, so no range delete may span several keys.
+    [keep, skip). An earlier sweep has removed those behind the puts up to `swept_ts`. `locks` says that transactions may have
+    uncommitted values here, so no range delete may span several keys.
 
     Returns (the key to continue at, or None at the end; the timestamp below which readers would miss something, or 0; the number
-    of entries seen; the time at which the next value expires, or 0).
+    of entries seen; the time at which the next value expires, or 0; the number of entries seen that were deleted).
     """
     cdef Sweep s
     cdef Cursor* c
     cdef Cursor* plain = NULL
     cdef Run run = Run()
-    cdef uint64_t floor = 0
+    cdef uint64_t floor = 0, dropped = 0
     cdef int found = 1
     cdef bint drops = False, broken = False
     cdef bytes go_on = None
@@ -396,7 +406,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     core.check_open()
     cdef View view = core._view
     memset(&s, 0, sizeof(Sweep))
-    s.family, s.sequence, s.safe = <uint8_t>write_family, sequence, safe
+    s.family, s.sequence, s.safe, s.swept_ts = <uint8_t>write_family, sequence, safe, swept_ts
     s.floor, s.plain_family, s.keep, s.skip = deleted_below, plain_family, keep, skip
     s.now_ms, s.next_ms = min(now_ms, safe >> LOGICAL_BITS), NEVER
     s.high, s.high_size = <const uint8_t*>PyBytes_AS_STRING(high), <size_t>PyBytes_GET_SIZE(high)
@@ -413,7 +423,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
                     if found != 1:
                         break
                     drops = s.older_count > 0 or s.plain or s.kind == WRITE_DELETE or s.mark_count > 0
-                    if drops or s.seen >= limit:
+                    if drops or s.seen + s.other_work >= limit:
                         break
                     broken = True
             if found != 1:
@@ -429,8 +439,10 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
             if drops:
                 _drop(run, &s, locks)
                 floor = max(floor, _floor(&s))
+                dropped += s.older_count + s.mark_count + (s.kind == WRITE_DELETE)
+                s.other_work += DROP_ENTRIES
             broken = False
-            if s.seen >= limit:
+            if s.seen + s.other_work >= limit:
                 go_on = _versioned(&s, 0) + b"\0"
                 break
         if found == BAD_RECORD:
@@ -448,7 +460,32 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
         free(s.last.data)
         free(s.key.data)
         free(s.target.data)
-    return go_on, floor, s.seen, 0 if s.next_ms == NEVER else s.next_ms
+    return go_on, floor, s.seen, 0 if s.next_ms == NEVER else s.next_ms, dropped
+
+
+def sample_keys(WriteBatch batch not None, int write_family, size_t count, uint64_t seed, size_t key_bytes_max):
+    """Return the beginnings of `count` versioned keys that the batch puts into the family `write`, or none if it puts none.
+
+    The keys are scattered over the batch, and may repeat. Their choice depends only on `seed`.
+    """
+    cdef Reader r = reader(batch.data + BATCH_HEADER_SIZE, batch.size - BATCH_HEADER_SIZE)
+    cdef Buffer found = Buffer(NULL, 0, 0)
+    cdef Slice key, value
+    cdef uint8_t kind = 0
+    cdef uint64_t i, scattered
+    cdef list keys = []
+    try:
+        while read_byte(&r, &kind) and read_bytes(&r, &key.data, &key.size):    # a WriteBatch is well formed
+            if kind != KIND_DELETE and read_bytes(&r, &value.data, &value.size) and key.data[0] == write_family:
+                if not _append(&found, <const uint8_t*>&key, sizeof(Slice)):
+                    raise MemoryError()
+        for i in range(count if found.size else 0):
+            scattered = ((seed + i) * GOLDEN_RATIO) >> 32
+            key = (<Slice*>found.data)[(scattered * (found.size // sizeof(Slice))) >> 32]
+            keys.append(key.data[1:min(key.size, 1 + key_bytes_max)])
+        return keys
+    finally:
+        free(found.data)
 
 
 cdef View _newer_than(View view, uint64_t sequence):

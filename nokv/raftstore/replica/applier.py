@@ -91,6 +91,8 @@ class Applied:
     """The effects of one call of `Applier.apply`. They have been written to the engine."""
 
     writes: list[AppliedWrites] = field(default_factory=list)
+    batch: WriteBatch = field(default_factory=WriteBatch)
+    """The records that were written last. Only a region that counts versions writes more than one batch."""
     parts: int = 0
     """The number of entries that held a part of a large batch."""
     changes: tuple[AppliedChange, ...] = ()
@@ -166,7 +168,8 @@ class Applier:
 
     def apply(self, entries: list[Entry]) -> Applied:
         """Write these entries to the engine together with the apply state, except for `Applied.rest`."""
-        batch, done, before, part_index = WriteBatch(), Applied([]), self.state, self._part_index
+        batch, before, part_index = WriteBatch(), self.state, self._part_index
+        done = Applied([], batch)
         state = ApplyState(before.index, before.term, before.max_ts, False, before.conf_state, before.undated)
         if not self.counts_versions and (
             plain := apply_plain(entries, state, batch, self._write_family, self._default_family, done.writes)

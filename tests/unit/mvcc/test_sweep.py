@@ -11,7 +11,7 @@ import pytest
 import nokv
 from nokv import WriteBatch
 from nokv._ext.cluster.mvcc import encode_key, encode_write, split_versioned_key, versioned_key, write_extras
-from nokv._ext.cluster.sweep import sweep
+from nokv._ext.cluster.sweep import sample_keys, sweep
 from nokv._ext.cluster.walk import Walk
 from nokv.errors import Corruption
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, MVCC_FAMILIES, MvccReader
@@ -50,11 +50,11 @@ class Versions:
             families = self.write.id, self.default.id
             how: Any = {"promoted": True, "limit": limit, "now_ms": safe >> 18}
             search = (self.db, self.db.sequence, go_on, high, safe, *families)
-            found, timestamp, _, _ = result = sweep(*search, **how)
+            found, timestamp, *_ = result = sweep(*search, **how)
             assert sweep(*search, **how, read_ahead=5) == result
             if found is not None and timestamp:
                 batch = WriteBatch()
-                found, timestamp, _, _ = sweep(
+                found, timestamp, *_ = sweep(
                     self.db, self.db.sequence, found, high, safe, *families, **how, batch=batch
                 )
                 assert len(batch)
@@ -161,10 +161,39 @@ def test_consumed_items_go_as_one_range(versions: Versions) -> None:
         versions.mark(b"%05d" % number, 2 * number + 2, DELETE)
     batch = WriteBatch()
     db, write, default = versions.db, versions.write, versions.default
-    _, floor, _, _ = sweep(
+    _, floor, _, _, removed = sweep(
         db, db.sequence, b"", b"", 9999, write.id, default.id, promoted=False, limit=1 << 40, batch=batch
     )
-    assert (len(batch), floor) == (2, 4000)  # one range in each family
+    assert (len(batch), floor, removed) == (2, 4000, 4000)  # one range in each family
+
+
+def test_a_step_counts_the_search_for_promoted_records_and_does_not_repeat_it_for_puts(versions: Versions) -> None:
+    db, families = versions.db, (versions.write.id, versions.default.id)
+    for number in range(100):
+        db.put(b"%03d" % number, b"promoted")
+        versions.put(b"%03d" % number, 5, b"new")
+    versions.mark(b"007", 6, DELETE)
+
+    def removed(swept_ts: int) -> int:
+        how: Any = {"promoted": True, "limit": 400, "batch": (batch := WriteBatch()), "swept_ts": swept_ts}
+        before = db.count()
+        sweep(db, db.sequence, b"", b"", 9, *families, **how)
+        db.write(batch)
+        return before - db.count()
+
+    assert removed(swept_ts=9) == 1 and db.get(b"007") is None
+    assert 5 < removed(swept_ts=4) < 25
+
+
+def test_a_sample_of_a_batch_has_only_keys_of_commit_records_and_no_bias(versions: Versions) -> None:
+    batch, write = WriteBatch(), versions.write.id
+    batch.put(b"a long value", b"", versions.default.id)
+    batch.delete(b"deleted", write)
+    assert sample_keys(batch, write, 3, 0, 5) == []
+    for key in (b"counter", b"job"):
+        batch.put(key, b"record", write)
+    assert set(sample_keys(batch, write, 4, 0, 5)) == {b"count", b"job"}
+    assert 45 < [sample_keys(batch, write, 1, 128 * turn, 5) for turn in range(100)].count([b"job"]) < 55
 
 
 def test_a_damaged_record_is_corruption(versions: Versions) -> None:

@@ -99,19 +99,31 @@ def test_a_client_that_reads_on_holds_it_back(sim: Sim) -> None:
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "split", "compact"])
-def test_a_long_sweep_rests_in_between_and_leaves_nothing(sim: Sim, monkeypatch, meanwhile: str) -> None:
-    monkeypatch.setattr("nokv.raftstore.garbage.STRETCH_NS", 0)
-    monkeypatch.setattr("nokv.raftstore.garbage.DELETE_ENTRIES", 20)
+def test_a_region_is_swept_section_by_section_and_nothing_is_left(sim: Sim, monkeypatch, meanwhile: str) -> None:
+    monkeypatch.setattr("nokv.raftstore.plans.sweeps.SECTION_ENTRIES", 4)
+    monkeypatch.setattr("nokv.raftstore.garbage.APPLY_ENTRIES", 0)
+    monkeypatch.setattr("nokv.raftstore.garbage.DELETE_ENTRIES", 1)
     store, keys = sim.seed({}), [b"%02d" % number for number in range(100)]
     sim.put(dict.fromkeys(keys, b"old"))
-    collect(sim, sim.put(dict.fromkeys(keys, b"new")))
+    store.store.timestamps.safe_point = sim.put(dict.fromkeys(keys, b"new"))
+    sim.loop.run_for(1.0)
     assert 100 < records(store) < 200
+    left: list[int] = []
     if meanwhile == "split":
         sim.split(b"80")
     elif meanwhile == "compact":
-        store.store.garbage.sweep_now(store.peer(), lambda: None)
-    sim.loop.run_for(0.5 if meanwhile == "compact" else 30.0)
-    assert records(store) == 100
+        store.store.garbage.sweep_now(store.peer(), lambda: left.append(records(store)))
+    sim.loop.run_for(30.0)
+    assert records(store) == 100 and left == [100] * (meanwhile == "compact")
+
+
+def test_a_split_causes_no_sweep(sim: Sim) -> None:
+    store = sim.seed({})
+    collect(sim, sim.put({b"a": b"1", b"z": b"1"}))
+    before = store.store.garbage.sweeps
+    sim.split(b"m")
+    sim.loop.run_for(10.0)
+    assert store.store.garbage.sweeps == before > 0
 
 
 def test_nothing_is_swept_without_a_safe_point(sim: Sim) -> None:

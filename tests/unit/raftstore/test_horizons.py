@@ -8,11 +8,11 @@ from nokv._ext.cluster.mvcc import split_versioned_key
 from nokv.control import Horizon, RangeHistory
 from nokv.errors import Corruption
 from nokv.raftstore.data.commit_index import delete_index, stored_indexes
-from nokv.raftstore.garbage import REST_MIN_NS
 from nokv.raftstore.meta import horizons
 from nokv.raftstore.meta.collected import collected_key, decode_kept, encode_collected, encode_kept, read_kept
 from nokv.raftstore.meta.horizons import from_pieces, highest_in
 from nokv.raftstore.meta.localmeta import encode_record
+from nokv.raftstore.plans.sweeps import REST_MIN_NS
 from tests.unit.raftstore import test_sweep_schedule
 
 store = test_sweep_schedule.store

@@ -9,8 +9,8 @@ import nokv
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
 from nokv.mvcc.locks import KIND_PUT
-from nokv.raftstore.garbage import MARK_NS
 from nokv.raftstore.meta.collected import read_collected
+from nokv.raftstore.plans.sweeps import MARK_NS
 from nokv.raftstore.replica.timestamps import PIN_NS
 from nokv.raftstore.service.compaction import PASSES_MAX, compact
 from nokv.testing.executor import StepExecutor
