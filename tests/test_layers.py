@@ -102,6 +102,8 @@ NETWORK_FILES = frozenset(
         "nokv/client/wait_clock.py",
         "nokv/client/watch.py",
         "nokv/client/txn/attempts.py",
+        "nokv/client/counters.py",
+        "nokv/env/contention.py",
         "nokv/client/txn/commit.py",
         "nokv/client/txn/finishing.py",
         "nokv/client/txn/feed.py",

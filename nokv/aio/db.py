@@ -19,6 +19,7 @@ from nokv.api.derived import run_async_transaction
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.db import DB
 from nokv.engine.sst.external import ExportedFile
+from nokv.env.contention import Turn
 from nokv.env.ports import Buffer
 
 __all__ = ["AsyncDB"]
@@ -71,9 +72,16 @@ class AsyncDB(Reads, Writes):
         isolation: Isolation = None,
     ) -> T:
         """Await `function(transaction)`, commit, and return its result. After a Conflict the function runs again."""
-        return await run_async_transaction(
-            lambda: self.transaction(sync=sync, isolation=isolation), function, attempts_max
-        )
+        turn = Turn(self._host.queues())
+        try:
+            return await run_async_transaction(
+                lambda: self.transaction(sync=sync, isolation=isolation),
+                function,
+                attempts_max,
+                lambda conflict: turn.wait_async(conflict.first),
+            )
+        finally:
+            turn.leave()
 
     async def family(self, name: str, *, create: bool = False) -> AsyncFamily:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""

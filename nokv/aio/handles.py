@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeVar, overload
 
 from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
 from nokv.aio.scan import AsyncIterator, AsyncScan
-from nokv.aio.threads import Host, threaded
+from nokv.aio.threads import Host, for_each, threaded
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.arguments import copied, copied_pairs
 from nokv.api.derived import MISSING
@@ -69,6 +69,7 @@ class Reads:
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
+        after: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
         keys: Literal[True] = True,
@@ -81,6 +82,7 @@ class Reads:
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
+        after: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
         keys: Literal[True] = True,
@@ -93,6 +95,7 @@ class Reads:
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
+        after: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
         keys: Literal[False],
@@ -104,6 +107,7 @@ class Reads:
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
+        after: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
         keys: bool = True,
@@ -113,9 +117,10 @@ class Reads:
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, in key order, as they are at the
         call.
 
-        `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values."""
+        `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values. `after` continues
+        behind that key, such as the last one of a page."""
         found = self._target.scan(
-            start, end, prefix=prefix, reverse=reverse, limit=limit, keys=keys, values=values, **options
+            start, end, prefix=prefix, after=after, reverse=reverse, limit=limit, keys=keys, values=values, **options
         )
         return AsyncScan(self._host, found.fetch, found.close)
 
@@ -136,6 +141,21 @@ class Writes:
     async def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
         await self._host.call(self._target.update, copied_pairs(other), **more)
+
+    async def _put_stream(
+        self,
+        pairs: Iterable[tuple[bytes, bytes]],
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        atomic: bool = True,
+        sync: bool | None = None,
+    ) -> None:
+        """Like `put_many`, for an iterable that belongs to the event loop's thread. A typed view calls this."""
+        db, family = self._target._place()
+        batch, ttl_ms = db._new_batch(), milliseconds(ttl, ttl_ms)
+        await for_each(pairs, lambda pair: batch.put(pair[0], pair[1], family, ttl_ms=ttl_ms))
+        await self._host.call(db.write, batch, sync=sync)
 
     async def _blocking(self, function: Callable[[Any], T]) -> T:
         return await self._host.call(function, self._target)
@@ -262,6 +282,27 @@ class Writes:
             self._target.setdefault, copied(key), copied(default), ttl_ms=ttl_ms, sync=sync
         )
         return found
+
+    async def increment(
+        self, key: Buffer, by: float = 1, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None
+    ) -> Any:
+        """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        return await self._host.call(self._target.increment, copied(key), by, ttl_ms=ttl_ms, sync=sync)
+
+    async def touch(self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        found: bool = await self._host.call(self._target.touch, copied(key), ttl_ms=ttl_ms, sync=sync)
+        return found
+
+    async def delete_many(self, keys: Iterable[Buffer], *, sync: bool | None = None) -> None:
+        """Delete these keys atomically. They need not exist."""
+        await self._host.call(self._target.delete_many, list(map(copied, keys)), sync=sync)
 
     async def clear(self, *, sync: bool | None = None) -> None:
         """Delete every key atomically. The cost does not depend on their number."""

@@ -16,19 +16,23 @@ import asyncio
 import concurrent.futures
 import inspect
 import os
+import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from types import CoroutineType
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.engine.watch_hub import WatchHub
+from nokv.env.contention import KeyQueues
 from nokv.errors import Closed, UsageError
 
-__all__ = ["Host", "outcome", "threaded"]
+__all__ = ["Host", "for_each", "outcome", "threaded"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
+
+STEP_S = 0.005  # `for_each` holds the event loop for about this long at a time
 
 _hosts: weakref.WeakSet[Host] = weakref.WeakSet()
 
@@ -45,7 +49,13 @@ class Host:
         self.pool = ThreadPoolExecutor(threads, "nokv-aio")
         self.watches = WatchHub()
         self.closing: concurrent.futures.Future[None] | None = None
+        self._queues: weakref.WeakKeyDictionary[object, KeyQueues] = weakref.WeakKeyDictionary()
         _hosts.add(self)
+
+    def queues(self) -> KeyQueues:
+        """Return the queues of `run`. Each event loop has its own, because its tasks cannot wake those of another."""
+        loop = asyncio.get_running_loop()
+        return self._queues.get(loop) or self._queues.setdefault(loop, KeyQueues())
 
     def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
         if self.closing is not None:
@@ -85,6 +95,16 @@ def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
         signature = signature.replace(parameters=[own.replace(kind=own.POSITIONAL_OR_KEYWORD), *others])
     call.__name__, call.__doc__, vars(call)["__signature__"] = method.__name__, method.__doc__, signature
     return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
+
+
+async def for_each(items: Iterable[T], action: Callable[[T], object]) -> None:
+    """Call `action` with each item on the event loop's thread, and let other tasks run in between."""
+    due = time.monotonic() + STEP_S
+    for item in items:
+        action(item)
+        if time.monotonic() > due:
+            await asyncio.sleep(0)
+            due = time.monotonic() + STEP_S
 
 
 async def outcome(future: concurrent.futures.Future[T]) -> T:

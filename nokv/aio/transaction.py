@@ -121,6 +121,7 @@ class AsyncTransaction:
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
+        after: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
         keys: bool = True,
@@ -135,6 +136,7 @@ class AsyncTransaction:
             start,
             end,
             prefix=prefix,
+            after=after,
             reverse=reverse,
             limit=limit,
             keys=keys,
@@ -213,6 +215,33 @@ class AsyncTransaction:
             self._locked, self._inner.setdefault, copied(key), copied(default), ttl_ms=ttl_ms, family=_plain(family)
         )
         return found
+
+    async def increment(
+        self, key: Buffer, by: float = 1, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
+    ) -> Any:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        return await self._host.call(
+            self._locked, self._inner.increment, copied(key), by, ttl_ms=ttl_ms, family=_plain(family)
+        )
+
+    async def touch(
+        self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
+    ) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        found: bool = await self._host.call(
+            self._locked, self._inner.touch, copied(key), ttl_ms=ttl_ms, family=_plain(family)
+        )
+        return found
+
+    def delete_many(self, keys: Iterable[Buffer], family: FamilyLike = None) -> None:
+        """Delete these keys at the commit. If one is malformed, raise UsageError and delete none."""
+        self._inner.delete_many(list(map(copied, keys)), family=_plain(family))
 
     async def commit(self) -> None:
         """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.

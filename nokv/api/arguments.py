@@ -5,13 +5,15 @@ The compiled `get`, `put` and `scan` of a directory repeat them in C; the differ
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from operator import index
-from typing import Any
+from typing import Any, TypeVar
 
 from nokv.api.types import Buffer, BytesLike, Isolation, Range
 from nokv.errors import BytesRequired, Conflict, NotFound, UsageError
 
 __all__ = [
+    "IN_MEMORY",
     "VERSION_MAX",
     "as_bytes",
     "buffer_of",
@@ -24,13 +26,17 @@ __all__ = [
     "deleted_range",
     "is_empty",
     "missing_key",
+    "range_after",
     "scan_range",
+    "several",
     "successor",
     "wrong_version",
 ]
 
+T = TypeVar("T")
+
 VERSION_MAX = (1 << 63) - 1
-_IN_MEMORY: tuple[type[Any], ...] = (list, tuple, type({}.items()))
+IN_MEMORY: tuple[type[Any], ...] = (list, tuple, type({}.items()))
 
 
 def as_bytes(value: BytesLike, what: str = "key") -> bytes:
@@ -89,7 +95,7 @@ def copied_pairs(pairs: Any) -> Any:
     Any other iterable may wait for a file, so it is left to that thread, which copies each pair as it takes it."""
     if isinstance(pairs, dict):
         pairs = pairs.items()
-    return list(map(copied_pair, pairs)) if isinstance(pairs, _IN_MEMORY) else pairs
+    return list(map(copied_pair, pairs)) if isinstance(pairs, IN_MEMORY) else pairs
 
 
 def successor(prefix: bytes) -> bytes | None:
@@ -121,6 +127,22 @@ def scan_range(
         if after is not None and (last is None or after < last):
             last = after
     return first, last
+
+
+def range_after(start: Buffer | None, end: Buffer | None, after: Buffer, reverse: object) -> Range:
+    """Return the part of a scan's range that comes after the key `after`, in the direction of the scan."""
+    (first, last), after = scan_range(start, end, None), as_bytes(after, "after")
+    if reverse:
+        return first, max(first, after if last is None else min(last, after))
+    first = max(first, after + b"\0")
+    return first if last is None else min(first, last), last
+
+
+def several(keys: Iterable[T]) -> Iterable[T]:
+    """Return the keys of `delete_many`. A single text is refused, because its characters would be taken for keys."""
+    if isinstance(keys, (str, bytes, bytearray)):
+        raise UsageError(f"{keys!r:.100} is one key, not a list of keys", hint="pass [key]")
+    return keys
 
 
 def deleted_range(start: Buffer | None, end: Buffer | None, prefix: Buffer | None) -> Range:

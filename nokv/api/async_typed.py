@@ -3,23 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from nokv.api.arguments import copied
 from nokv.api.changes import AsyncTypedWatcher
 from nokv.api.derived import DONE, MISSING, Done, popped
-from nokv.api.typed import Leading, Typed, View
+from nokv.api.typed import Leading, Typed, View, updated_pairs
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
-    from nokv.api.options import DeleteOptions, PutManyOptions, PutOptions, ScanOptions, WriteOptions
+    from nokv.api.options import (
+        DeleteOptions,
+        IncrementOptions,
+        PutManyOptions,
+        PutOptions,
+        ScanOptions,
+        TouchOptions,
+        WriteOptions,
+    )
 
 __all__ = ["AsyncTyped", "TransactionTyped"]
 
 K = TypeVar("K")
 V = TypeVar("V")
 D = TypeVar("D")
+T = TypeVar("T")
 
 
 class _CollectsWrites(Protocol):
@@ -110,21 +119,68 @@ class _AsyncView(View[K, V]):
         found = await self.raw.get_many(stored)
         return [None if item is None else self._value_at(at, item) for at, item in zip(stored, found, strict=True)]
 
+    @overload
     def scan(
         self,
         start: K | Leading | None = None,
         end: K | Leading | None = None,
         *,
         prefix: K | Leading | None = None,
+        after: K | None = None,
         reverse: bool = False,
         limit: int | None = None,
+        keys: Literal[True] = True,
+        values: Literal[True] = True,
         **options: Unpack[ScanOptions],
-    ) -> TypedScan[K, V]:
-        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call."""
-        found = self.raw.scan(
-            self._bound(start), self._bound(end), prefix=self._bound(prefix), reverse=reverse, limit=limit, **options
-        )
-        return TypedScan(found, self)
+    ) -> TypedScan[K, V]: ...
+    @overload
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: Literal[True] = True,
+        values: Literal[False],
+        **options: Unpack[ScanOptions],
+    ) -> DecodedScan[K]: ...
+    @overload
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: Literal[False],
+        values: Literal[True] = True,
+        **options: Unpack[ScanOptions],
+    ) -> DecodedScan[V]: ...
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: bool = True,
+        values: bool = True,
+        **options: Unpack[ScanOptions],
+    ) -> Any:
+        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call.
+
+        `after` continues behind that key, such as the last one of a page.
+        `values=False` yields only keys, and `keys=False` only values."""
+        passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)
+        found, decode = self._scan(start, end, prefix, after, passed)
+        return TypedScan(found, decode)
 
     async def count(
         self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
@@ -151,6 +207,33 @@ class AsyncTyped(_AsyncView[K, V]):
         """Delete every key."""
         await self.raw.delete_range(None, None, **options)
 
+    async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
+        """Store all pairs, or none. With `atomic=False`, other tasks run while an iterator is being read."""
+        encoded = self._pairs(pairs, options)
+        # A directory's own `put_many` would read the iterator on another thread.
+        is_stream = not isinstance(encoded, list) and hasattr(self.raw, "_put_stream")
+        await (self.raw._put_stream if is_stream else self.raw.put_many)(encoded, **options)
+
+    async def update(self, other: Any = (), /, **more: Any) -> None:
+        """Store the items of a mapping or an iterable of pairs atomically."""
+        await self.put_many(updated_pairs(other, more))
+
+    async def family(self, name: str, **options: Any) -> AsyncTyped[K, V]:
+        """Return a view of the family `name` with the same types."""
+        found = self.raw.family(name, **options)  # A snapshot has nothing to wait for.
+        return AsyncTyped(await found if isinstance(found, Awaitable) else found, *self._kinds)
+
+    async def close(self) -> None:
+        """Close the handle."""
+        await self.raw.close()
+
+    async def __aenter__(self) -> Self:
+        await self.raw.__aenter__()
+        return self
+
+    async def __aexit__(self, *error: Any) -> None:
+        await self.raw.__aexit__(*error)
+
     def watch(self, *, prefix: K | Leading | None = None, after: int | None = None) -> AsyncTypedWatcher[K, V]:
         """Return an iterator of the changes to keys with this prefix, in order, with decoded keys and values.
 
@@ -164,10 +247,6 @@ class AsyncTyped(_AsyncView[K, V]):
         With `expect`, raise Conflict unless the key has that version, and return the new version."""
         found: int | None = await self.raw.put(self.key_bytes(key), self.value_bytes(value), **options)
         return found
-
-    async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
-        """Store all pairs, or none."""
-        await self.raw.put_many(self._pairs(pairs, options), **options)
 
     async def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
@@ -195,6 +274,22 @@ class AsyncTyped(_AsyncView[K, V]):
         found: int | None = await self.raw.ttl(self.key_bytes(key))
         return found
 
+    async def increment(self, key: K, by: V | int = 1, **options: Unpack[IncrementOptions]) -> V:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        found: V = await self.raw.increment(self.key_bytes(key), self._addition(by), **options)
+        return found
+
+    async def touch(self, key: K, **options: Unpack[TouchOptions]) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        found: bool = await self.raw.touch(self.key_bytes(key), **options)
+        return found
+
+    async def delete_many(self, keys: Iterable[K], **options: Unpack[WriteOptions]) -> None:
+        """Delete all these keys, or none. They need not exist."""
+        await self.raw.delete_many(self._keys(keys), **options)
+
 
 class TransactionTyped(_AsyncView[K, V]):
     """A typed view of an asyncio transaction. Its writes are collected at once, and need not be awaited."""
@@ -202,6 +297,10 @@ class TransactionTyped(_AsyncView[K, V]):
     def clear(self, **options: Unpack[WriteOptions]) -> Done:
         """Delete every key at the commit."""
         return self.delete_range(**options)
+
+    def update(self, other: Any = (), /, **more: Any) -> Done:
+        """Store the items of a mapping or an iterable of pairs at the commit."""
+        return self.put_many(updated_pairs(other, more))
 
     # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     async def ttl(self, key: K) -> int | None:
@@ -236,23 +335,40 @@ class TransactionTyped(_AsyncView[K, V]):
         self.raw.delete_range(self._bound(start), self._bound(end), prefix=self._bound(prefix), **options)
         return DONE
 
+    async def increment(self, key: K, by: V | int = 1, **options: Unpack[IncrementOptions]) -> V:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
-class TypedScan(AsyncIterator[tuple[K, V]]):
-    """Decodes the pairs of a scan. It is not a generator, so it can be continued after a cancellation."""
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        found: V = await self.raw.increment(self.key_bytes(key), self._addition(by), **options)
+        return found
 
-    def __init__(self, scan: Any, codec: View[K, V]) -> None:
+    async def touch(self, key: K, **options: Unpack[TouchOptions]) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        found: bool = await self.raw.touch(self.key_bytes(key), **options)
+        return found
+
+    def delete_many(self, keys: Iterable[K], **options: Unpack[WriteOptions]) -> Done:
+        """Delete these keys at the commit."""
+        self.raw.delete_many(self._keys(keys), **options)
+        return DONE
+
+
+class DecodedScan(AsyncIterator[T]):
+    """Decodes the items of a scan. It is not a generator, so it can be continued after a cancellation."""
+
+    def __init__(self, scan: Any, decode: Callable[[Any], T]) -> None:
         self._scan = scan
-        self._codec = codec
+        self._decode = decode
 
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> tuple[K, V]:
-        return self._codec.pair_of(await anext(self._scan))
+    async def __anext__(self) -> T:
+        return self._decode(await anext(self._scan))
 
-    async def fetch(self, count: int) -> list[tuple[K, V]]:
-        """Return the next `count` pairs, or fewer at the end of the scan."""
-        return [self._codec.pair_of(pair) for pair in await self._scan.fetch(count)]
+    async def fetch(self, count: int) -> list[T]:
+        """Return the next `count` items, or fewer at the end of the scan."""
+        return list(map(self._decode, await self._scan.fetch(count)))
 
     async def close(self) -> None:
         """Release what the scan holds."""
@@ -265,3 +381,7 @@ class TypedScan(AsyncIterator[tuple[K, V]]):
 
     async def __aexit__(self, *_error: object) -> None:
         await self.close()
+
+
+class TypedScan(DecodedScan[tuple[K, V]]):
+    """The scan of a view, which yields pairs by default."""

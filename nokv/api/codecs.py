@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import io
+import sys
 import typing
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
@@ -47,6 +49,9 @@ def value_codec(kind: Any) -> Codec:
     """Return the codec for `typed(value=kind)`. Raise UsageError if there is none."""
     if (codec := _common_codec(kind)) is not None:
         return codec if codec.encode_bound is None else _without_lists(codec)
+    origin = getattr(typing.get_origin(kind), "__value__", kind)  # `NDArray` may be an alias
+    if "numpy" in sys.modules and (typing.get_origin(origin) or origin) is sys.modules["numpy"].ndarray:
+        return Codec(_encode_array, _decode_array)
     if isinstance(kind, type) or typing.get_origin(kind) is not None:
         from nokv.api.records import record_codec
 
@@ -54,7 +59,7 @@ def value_codec(kind: Any) -> Codec:
             return Codec(*functions)
     raise UsageError(
         f"{kind!r} is not a codec of values",
-        hint=f"str, bytes, int, a dataclass, a msgspec struct, a pydantic model, {_OTHERS}",
+        hint=f"str, bytes, int, numpy.ndarray, a dataclass, a msgspec struct, a pydantic model, {_OTHERS}",
     )
 
 
@@ -145,3 +150,21 @@ def _decode_int(data: bytes) -> int:
     if len(data) != 8:
         raise ValueError(f"{len(data)} bytes, not 8")
     return int.from_bytes(data, "big") - INT_OFFSET
+
+
+def _encode_array(array: Any) -> bytes:
+    """Return the content of numpy's own .npy file, which has the type and the shape. Objects are refused."""
+    numpy, file = sys.modules["numpy"], io.BytesIO()
+    if type(array) not in (numpy.ndarray, numpy.memmap):  # a mask or a unit would be lost
+        raise TypeError(f"expected numpy.ndarray, not {type(array).__name__}")
+    numpy.lib.format.write_array(file, array, allow_pickle=False)
+    return file.getvalue()
+
+
+def _decode_array(data: bytes) -> Any:
+    from tokenize import TokenError
+
+    try:
+        return sys.modules["numpy"].lib.format.read_array(io.BytesIO(data), allow_pickle=False)
+    except (SyntaxError, TokenError, OverflowError, MemoryError) as error:  # numpy trusts the header
+        raise ValueError(f"its header is invalid, or the array does not fit into memory: {error}") from None

@@ -1,6 +1,6 @@
 """The methods that every store builds from its `get`, `put`, `delete`, `scan` and `transaction`. Pure.
 
-A store's own `pop`, `popitem` and `setdefault` run those of a transaction, which makes them atomic.
+A store's own `pop`, `popitem`, `setdefault`, `increment` and `touch` run those of a transaction, and so are atomic.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, 
 from typing import Any, TypeVar, cast, overload
 
 from nokv.api.arguments import as_bytes, copied, copied_pair, missing_key
+from nokv.api.numeric import addition
+from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Ttl
 from nokv.errors import AmbiguousTimestamp, Conflict, NotFound, UsageError
 
@@ -85,6 +87,45 @@ class TransactionMethods:
             self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
         return value
 
+    def increment(
+        self: Any, key: Buffer, by: float = 1, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
+    ) -> Any:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        key, ttl_ms = as_bytes(key), milliseconds(ttl, ttl_ms)
+        stored = self.get(key, family=family)
+        data, total = addition(by).apply(key, stored)
+        if stored is None:
+            self.put(key, data, ttl_ms=ttl_ms, family=family)
+        else:
+            self._replace(key, data, family)
+        return total
+
+    def touch(self: Any, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        key, ttl_ms = as_bytes(key), milliseconds(ttl, ttl_ms)
+        value = self.get(key, family=family)
+        if value is not None:
+            self.put(key, value, ttl_ms=ttl_ms, family=family)
+        return value is not None
+
+    def __getitem__(self: Any, key: Buffer) -> bytes:
+        return cast(bytes, popped(key, self.get(key), MISSING))
+
+    def __setitem__(self: Any, key: Buffer, value: BytesLike) -> None:
+        self.put(key, value)
+
+    def __delitem__(self: Any, key: Buffer) -> None:
+        self.pop(key)
+
+    def __contains__(self: Any, key: object) -> bool:
+        return self.get(key) is not None
+
+    def __iter__(self: Any) -> Iterator[bytes]:
+        """Iterate over the keys."""
+        return iter(self.scan(values=False))
+
 
 def count_rows(scan: Any) -> int:
     total = 0
@@ -94,7 +135,10 @@ def count_rows(scan: Any) -> int:
 
 
 def run_transaction(
-    begin: Callable[[], Any], function: Callable[[Any], T], attempts_max: int, pause: Callable[[], None] | None = None
+    begin: Callable[[], Any],
+    function: Callable[[Any], T],
+    attempts_max: int,
+    pause: Callable[[Conflict], None] | None = None,
 ) -> T:
     """Call `function` with a transaction from `begin`, and commit. After a Conflict, call `pause` and try again."""
     if attempts_max < 1:
@@ -109,12 +153,12 @@ def run_transaction(
                 if not transaction.closed:
                     transaction.commit()
                 return answer
-            except retried:
+            except retried as error:
                 if attempts_max < 1:
                     raise
                 transaction.rollback()
-        if pause is not None:
-            pause()
+                if pause is not None:
+                    pause(error)
 
 
 class AsyncTransactionMethods:
@@ -167,6 +211,31 @@ class AsyncTransactionMethods:
             self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
         return value
 
+    async def increment(
+        self: Any, key: Buffer, by: float = 1, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
+    ) -> Any:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        key, ttl_ms = as_bytes(key), milliseconds(ttl, ttl_ms)
+        stored = await self.get(key, family=family)
+        data, total = addition(by).apply(key, stored)
+        if stored is None:
+            self.put(key, data, ttl_ms=ttl_ms, family=family)
+        else:
+            await self._replace(key, data, family)
+        return total
+
+    async def touch(
+        self: Any, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
+    ) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        key, ttl_ms = as_bytes(key), milliseconds(ttl, ttl_ms)
+        value = await self.get(key, family=family)
+        if value is not None:
+            self.put(key, value, ttl_ms=ttl_ms, family=family)
+        return value is not None
+
 
 async def count_async_rows(scan: Any) -> int:
     total = 0
@@ -179,7 +248,7 @@ async def run_async_transaction(
     begin: Callable[[], Any],
     function: Callable[[Any], Awaitable[T]],
     attempts_max: int,
-    pause: Callable[[], Awaitable[None]] | None = None,
+    pause: Callable[[Conflict], Awaitable[object]] | None = None,
 ) -> T:
     """Call `function` with a transaction from `begin`, and commit. After a Conflict, call `pause` and try again."""
     if attempts_max < 1:
@@ -194,12 +263,12 @@ async def run_async_transaction(
                 if not transaction.closed:
                     await transaction.commit()
                 return answer
-            except retried:
+            except retried as error:
                 if attempts_max < 1:
                     raise
                 await transaction.rollback()
-        if pause is not None:
-            await pause()
+                if pause is not None:
+                    await pause(error)
 
 
 def popped(key: object, value: Any, default: Any) -> Any:

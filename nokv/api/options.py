@@ -31,7 +31,14 @@ class PutOptions(DeleteOptions, total=False):
     expires_at_ms: int | None
 
 
-class PutManyOptions(WriteOptions, total=False):
+class TouchOptions(WriteOptions, total=False):
     ttl: Ttl
     ttl_ms: int | None
+
+
+class IncrementOptions(TouchOptions, total=False):
+    pass
+
+
+class PutManyOptions(TouchOptions, total=False):
     atomic: bool

@@ -1,8 +1,8 @@
 """Structural types for code that works with any NoKV store. They name only what every implementation has.
 
 A new store method is declared here, in a blocking protocol, and implemented in the engine and in the asyncio client.
-`scripts/dev/gen_api.py` then writes its other forms. The annotations `Key`, `Value`, `Bound` and `Pairs` tell it what a
-typed view encodes and decodes.
+`scripts/dev/gen_api.py` then writes its other forms. The annotations `Key`, `Keys`, `Value`, `Bound`, `Pairs`, `Number`
+and `Sum` tell it what a typed view encodes and decodes.
 """
 
 from __future__ import annotations
@@ -23,6 +23,9 @@ T = TypeVar("T")
 Key = bytes
 Value = bytes
 Bound = bytes | None
+Keys = Iterable[Key]
+Number = float
+Sum = Any  # an int, unless a float is stored or added
 
 
 class Batch(Protocol):
@@ -101,10 +104,13 @@ class Reader(Protocol):
         end: Bound = None,
         *,
         prefix: Bound = None,
+        after: Key | None = None,
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterable[tuple[Key, Value]]:
-        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call."""
+        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call.
+
+        `after` continues behind that key, such as the last one of a page."""
 
     def count(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
@@ -170,6 +176,19 @@ class Keyspace(Reader, Protocol):
     def setdefault(self, key: Key, default: Value, /, *, ttl: Ttl = None, ttl_ms: int | None = None) -> Value:
         """Return the value of `key`. If it is missing, store `default` and return that."""
 
+    def increment(
+        self, key: Key, by: Number = 1, /, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None
+    ) -> Sum:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+
+    def touch(self, key: Key, /, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+
+    def delete_many(self, keys: Keys, /, *, sync: bool | None = None) -> None:
+        """Delete all these keys, or none. They need not exist."""
+
     def clear(self) -> None:
         """Delete every key."""
 
@@ -223,6 +242,19 @@ class Transaction(Reader, Protocol):
 
     def setdefault(self, key: Key, default: Value, /, *, ttl: Ttl = None, ttl_ms: int | None = None) -> Value:
         """Return the value of `key`. If it is missing, store `default` and return that."""
+
+    def increment(
+        self, key: Key, by: Number = 1, /, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
+    ) -> Sum:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+
+    def touch(self, key: Key, /, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+
+    def delete_many(self, keys: Keys, /, *, family: FamilyLike = None) -> None:
+        """Delete these keys at the commit."""
 
     def commit(self) -> None:
         """Apply the writes. Raise Conflict, and write nothing, if anything that was read has changed."""
@@ -279,10 +311,13 @@ class AsyncReader(Protocol):
         end: Bound = None,
         *,
         prefix: Bound = None,
+        after: Key | None = None,
         reverse: bool = False,
         limit: int | None = None,
     ) -> AsyncIterable[tuple[Key, Value]]:
-        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call."""
+        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call.
+
+        `after` continues behind that key, such as the last one of a page."""
 
     async def count(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
@@ -350,6 +385,19 @@ class AsyncKeyspace(AsyncReader, Protocol):
     async def setdefault(self, key: Key, default: Value, /, *, ttl: Ttl = None, ttl_ms: int | None = None) -> Value:
         """Return the value of `key`. If it is missing, store `default` and return that."""
 
+    async def increment(
+        self, key: Key, by: Number = 1, /, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None
+    ) -> Sum:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+
+    async def touch(self, key: Key, /, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+
+    async def delete_many(self, keys: Keys, /, *, sync: bool | None = None) -> None:
+        """Delete all these keys, or none. They need not exist."""
+
     async def clear(self) -> None:
         """Delete every key."""
 
@@ -398,6 +446,21 @@ class AsyncTransaction(AsyncReader, Protocol):
 
     async def setdefault(self, key: Key, default: Value, /, *, ttl: Ttl = None, ttl_ms: int | None = None) -> Value:
         """Return the value of `key`. If it is missing, store `default` and return that."""
+
+    async def increment(
+        self, key: Key, by: Number = 1, /, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
+    ) -> Sum:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+
+    async def touch(
+        self, key: Key, /, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
+    ) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+
+    def delete_many(self, keys: Keys, /, *, family: FamilyLike = None) -> None:
+        """Delete these keys at the commit."""
 
     async def commit(self) -> None:
         """Apply the writes. Raise Conflict, and write nothing, if anything that was read has changed."""

@@ -31,14 +31,21 @@ def milliseconds(ttl: Ttl, ttl_ms: int | None) -> int | None:
 
 
 def _warn(ttl: int) -> None:
-    """Warn at the innermost frame of the program. For a call that is a task of its own, that runs the event loop."""
+    """Warn at the innermost frame of the program. For a call that is a task of its own, that runs the event loop.
+
+    By default, Python shows a DeprecationWarning only for `__main__`. The warning therefore counts as one of that
+    module, unless a filter names the module that made the call. Filters by category or text apply as usual."""
+    import re
+
     global _has_warned
     _has_warned = True
-    frame, level = sys._getframe(), 1
+    frame = sys._getframe()
     while frame.f_back and str(frame.f_globals.get("__name__")).startswith(("nokv.", "asyncio.")):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(
-        f"ttl={ttl} means {ttl} milliseconds, not seconds. Write ttl=timedelta(seconds=...), or ttl_ms={ttl}",
-        DeprecationWarning,
-        stacklevel=level,
+        frame = frame.f_back
+    module = str(frame.f_globals.get("__name__"))
+    patterns = [pattern for _, _, kind, pattern, _ in warnings.filters if issubclass(DeprecationWarning, kind)]
+    is_named = any(pattern is not None and re.match(pattern, module) for pattern in patterns)
+    message = f"ttl={ttl} means {ttl} milliseconds, not seconds. Write ttl=timedelta(seconds=...), or ttl_ms={ttl}"
+    warnings.warn_explicit(
+        message, DeprecationWarning, frame.f_code.co_filename, frame.f_lineno, module if is_named else "__main__"
     )

@@ -5,25 +5,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import itertools
+import sys
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
 
-from nokv.api.arguments import as_bytes, copied
+from nokv.api.arguments import IN_MEMORY, as_bytes, copied, several
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
 from nokv.api.merging import CopyableKeys, copies, drop_copy, pair_for_copy
+from nokv.api.numeric import Addition, converted, python_scalar, whole_number
 from nokv.api.scans import WrappedScan
 from nokv.api.types import UNREAD, Ttl
 from nokv.errors import Corruption, NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.api.changes import TypedWatcher
-    from nokv.api.options import DeleteOptions, PutManyOptions, PutOptions, ScanOptions, WriteOptions
+    from nokv.api.options import (
+        DeleteOptions,
+        IncrementOptions,
+        PutManyOptions,
+        PutOptions,
+        ScanOptions,
+        TouchOptions,
+        WriteOptions,
+    )
 
-__all__ = ["Leading", "Typed", "View"]
+__all__ = ["Leading", "Typed", "View", "updated_pairs"]
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -50,22 +61,29 @@ class View(Generic[K, V]):
         try:
             data = self._encode_key(key)
         except _REFUSALS as error:
-            raise _refused(key, "key", error) from error
+            data = _encode_again(self._encode_key, key, "key", error)
         return data if type(data) is bytes else cast(bytes, copied(data))
 
+    def _keys(self, keys: Iterable[K]) -> list[bytes]:
+        return [self.key_bytes(key) for key in several(keys)]
+
     def _key_if_possible(self, key: object) -> bytes | None:
-        """Encode a key, or return None if the view cannot have such a key."""
-        try:
+        """Encode a key, or return None if the view cannot have such a key. As in a dict, 2.0 finds the key 2."""
+        with contextlib.suppress(UsageError):
             return as_bytes(self.key_bytes(cast(K, key)))
-        except UsageError:
-            return None
+        with contextlib.suppress(UsageError, RecursionError):
+            return as_bytes(self.key_bytes(converted(key, whole_number)))
+        return None
 
     def value_bytes(self, value: V) -> bytes:
         """Encode a value. Raise UsageError if the codec does not accept it."""
         try:
             return self._encode_value(value)
         except _REFUSALS as error:
-            raise _refused(value, "value", error) from error
+            return _encode_again(self._encode_value, value, "value", error)
+
+    def _addition(self, by: object) -> Addition:
+        return Addition(by, self._value_at, lambda total: as_bytes(self.value_bytes(total), "value"))
 
     def value_of(self, data: bytes) -> V:
         """Decode a value. Raise Corruption if the codec does not accept it."""
@@ -107,12 +125,10 @@ class View(Generic[K, V]):
     ) -> Iterable[tuple[bytes, bytes]]:
         """Encode the pairs: all at once, or as they are needed if `options` says that they are a non-atomic stream.
 
-        A directory for asyncio would read such a stream on another thread, so it gets a list. Buffers are copied,
-        because an iterator or a codec may refill them for the next pair."""
+        Buffers are copied, because an iterator or a codec may refill them for the next pair."""
         items: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
         encoded = ((self.key_bytes(key), copied(self.value_bytes(value))) for key, value in items)
-        is_stream = not options.get("atomic", True) and not isinstance(pairs, (list, tuple, dict))
-        return encoded if is_stream and not hasattr(self.raw, "_blocking") else list(encoded)
+        return list(encoded) if options.get("atomic", True) or isinstance(items, IN_MEMORY) else encoded
 
     def _bound(self, bound: object) -> bytes | None:
         if bound is None:
@@ -120,7 +136,19 @@ class View(Generic[K, V]):
         try:
             return cast(bytes, copied(self._encode_bound(bound)))
         except _REFUSALS as error:
-            raise _refused(bound, "key", error) from error
+            return cast(bytes, copied(_encode_again(self._encode_bound, bound, "key", error)))
+
+    def _scan(
+        self, start: object, end: object, prefix: object, after: K | None, options: Mapping[str, Any]
+    ) -> tuple[Any, Callable[[Any], Any]]:
+        """Return the handle's scan, and the function that decodes its items. `options` go to the handle."""
+        decode: Callable[[Any], Any] = self.pair_of if options["values"] else self._key_of
+        if options["values"] and not options["keys"]:  # The error for a value that cannot be decoded names its key.
+            options, decode = {**options, "keys": True}, lambda pair: self._value_at(*pair)
+        behind = None if after is None else self.key_bytes(after)
+        return self.raw.scan(
+            self._bound(start), self._bound(end), prefix=self._bound(prefix), after=behind, **options
+        ), decode
 
     def _watch(self, prefix: object, after: int | None) -> Any:
         """Return the handle's watcher of bytes."""
@@ -143,9 +171,18 @@ class View(Generic[K, V]):
         return f"<typed {self.raw!r}>"
 
 
-def _refused(item: object, what: str, error: Exception) -> UsageError:
+def _encode_again(encode: Callable[[Any], bytes], item: object, what: str, error: Exception) -> bytes:
+    """Encode an item that a codec has refused, with the equals of numpy's scalars, or raise UsageError."""
+    if "numpy" in sys.modules:
+        with contextlib.suppress(*_REFUSALS, RecursionError):
+            return encode(converted(item, python_scalar))
     message = f"{item!r:.100} cannot be stored as this kind of {what}: {error}"
-    return UsageError(message, hint="see what typed() was given")
+    raise UsageError(message, hint="see what typed() was given") from error
+
+
+def updated_pairs(other: Any, more: Mapping[str, Any]) -> Iterator[Any]:
+    """Return the pairs that the arguments of a view's `update` stand for."""
+    return itertools.chain(other.items() if hasattr(other, "items") else other, more.items())
 
 
 class _FamilyWithin:
@@ -318,8 +355,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs atomically."""
-        pairs = other.items() if hasattr(other, "items") else other
-        self.put_many(itertools.chain(pairs, cast(Any, more.items())))
+        self.put_many(updated_pairs(other, more))
 
     def close(self) -> None:
         """Close the handle."""
@@ -357,21 +393,68 @@ class Typed(View[K, V], MutableMapping[K, V]):
         found = self.raw.get_many(stored)
         return [None if item is None else self._value_at(at, item) for at, item in zip(stored, found, strict=True)]
 
+    @overload
     def scan(
         self,
         start: K | Leading | None = None,
         end: K | Leading | None = None,
         *,
         prefix: K | Leading | None = None,
+        after: K | None = None,
         reverse: bool = False,
         limit: int | None = None,
+        keys: Literal[True] = True,
+        values: Literal[True] = True,
         **options: Unpack[ScanOptions],
-    ) -> WrappedScan[tuple[K, V]]:
-        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call."""
-        found = self.raw.scan(
-            self._bound(start), self._bound(end), prefix=self._bound(prefix), reverse=reverse, limit=limit, **options
-        )
-        return WrappedScan(map(self.pair_of, found), found)
+    ) -> WrappedScan[tuple[K, V]]: ...
+    @overload
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: Literal[True] = True,
+        values: Literal[False],
+        **options: Unpack[ScanOptions],
+    ) -> WrappedScan[K]: ...
+    @overload
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: Literal[False],
+        values: Literal[True] = True,
+        **options: Unpack[ScanOptions],
+    ) -> WrappedScan[V]: ...
+    def scan(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys: bool = True,
+        values: bool = True,
+        **options: Unpack[ScanOptions],
+    ) -> Any:
+        """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call.
+
+        `after` continues behind that key, such as the last one of a page.
+        `values=False` yields only keys, and `keys=False` only values."""
+        passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)
+        found, decode = self._scan(start, end, prefix, after, passed)
+        return WrappedScan(map(decode, found), found)
 
     def count(
         self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
@@ -416,3 +499,19 @@ class Typed(View[K, V], MutableMapping[K, V]):
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         found: int | None = self.raw.ttl(self.key_bytes(key))
         return found
+
+    def increment(self, key: K, by: V | int = 1, **options: Unpack[IncrementOptions]) -> V:
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        found: V = self.raw.increment(self.key_bytes(key), self._addition(by), **options)
+        return found
+
+    def touch(self, key: K, **options: Unpack[TouchOptions]) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        found: bool = self.raw.touch(self.key_bytes(key), **options)
+        return found
+
+    def delete_many(self, keys: Iterable[K], **options: Unpack[WriteOptions]) -> None:
+        """Delete all these keys, or none. They need not exist."""
+        self.raw.delete_many(self._keys(keys), **options)

@@ -8,13 +8,16 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
+from collections.abc import Callable, Collection, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from importlib import import_module
 from itertools import islice
 from time import monotonic
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeAlias, TypeVar, cast
 
 from nokv._ext.shared.cacheget import CacheCore
+from nokv.api.arguments import several
+from nokv.api.numeric import python_scalar
+from nokv.api.units import byte_count, seconds
 from nokv.cache.codec import (
     Malformed,
     decode_key,
@@ -27,7 +30,7 @@ from nokv.cache.codec import (
     renewed,
 )
 from nokv.cache.directory import DirectoryStore
-from nokv.cache.memoize import MISSING, Leases, Memo, memoized
+from nokv.cache.memoize import MISSING, Leases, Memo, ignored_arguments, memoized
 from nokv.cache.objects import UnknownClass
 from nokv.cache.settings import SIZE_LIMIT_MIN, Settings
 from nokv.cache.store import FALLBACK, Batch, Store, scan
@@ -55,15 +58,16 @@ STORED: Any = ...  # the default of a setting: what the cache has stored
 EXPIRE_S_MAX = 1e10  # a longer time means that the entry never expires
 SHORT_NAME_BYTES = 50_000  # a name of this length fits wherever the cache is
 CLIENT_OPTIONS = ("read", "shared", "timeout_s", "tls_dir", "versions")  # a directory ignores them
+BATCH_BYTES = 128 << 10  # `set_many` writes about this much at a time, so that eviction keeps up with it
 HASHED = ord("h")  # the first byte of a key that stands for a long one
 
 
 class Cache(CacheCore, MutableMapping[Any, Any]):
     """A cache that any number of threads and processes use at once.
 
-    `location` is a directory, or any other address that `nokv.connect` takes. Beyond `size_limit` bytes, the least
-    recently used entries are evicted. The limit is stored with the cache, and is 1 GiB in a new one. With None, nothing
-    is evicted, and damage raises an error instead of causing misses.
+    `location` is a directory, or any other address that `nokv.connect` takes. Beyond `size_limit`, which is bytes or
+    text such as "1GB", the least recently used entries are evicted. The limit is stored with the cache, and is 1 GiB in
+    a new one. With None, nothing is evicted, and damage raises an error instead of causing misses.
 
     Keys and values are objects of the standard types. Others need a `serializer`, which is "pickle" or an object with
     `dumps` and `loads`. With `read_only=True`, nothing is changed. `options` go to `nokv.open` or `nokv.connect`."""
@@ -76,7 +80,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self,
         location: AddressLike,
         *,
-        size_limit: int | None = STORED,
+        size_limit: int | str | None = STORED,
         serializer: Any = "json",
         namespace: str = "cache",
         read_only: bool = False,
@@ -86,10 +90,11 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         if size_limit is None:
             changes = {"size_limit": None}
         elif size_limit is not STORED:
-            if not size_limit >= SIZE_LIMIT_MIN:
-                hint = f"at least {SIZE_LIMIT_MIN}, or None"
+            limit = byte_count(size_limit, "size_limit")
+            if not limit >= SIZE_LIMIT_MIN:
+                hint = f'at least {SIZE_LIMIT_MIN}, which is "1MiB", or None'
                 raise UsageError(f"size_limit={size_limit!r} is too small", hint=hint)
-            changes = {"size_limit": int(size_limit), "eviction_policy": "least-recently-used", "cull_limit": 10}
+            changes = {"size_limit": int(limit), "eviction_policy": "least-recently-used", "cull_limit": 10}
         self._open(location, changes, serializer, namespace, options | {"read_only": read_only})
 
     def _open(self, location: Any, changes: Settings, serializer: Any, namespace: str, options: dict[str, Any]) -> None:
@@ -129,6 +134,20 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
             return default
         self._store.read.add(name)
         return self._value(entry, default)
+
+    def get_many(self, keys: Iterable[Any], default: Any = None) -> list[Any]:
+        """Return the values of `keys` in their order, with `default` for each that is missing, in one request."""
+        names = [self._name(key) for key in several(keys)]
+        entries: list[bytes | None] = self._store.look(lambda db: db.get_many(names), [None] * len(names))
+        self._store.read.update([name for name, entry in zip(names, entries, strict=True) if entry])
+        values = [self._value(entry, MISSING) if entry else MISSING for entry in entries]
+        misses = sum(value is MISSING for value in values)
+        self._hits, self._misses = self._hits + len(values) - misses, self._misses + misses
+        return [default if value is MISSING else value for value in values]
+
+    def stats(self) -> dict[str, int]:
+        """Return the numbers of `hits` and `misses` of this object: of `get`, `get_many`, `[]` and memoized calls."""
+        return {"hits": self._hits, "misses": self._misses}
 
     def peek(self, key: Any) -> tuple[Any, float | None, Any] | None:
         """Return (value, expiry in Unix seconds, tag), or None. This does not count as a use of the entry."""
@@ -181,6 +200,31 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         store.wrote(size)
         return size > 0
 
+    def set_many(
+        self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], expire: Expire = None, *, tag: Any = None
+    ) -> bool:
+        """Store a mapping or pairs as `set` does, in few writes. Return False if a value is too large to be kept."""
+        store, expires_ms = self._store, _deadline(expire)
+        label = b"" if tag is None else encode_key(tag, self._serializer)
+        batch: list[tuple[bytes, bytes]] = []
+        kept, size = True, 0
+        for key, value in items.items() if isinstance(items, Mapping) else items:
+            entry = self._entry(key, name := self._name(key), value, expires_ms, label)
+            size += len(name) + len(entry)
+            if size > min(BATCH_BYTES, store.large_bytes):
+                kept &= self._set_together(batch, expires_ms)
+                batch, size = [], 0
+                with store.room_for(name, len(entry)) if len(entry) > store.large_bytes else contextlib.nullcontext():
+                    kept &= self._set_together([(name, entry)], expires_ms)
+            else:
+                batch.append((name, entry))
+        return self._set_together(batch, expires_ms) and kept
+
+    def _set_together(self, batch: list[tuple[bytes, bytes]], expires_ms: int) -> bool:
+        sizes = self._store.write(lambda txn: [self._put(txn, name, entry, expires_ms) for name, entry in batch])
+        self._store.wrote(sum(sizes))
+        return all(sizes)
+
     def add(self, key: Any, value: Any, expire: Expire = None, *, tag: Any = None) -> bool:
         """Store `value` unless `key` is present, atomically. Return True if it was stored."""
         return self._add(key, value, _deadline(expire), b"" if tag is None else encode_key(tag, self._serializer))[0]
@@ -196,20 +240,21 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self._store.wrote(size := self._store.write(renew))
         return size > 0
 
-    def incr(self, key: Any, delta: float = 1, default: float | None = 0) -> Any:
+    def incr(self, key: Any, delta: float = 1, default: float | None = 0, *, expire: Expire = None) -> Any:
         """Add `delta` atomically and return the sum. A missing key counts as `default`, or raises KeyError if that is
-        None. The entry keeps its expiry and its tag."""
+        None. `expire` applies only to a new entry. One that exists keeps its expiry and its tag."""
+        delta, default = python_scalar(delta), python_scalar(default)
 
         def add(value: Any) -> Any:
             if value is not MISSING:
                 return value + delta
             return MISSING if default is None else default + delta
 
-        return _present(self._change(key, add), key)
+        return _present(self._change(key, add, _deadline(expire)), key)
 
-    def decr(self, key: Any, delta: float = 1, default: float | None = 0) -> Any:
+    def decr(self, key: Any, delta: float = 1, default: float | None = 0, *, expire: Expire = None) -> Any:
         """Subtract `delta`, as `incr` adds it."""
-        return self.incr(key, -delta, default)
+        return self.incr(key, -delta, default, expire=expire)
 
     def pop(self, key: Any, default: Any = MISSING) -> Any:
         """Remove `key` atomically and return its value. If it is missing, return `default` or raise KeyError."""
@@ -251,18 +296,31 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         tag: Any = None,
         name: str | None = None,
         key: Callable[..., Any] | None = None,
-        wait: float | None = 60,
+        ignore: Collection[str | int] = (),
+        wait: Expire = 60,
     ) -> Callable[[Callable[P, T]], Memoized[P, T]]:
         """Return a decorator that caches the results of a function or coroutine function. While one caller in any
         process computes a result, the others wait for it for up to `wait` seconds. None means no limit.
 
         The cache key consists of `name` (by default the function's full name) and the arguments, or what `key` returns
-        for them. `function.__cache_key__(*args)` returns it. If the cache fails, the function is called."""
+        for them. `ignore` leaves out the arguments with these names or positions. `function.__cache_key__(*args)`
+        returns the key, and `function.cache_clear()` removes all results. If the cache fails, the function runs."""
+        if ignore and key is not None:
+            raise UsageError("key and ignore both say what identifies a call", hint="give one of them")
+        wait = None if wait is None else seconds(wait, "wait")
         if wait is not None and not wait >= 0:
             raise UsageError(f"wait={wait!r} is not a time", hint="seconds, 0 for no waiting, or None for no limit")
         _deadline(expire)  # so that a mistake raises here, and does not count as a failure of the cache
         encode_key(tag, self._serializer)
-        return lambda function: memoized(Memo(self, function, name, key, expire, tag, wait))
+
+        def decorate(function: Callable[P, T]) -> Memoized[P, T]:
+            memo = Memo(self, function, name, key, expire, tag, wait)
+            memo.ignored = ignored_arguments(function, ignore) if ignore else frozenset()
+            wrapper = memoized(memo)
+            wrapper.cache_clear = memo.clear
+            return cast("Memoized[P, T]", wrapper)
+
+        return decorate
 
     # -- the parts of these methods, which nokv.compat.diskcache uses too ---------------------------------------------
     def _name(self, key: Any) -> bytes:
@@ -367,7 +425,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self._store.wrote(size)
         return size > 0, found
 
-    def _change(self, key: Any, change: Callable[[Any], Any]) -> Any:
+    def _change(self, key: Any, change: Callable[[Any], Any], new_expires_ms: int = 0) -> Any:
         """Atomically replace the value, or MISSING, by `change(value)`, unless that is MISSING. Return the result."""
         name = self._name(key)
 
@@ -375,7 +433,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
             entry = txn.get(name)
             if (value := change(self._value(entry, MISSING) if entry else MISSING)) is MISSING:
                 return value, 0
-            expires_ms, tag = entry_details(entry or b"")
+            expires_ms, tag = entry_details(entry) if entry else (new_expires_ms, b"")
             return value, self._put(txn, name, self._entry(key, name, value, expires_ms, tag), expires_ms)
 
         value, size = self._store.write(replace)
@@ -387,9 +445,11 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         name = self._name(key)
         return self._store.write(lambda txn: self._unpack(self._pop(txn, name)))
 
-    def _remove_where(self, wanted: Callable[[int, bytes], bool]) -> int:
-        """Remove the entries for whose expiry and encoded tag `wanted` returns True, and return their number."""
-        pairs = scan(self._store, self._entries, self._entries + b"\xff", strict=True)
+    def _remove_where(self, wanted: Callable[[int, bytes], bool], prefix: bytes = b"") -> int:
+        """Remove the entries for whose expiry and encoded tag `wanted` returns True, and return their number.
+
+        Only the entries count whose encoded keys begin with `prefix`, which is that of a text or empty."""
+        pairs = scan(self._store, self._entries + prefix, self._entries + prefix + b"\xff", strict=True)
         names, count = (name for name, entry in pairs if wanted(*entry_details(entry))), 0
 
         def remove(txn: Transaction, batch: list[bytes]) -> int:
@@ -513,10 +573,10 @@ def _deadline(expire: Expire) -> int:
     """Return the expiry in Unix ms, or 0 for none."""
     if expire is None:
         return 0
-    seconds: float = expire.total_seconds() if hasattr(expire, "total_seconds") else expire
-    if math.isnan(seconds):
+    span = expire.total_seconds() if hasattr(expire, "total_seconds") else seconds(expire, "expire")
+    if math.isnan(span):
         raise UsageError("expire is not a number")
-    return 0 if seconds > EXPIRE_S_MAX else time.time_ns() // 1_000_000 + math.ceil(1000 * max(seconds, 0))
+    return 0 if span > EXPIRE_S_MAX else time.time_ns() // 1_000_000 + math.ceil(1000 * max(span, 0))
 
 
 def _delete_prefix(db: Database, prefix: bytes) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
+from nokv.api.numeric import python_scalar
 from nokv.cache.classes import class_name
 from nokv.cache.objects import UnknownClass, Use, describe, restore
 from nokv.errors import Corruption, UsageError
@@ -18,12 +19,15 @@ from nokv.errors import Corruption, UsageError
 if TYPE_CHECKING:
     import ast
 
+    from nokv.cache.stable_pickle import SetForms
+
 __all__ = [
     "HEAD",
     "Malformed",
     "Pickled",
     "Record",
     "Serializer",
+    "converts_numpy",
     "decode_key",
     "decode_value",
     "encode_entry",
@@ -98,17 +102,23 @@ def stable_repr(value: Any, serializer: Serializer | None = None, use: Use = Use
     An argument of a memoized function also has another text if its dicts have another order, or if it has attributes
     that `==` ignores."""
     try:
-        return _repr(value, serializer, use)
+        return _repr(value, serializer, use, {}, {})
     except RecursionError:
         message = f"this {type(value).__name__} contains itself or is nested too deeply to be part of a cache key"
         raise UsageError(message, hint="leave it out of memoize's key") from None
 
 
-def _repr(value: Any, serializer: Serializer | None, use: Use) -> str:
+def converts_numpy(serializer: Serializer | None, use: Use) -> bool:
+    """Return True if numpy's scalars stand for their Python equals. Otherwise the serializer identifies them."""
+    return serializer is None or (use is Use.ARGUMENT and serializer.kind != PICKLE)
+
+
+def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, pickled: SetForms) -> str:
+    """`texts` and `pickled` have the forms of the sets so far, because many objects may refer to one large set."""
     kind = type(value)
     if kind in SCALARS:
         return repr(value)
-    inner = partial(_repr, serializer=serializer, use=use)
+    inner = partial(_repr, serializer=serializer, use=use, texts=texts, pickled=pickled)
     if kind is tuple or kind is list:
         items = "".join([f"{item!r}," if type(item) in SCALARS else f"{inner(item)}," for item in value])
         return f"({items})" if kind is tuple else f"[{items}]"
@@ -116,7 +126,11 @@ def _repr(value: Any, serializer: Serializer | None, use: Use) -> str:
         pairs = [f"{inner(key)}:{inner(item)}" for key, item in value.items()]
         return "{" + ",".join(pairs if use is Use.ARGUMENT else sorted(pairs)) + "}"
     if kind is set or kind is frozenset:
-        return "{" + ",".join(sorted(map(inner, value))) + "}" if value else "set()"
+        if id(value) not in texts:
+            texts[id(value)] = value, "{" + ",".join(sorted(map(inner, value))) + "}" if value else "set()"
+        return str(texts[id(value)][1])
+    if converts_numpy(serializer, use) and (plain := python_scalar(value)) is not value:
+        return inner(plain)
     # Only pickle is known to keep the whole state of an object.
     distrusted = use is Use.ARGUMENT and serializer is not None and serializer.kind != PICKLE
     try:
@@ -134,7 +148,7 @@ def _repr(value: Any, serializer: Serializer | None, use: Use) -> str:
     if use is Use.ARGUMENT and serializer.kind == PICKLE:
         from nokv.cache.stable_pickle import stable_pickle
 
-        data = stable_pickle(value, 5)
+        data = stable_pickle(value, 5, pickled)
     else:
         data = serializer.dumps(value)
     if distrusted and not _is_preserved(value, serializer.loads(data)):
@@ -166,6 +180,8 @@ def encode_key(key: Any, serializer: Serializer | None = None) -> bytes:
         return b"s" + key.encode(errors="surrogatepass")
     if type(key) is bytes:
         return b"b" + key
+    if serializer is None and isinstance(key, bytes) and type(plain := python_scalar(key)) is bytes:
+        return b"b" + plain
     return b"r" + stable_repr(key, serializer).encode()
 
 
@@ -318,6 +334,8 @@ def _to_json(value: Any) -> Any:
         return {"": [kind.__name__, [_to_json(item) for item in items]]}
     if (described := describe(value)) is not None:
         return {"": [described[0], _to_json(described[1])]}
+    if (plain := python_scalar(value)) is not value:
+        return _to_json(plain)
     raise UsageError(
         f"a {kind.__name__} cannot be stored in this cache",
         hint='store the standard types, or open the cache with serializer="pickle" or a serializer of your own',

@@ -16,18 +16,19 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
-from nokv.cache.codec import SCALARS, Serializer, stable_repr
+from nokv.api.numeric import python_scalar
+from nokv.cache.codec import SCALARS, Serializer, converts_numpy, encode_key, stable_repr
 from nokv.cache.objects import Use
 from nokv.cache.store import Store, log
 from nokv.env.hosts import threads_are_safe
 from nokv.env.locks import interrupt_safe
 from nokv.errors import NoKVError, Unavailable, UsageError
 
-__all__ = ["MISSING", "Leases", "Memo", "memoized"]
+__all__ = ["MISSING", "Leases", "Memo", "ignored_arguments", "memoized"]
 
 MISSING: Any = object()
 LEASE_MS = 3000
@@ -106,6 +107,9 @@ class Memo:
     """A function and the cache of its results. `cache` has `get`, `set`, `_serializer` and, unless `wait` is 0,
     `_leases`. It can be pickled."""
 
+    ignored: frozenset[str | int] = frozenset()
+    """The names and the positions of the arguments that are no part of a key."""
+
     def __init__(
         self,
         cache: Any,
@@ -140,9 +144,18 @@ class Memo:
     def _encode(self, args: Any, kwargs: dict[str, Any]) -> str:
         """Return the key for these arguments. If there is a function `key`, `args` is its result."""
         serializer = self._serializer
+        if self.ignored:
+            args = tuple(value for position, value in enumerate(args) if position not in self.ignored)
+            kwargs = {name: value for name, value in kwargs.items() if name not in self.ignored}
         if self.key is not None:
             text = f"={stable_repr(args, serializer, Use.ARGUMENT)}"
         else:
+            if (
+                "numpy" in sys.modules
+                and converts_numpy(serializer, Use.ARGUMENT)
+                and not _all_scalars(map(type, args))
+            ):
+                args = tuple(map(python_scalar, args))  # A tuple of scalars has a shorter text than others.
             text = repr(args) if _all_scalars(map(type, args)) else stable_repr(args, serializer, Use.ARGUMENT)
             if kwargs:
                 text += stable_repr(dict(sorted(kwargs.items())), serializer, Use.ARGUMENT)
@@ -161,12 +174,12 @@ class Memo:
         while (token := self._take(entry, deadline)) is None:
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
-            if (value := self.get(entry)) is not MISSING:
+            if (value := self.get(entry, again=True)) is not MISSING:
                 return value
         _computing.set((*(outer := _computing.get()), entry))
         failed = False  # after an interrupt, the next waiter gets the lease
         try:
-            if token == FAILED or (value := self.get(entry)) is MISSING:
+            if token == FAILED or (value := self.get(entry, again=True)) is MISSING:
                 failed = not self.put(entry, value := self.function(*args, **kwargs))
             return value
         except Exception:
@@ -187,7 +200,7 @@ class Memo:
             return await self.function(*args, **kwargs)
         pause_s, deadline = PAUSE_MIN_S, time.monotonic() + self.wait_s
         while True:
-            if (value := await asyncio.to_thread(self.get, entry)) is not MISSING:
+            if (value := await asyncio.to_thread(self.get, entry, again=pause_s > PAUSE_MIN_S)) is not MISSING:
                 return value
             taking = asyncio.ensure_future(asyncio.to_thread(self._take, entry, deadline))
             try:
@@ -201,7 +214,7 @@ class Memo:
         _computing.set((*(outer := _computing.get()), entry))
         failed = False
         try:
-            if token == FAILED or (value := await asyncio.to_thread(self.get, entry)) is MISSING:
+            if token == FAILED or (value := await asyncio.to_thread(self.get, entry, again=True)) is MISSING:
                 failed = not await asyncio.to_thread(self.put, entry, value := await self.function(*args, **kwargs))
             return value
         except Exception:
@@ -212,15 +225,23 @@ class Memo:
             if token != FAILED:
                 await asyncio.shield(asyncio.to_thread(self._release, token, failed))
 
-    def get(self, entry: Any) -> Any:
-        """Return the stored result, or MISSING."""
+    def clear(self) -> None:
+        """Remove all results of the function."""
+        for first in "(=#":  # These begin the text after the name. Other functions may have longer names.
+            self.cache._remove_where(lambda *_: True, encode_key(self.name + first))
+
+    def get(self, entry: Any, *, again: bool = False) -> Any:
+        """Return the stored result, or MISSING. With `again`, this lookup counts instead of the call's earlier miss."""
         if self._bypass_until > (began := time.monotonic()):
             return MISSING
         try:
-            return self.cache.get(entry, MISSING)
+            value = self.cache.get(entry, MISSING)
         except Exception as error:  # a serializer may raise anything
             self._failed(error, began)
             return MISSING
+        if again and self.cache._misses:
+            self.cache._misses -= 1
+        return value
 
     def put(self, entry: str, value: Any) -> bool:
         """Store a result. Return False if the next caller will not find it."""
@@ -282,6 +303,7 @@ if TYPE_CHECKING:
 
         def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
         def __cache_key__(self, *args: P.args, **kwargs: P.kwargs) -> str: ...
+        def cache_clear(self) -> None: ...
         def __wrapped__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
         @overload
         def __get__(self, instance: None, owner: type, /) -> Self: ...
@@ -302,6 +324,29 @@ def memoized(memo: Memo) -> Any:
     wrapper: Any = functools.wraps(memo.function)(call_async if inspect.iscoroutinefunction(memo.function) else call)
     wrapper.__cache_key__ = lambda *args, **kwargs: memo.key_of(args, kwargs)
     return wrapper
+
+
+def ignored_arguments(function: Callable[..., Any], ignore: Collection[str | int]) -> frozenset[str | int]:
+    """Return both the names and the positions of the arguments in `ignore`, which callers may pass either way."""
+    import inspect
+
+    wanted = {ignore} if isinstance(ignore, str) else set(ignore)
+    unknown, found = set(wanted), set(wanted)
+    for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            unknown = {item for item in unknown if isinstance(item, str)}
+        elif parameter.kind is parameter.VAR_KEYWORD:
+            unknown = {item for item in unknown if not isinstance(item, str)}
+        else:
+            forms: set[str | int] = {parameter.name}
+            if parameter.kind is not parameter.KEYWORD_ONLY:
+                forms.add(position)
+            unknown -= forms
+            if forms & wanted:
+                found |= forms
+    if unknown:
+        raise UsageError(f"ignore names {unknown.pop()!r}, which is no parameter of the function")
+    return frozenset(found)
 
 
 def _full_name(function: Callable[..., Any]) -> str:

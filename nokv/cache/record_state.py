@@ -240,7 +240,7 @@ class _Outline:
         A repr may omit state, and so may the attributes of a compiled class. A pickle has it, and is never loaded."""
         import pickle
 
-        from nokv.cache.stable_pickle import stable_pickle
+        from nokv.cache.stable_pickle import SetForms, stable_pickle
 
         if kind is object:  # Sentinels differ only in their identity, so the argument gets no key.
             self._add_others(group)
@@ -252,7 +252,8 @@ class _Outline:
             self._add_others(map(attributes, group))
             return
         try:
-            self.plain.append([stable_pickle(each, 4) for each in group])
+            sets: SetForms = {}
+            self.plain.append([stable_pickle(each, 4, sets) for each in group])
         except (pickle.PicklingError, AttributeError, TypeError, RuntimeError, ValueError):
             self._add_others(group if is_compiled else map(attributes, group))
 

@@ -1,15 +1,21 @@
 """A pickle that identifies an argument of a memoized function in every process. It is never loaded."""
 
 import enum
+import hashlib
 import io
 import pickle
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import date, time
 from pathlib import PurePath
 from types import NoneType
 from typing import Any
 
-__all__ = ["stable_pickle"]
+__all__ = ["SetForms", "stable_pickle"]
+
+SetForms = dict[int, tuple[object, Any]]
+"""Maps the id of a set to the set, which keeps that id in use, and to what stands for it in a key."""
+
+HASHED_ITEMS_MIN = 64  # a set of this size is replaced by a hash, which costs little in each pickle that refers to it
 
 _NUMBERS = (int, float)
 # The repr of these is the same in every process.
@@ -21,13 +27,23 @@ class _ListingPickler(pickle.Pickler):
 
 
 class _Pickler(pickle.Pickler):
+    sets: SetForms
+
     def persistent_id(self, value: Any) -> Any:
-        """Sort a set whose order depends on the process's seed. Every pydantic model has such a set."""
-        if type(value) in (set, frozenset) and len(value) > 1:
-            kinds = set(_kinds(value))
-            if all(issubclass(kind, _SORTABLE) for kind in kinds) and not kinds.issubset(_NUMBERS):
-                return type(value), sorted(value, key=repr)
+        if type(value) not in (set, frozenset) or len(value) < 2:
+            return None
+        if id(value) not in self.sets:
+            self.sets[id(value)] = value, _sorted(value)
+        return self.sets[id(value)][1]
+
+
+def _sorted(items: Collection[Any]) -> Any:
+    """Return what stands for a set whose order depends on the process's seed, or None. Every pydantic model has one."""
+    kinds = set(_kinds(items))
+    if not all(issubclass(kind, _SORTABLE) for kind in kinds) or kinds.issubset(_NUMBERS):
         return None
+    listed = type(items), sorted(items, key=repr)
+    return listed if len(items) < HASHED_ITEMS_MIN else hashlib.sha256(pickle.dumps(listed, 5)).digest()
 
 
 def _kinds(items: Iterable[Any]) -> Iterator[type]:
@@ -36,12 +52,16 @@ def _kinds(items: Iterable[Any]) -> Iterator[type]:
         yield from _kinds(item) if isinstance(item, tuple) else (type(item),)
 
 
-def stable_pickle(value: Any, protocol: int) -> bytes:
-    """Pickle `value`. `_Pickler` runs Python code for each object, so it is used only if there is a set."""
-    objects: list[Any] = []
-    pickler = _ListingPickler(file := io.BytesIO(), protocol)
-    pickler.persistent_id = objects.append  # type: ignore[method-assign]
+def stable_pickle(value: Any, protocol: int, sets: SetForms | None = None) -> bytes:
+    """Pickle `value`. `_Pickler` runs Python code for each object, so it is used only once a set has been seen."""
+    if not sets:
+        objects: list[Any] = []
+        listing = _ListingPickler(file := io.BytesIO(), protocol)
+        listing.persistent_id = objects.append  # type: ignore[method-assign]
+        listing.dump(value)
+        if {set, frozenset}.isdisjoint(map(type, objects)):
+            return file.getvalue()
+    pickler = _Pickler(file := io.BytesIO(), protocol)
+    pickler.sets = {} if sets is None else sets
     pickler.dump(value)
-    if not {set, frozenset}.isdisjoint(map(type, objects)):
-        _Pickler(file := io.BytesIO(), protocol).dump(value)
     return file.getvalue()

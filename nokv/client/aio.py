@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
 from nokv.api.arguments import as_bytes, check_sequence, check_version, copied, deleted_range, missing_key, scan_range
 from nokv.api.derived import MISSING
+from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
+from nokv.api.units import seconds
 from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
 from nokv.client.backend import Backend, Pair
@@ -289,6 +291,52 @@ class AsyncWrites(AsyncReads):
             lambda txn, family: txn.setdefault(key, default, ttl_ms=ttl_ms, family=family), timeout_s
         )
 
+    async def increment(
+        self,
+        key: Buffer,
+        by: float = 1,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        sync: object = None,
+        timeout_s: float | None = None,
+    ) -> Any:
+        """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry. A client commits its
+        concurrent increments of one key together, and `timeout_s` bounds each request, as in `run`."""
+        key, added, ttl_ms = as_bytes(key), addition(by), milliseconds(ttl, ttl_ms)
+        backend, space = self.backend, self._space
+        if backend.counters is None:
+            from nokv.client.counters import Counters
+
+            backend.counters = Counters()
+        return await backend.counters.increment(
+            (space.wrap(key), backend.deadlines.timeout(timeout_s)),
+            lambda txn: txn.increment(key, added, ttl_ms=ttl_ms, family=space),
+            lambda step: self._run(step, ATTEMPTS_MAX, timeout_s, None),
+        )
+
+    async def touch(
+        self,
+        key: Buffer,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        sync: object = None,
+        timeout_s: float | None = None,
+    ) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        key, ttl_ms = copied(key), milliseconds(ttl, ttl_ms)
+        return await self._atomically(lambda txn, family: txn.touch(key, ttl_ms=ttl_ms, family=family), timeout_s)
+
+    async def delete_many(self, keys: Iterable[Buffer], *, sync: object = None, timeout_s: float | None = None) -> None:
+        """Delete these keys atomically. They need not exist."""
+        from nokv.client.txn.transaction import AsyncClusterBatch
+
+        async with AsyncClusterBatch(self.backend, timeout_s) as batch:
+            batch.delete_many(keys, self._space)
+
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> AsyncClusterWatcher:
         """Return an iterator of the changes to keys with this prefix, in commit order.
 
@@ -383,7 +431,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
 
     @timeout_s.setter
     def timeout_s(self, timeout_s: float) -> None:
-        self.backend.deadlines.timeout_s = timeout_s
+        self.backend.deadlines.timeout_s = seconds(timeout_s, "timeout_s")
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def snapshot(self, *, timeout_s: float | None = None) -> AsyncClusterSnapshot:

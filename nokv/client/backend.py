@@ -13,16 +13,17 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from nokv._ext.base.batch import expiry_after
 from nokv.client.arguments import Write, check_step_sizes
-from nokv.client.contention import KeyQueues
 from nokv.client.forks import register
 from nokv.client.hold import Hold
 from nokv.client.readset import ReadSet
 from nokv.client.routing.deadlines import Deadlines
+from nokv.env.contention import KeyQueues
 from nokv.errors import Conflict, NoKVError, NotSupported
 from nokv.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 
 if TYPE_CHECKING:
     from nokv.client.routing.pacing import Pacing
+    from nokv.client.counters import Counters
     from nokv.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 
@@ -105,6 +106,8 @@ class Backend(ABC):
         """The number of rows that a scan asks for at first, by family id and `Scan.values`. See `Pages`."""
         self.task_queues, self.thread_queues = KeyQueues(), KeyQueues()
         """The queues in which calls of `run` wait after a conflict: one set for tasks, and one for blocking callers."""
+        self.counters: Counters | None = None
+        """The increments that wait for a transaction. The first one makes it."""
         self.unique_versions = False
         """True if versions are numbers that never come back, instead of counts that begin again after a delete."""
         self._successors: list[Backend] = []

@@ -358,6 +358,42 @@ class BlockingWrites(BlockingReads, StoredMapping):
             ttl_ms = milliseconds(ttl, ttl_ms)
         return self._live().run(self._inner.setdefault(key, default, ttl_ms=ttl_ms, sync=sync, timeout_s=timeout_s))
 
+    def increment(
+        self,
+        key: Buffer,
+        by: float = 1,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        sync: object = None,
+        timeout_s: float | None = None,
+    ) -> Any:
+        """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry. A client commits its
+        concurrent increments of one key together, and `timeout_s` bounds each request, as in `run`."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        return self._live().run(self._inner.increment(key, by, ttl_ms=ttl_ms, sync=sync, timeout_s=timeout_s))
+
+    def touch(
+        self,
+        key: Buffer,
+        *,
+        ttl: Ttl = None,
+        ttl_ms: int | None = None,
+        sync: object = None,
+        timeout_s: float | None = None,
+    ) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        return self._live().run(self._inner.touch(key, ttl_ms=ttl_ms, sync=sync, timeout_s=timeout_s))
+
+    def delete_many(self, keys: Iterable[Buffer], *, sync: object = None, timeout_s: float | None = None) -> None:
+        """Delete these keys atomically. They need not exist."""
+        self._live().run(self._inner.delete_many(list(map(copied, keys)), sync=sync, timeout_s=timeout_s))
+
     clear = blocking(AsyncWrites.clear)
 
 
@@ -611,6 +647,9 @@ class ClusterTransaction(Wrapper, TransactionMethods):
         self._find(options.get("family"))
         return _rows(self._live, start())
 
+    def _replace(self, key: bytes, value: bytes, family: FamilyLike) -> None:
+        self._live().run(self._inner._replace(key, value, family))
+
     typed = blocking_typed
 
     def rollback(self) -> None:
@@ -649,6 +688,7 @@ class ClusterTransaction(Wrapper, TransactionMethods):
     delete = _collecting(AsyncClusterTransaction.delete)
     delete_range = _collecting(AsyncClusterTransaction.delete_range)
     clear = _collecting(AsyncClusterTransaction.clear)
+    delete_many = _collecting(AsyncClusterTransaction.delete_many)
     commit = blocking(AsyncClusterTransaction.commit, here=True)
 
 

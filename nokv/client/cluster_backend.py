@@ -347,7 +347,8 @@ class ClusterBackend(Backend):
             addresses.update(filter(None, (route.addresses.get(peer.store_id) for peer in route.region.peers)))
 
         await in_each_region(self.sender, disjoint([(low, high)]), note, self.deadlines.deadline(timeout_s))
-        request, timeout_s = kv_pb2.CompactRequest(start_key=low, end_key=high), timeout_s or COMPACT_TIMEOUT_S
+        request = kv_pb2.CompactRequest(start_key=low, end_key=high)
+        timeout_s = self.deadlines.timeout(timeout_s or COMPACT_TIMEOUT_S)
         calls = [self.sender.pool.call(one, "Compact", request, timeout_s) for one in sorted(addresses)]
         for error in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(error, BaseException):

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Self
 
 from nokv.api.changes import Change
+from nokv.api.units import seconds
 from nokv.client.forks import notice_fork
 from nokv.client.loop_thread import LoopThread
 from nokv.client.txn.feed import ChangeFeed
@@ -90,7 +91,7 @@ class ClusterWatcher:
         notice_fork()
         feed.deadlines.check_process()
         if not feed.ready and not feed.closed:
-            self._live().run(feed.wait(timeout_s))
+            self._live().run(feed.wait(None if timeout_s is None else seconds(timeout_s, "timeout_s")))
         return feed.ready.popleft() if feed.ready and not feed.closed else None
 
     def __iter__(self) -> Self:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 from nokv._ext.db import db as compiled
-from nokv.api.arguments import as_bytes, missing_key
+from nokv.api.arguments import as_bytes, missing_key, several
 from nokv.api.derived import MISSING, count_rows, update_batches
 from nokv.api.merging import copies, drop_copy, pair_for_copy
 from nokv.api.typed_method import blocking_typed
@@ -233,6 +233,26 @@ class DirectoryMapping(StoredMapping):
                 raise missing_key(key)
             expires_at_ms: int | None = entry.expires_at_ms
         return None if expires_at_ms is None else max(expires_at_ms - now_ms, 1)
+
+    def increment(
+        self, key: Buffer, by: float = 1, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None
+    ) -> Any:
+        """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        return self._atomically(lambda txn, family: txn.increment(key, by, ttl=ttl, ttl_ms=ttl_ms, family=family), sync)
+
+    def touch(self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None) -> bool:
+        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
+        return bool(self._atomically(lambda txn, family: txn.touch(key, ttl=ttl, ttl_ms=ttl_ms, family=family), sync))
+
+    def delete_many(self, keys: Iterable[Buffer], *, sync: bool | None = None) -> None:
+        """Delete these keys atomically. They need not exist."""
+        db, family = self._place()
+        batch = db._new_batch()
+        for key in several(keys):
+            batch.delete(key, family)
+        db.write(batch, sync=sync)
 
     def get_versioned(self, key: Buffer) -> tuple[bytes | None, int]:
         """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0).

@@ -55,6 +55,14 @@ def open_db(
     and NotSupported (a newer format, or Python 3.13 without the GIL)."""
     check_interpreter()
     name = directory_name(path)
+    if name == ":memory:":
+        import warnings
+
+        warnings.warn(
+            'NoKV has no database in memory: ":memory:" is a folder of that name in the current directory, and keeps '
+            'its data. Use a tempfile.TemporaryDirectory(), or write "./:memory:" if you mean that folder',
+            stacklevel=2,
+        )
     if durability not in DURABILITIES:
         raise UsageError(f"unknown durability {durability!r}", hint=" | ".join(DURABILITIES))
     if mode not in MODES:

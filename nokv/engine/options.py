@@ -1,8 +1,11 @@
 """The options of the write path, which `nokv.open` accepts in addition to its named arguments and `LsmOptions`."""
 
 from collections.abc import Mapping
+from operator import index
 from typing import Any, Literal, NamedTuple, TypedDict
 
+from nokv.api.ttl import milliseconds
+from nokv.api.types import timedelta
 from nokv.engine.sst.options import LsmOptions
 from nokv.errors import UsageError
 
@@ -36,36 +39,36 @@ class EngineOptions(NamedTuple):
 class Options(TypedDict, total=False):
     """The names of all options of `nokv.open`, for editors and type checkers.
 
-    `EngineOptions` and `LsmOptions` describe them.
+    `EngineOptions` and `LsmOptions` describe them. A size may also be text such as "64MiB".
     """
 
-    write_buffer_bytes: int
-    wal_segment_bytes: int
+    write_buffer_bytes: int | str
+    wal_segment_bytes: int | str
     wal_retainers: tuple[str, ...]
-    sync_interval_ms: int
+    sync_interval_ms: int | timedelta
     immutables_max: int
     l0_files_slow: int
     l0_load_factor: int
     table_format: int
-    block_bytes: int
-    compressed_block_bytes: int
+    block_bytes: int | str
+    compressed_block_bytes: int | str
     restart_interval: int
     bloom_bits: int
     compression: Compression
     upper_compression: Compression
     zstd_level: int
-    block_cache_bytes: int
-    table_bytes: int
+    block_cache_bytes: int | str
+    table_bytes: int | str
     l0_files_trigger: int
-    level_base_bytes: int
+    level_base_bytes: int | str
     level_growth: int
     levels_max: int
     table_garbage_percent: int
-    manifest_bytes_max: int
-    value_file_threshold: int
-    value_file_bytes: int
+    manifest_bytes_max: int | str
+    value_file_threshold: int | str
+    value_file_bytes: int | str
     value_garbage_percent: int
-    file_sync_bytes: int
+    file_sync_bytes: int | str
 
 
 DEFAULTS = (EngineOptions(), LsmOptions())
@@ -84,7 +87,7 @@ def make_options(given: Mapping[str, Any]) -> tuple[EngineOptions, LsmOptions]:
     """Split the options into those of the write path and those of the tables. Raise UsageError for a bad one."""
     if not given:
         return DEFAULTS
-    given = dict(given)
+    given = {name: _plain(name, value) for name, value in given.items()}
     if given.keys() & {"l0_files_trigger", "l0_files_slow"}:  # the caller relies on these bounds
         given.setdefault("l0_load_factor", 1)
     lsm = LsmOptions.take(given)
@@ -103,3 +106,14 @@ def make_options(given: Mapping[str, Any]) -> tuple[EngineOptions, LsmOptions]:
     if "wal_retainers" in given:
         given = {**given, "wal_retainers": tuple(given["wal_retainers"])}
     return EngineOptions(**given), lsm
+
+
+def _plain(name: str, value: Any) -> Any:
+    """Return the int that an option's size, `timedelta` or integer of numpy stands for. Others stay as they are."""
+    if isinstance(value, str) and ("_bytes" in name or name == "value_file_threshold"):
+        from nokv.api.units import byte_count
+
+        return byte_count(value, name)
+    if isinstance(value, timedelta) and name.endswith("_ms"):
+        return milliseconds(value, None)
+    return index(value) if hasattr(value, "dtype") and value.dtype.kind in "iu" else value

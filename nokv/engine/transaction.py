@@ -26,7 +26,7 @@ from nokv._ext.base.batch import (
 )
 from nokv._ext.db.handles import Family
 from nokv._ext.read.iterator import changed
-from nokv.api.arguments import as_bytes, deleted_range, is_empty, missing_key, scan_range
+from nokv.api.arguments import as_bytes, deleted_range, is_empty, missing_key, range_after, scan_range, several
 from nokv.api.buffer import ABSENT, PendingWrites, Walk, merge
 from nokv.api.derived import TransactionMethods
 from nokv.api.scans import WrappedScan
@@ -103,15 +103,17 @@ class Transaction(TransactionMethods):
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         if self.get(key, family=family) is None:
             raise missing_key(key)
+        expires_at_ms = self._expires_at_ms(as_bytes(key), family)
+        return None if expires_at_ms is None else max(expires_at_ms - self._db._now_ms(), 1)
+
+    def _expires_at_ms(self, key: bytes, family: FamilyLike) -> int | None:
         self._check()
-        number, key = self._family(family), as_bytes(key)
+        number = self._family(family)
         written = self._writes.get(number)
         if written is not None and key in written.values:
-            expires_at_ms = written.expiries.get(key)
-        else:
-            with self._reader(number).iterator(key, key + b"\0") as entry:
-                expires_at_ms = entry.expires_at_ms if entry.seek_first() else None
-        return None if expires_at_ms is None else max(expires_at_ms - self._db._now_ms(), 1)
+            return written.expiries.get(key)
+        with self._reader(number).iterator(key, key + b"\0") as entry:
+            return entry.expires_at_ms if entry.seek_first() else None
 
     def scan(
         self,
@@ -119,6 +121,7 @@ class Transaction(TransactionMethods):
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
+        after: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
         keys: bool = True,
@@ -130,6 +133,8 @@ class Transaction(TransactionMethods):
         The commit checks the part of the range that was read, including the gaps between its keys."""
         self._check()
         number = self._family(family)
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
         first, last = scan_range(start, end, prefix, limit, keys=keys, values=values)
         if limit == 0 or is_empty(first, last):
             return WrappedScan(iter(()))
@@ -189,6 +194,17 @@ class Transaction(TransactionMethods):
         """Delete `key` at the commit. It need not exist."""
         self._check()
         self._write(key, None, family)
+
+    def delete_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> None:
+        """Delete these keys at the commit. If one is malformed, raise UsageError and delete none."""
+        checked = checked_pairs((key, b"") for key in several(keys))
+        self._check()
+        for key, _ in checked:
+            self._write(key, None, family)
+
+    def _replace(self, key: bytes, value: bytes, family: FamilyLike) -> None:
+        """Give a key that has been read a new value. It keeps the time at which it expires."""
+        self._write(key, value, family, self._expires_at_ms(key, family))
 
     def delete_range(
         self,

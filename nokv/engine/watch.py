@@ -18,6 +18,7 @@ from nokv._ext.shared.db import read_changes
 from nokv._ext.wal.segment import LiveSegmentReader
 from nokv.api.arguments import successor
 from nokv.api.changes import Change
+from nokv.api.units import seconds
 from nokv.engine.background.signal import Signal
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.wal import Wal
@@ -174,7 +175,7 @@ class Watcher:
         """Return the next change, or None after `timeout_s` seconds or a `close`.
 
         Raises FellBehind, Closed, and NotFound if the family was dropped."""
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        deadline = None if timeout_s is None else time.monotonic() + seconds(timeout_s, "timeout_s")
         cursor = self._cursor
         try:
             while not self.closed:

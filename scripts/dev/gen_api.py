@@ -200,11 +200,14 @@ ENCODED = {
     "Value": "self.value_bytes({})",
     "Bound": "self._bound({})",
     "Pairs": "self._pairs({}, options)",
+    "Keys": "self._keys({})",
+    "Number": "self._addition({})",
     "Iterable[Key]": "[self.key_bytes(key) for key in {}]",
     "Iterable[Value]": "[self.value_bytes(value) for value in {}]",
 }
 """Maps the annotation of a parameter to the expression that encodes it."""
 TYPED = {"Key": "K", "Value": "V", "Bound": "K | Leading | None", "Pairs": "Iterable[tuple[K, V]] | Mapping[K, V]"}
+TYPED |= {"Keys": "Iterable[K]", "Number": "V | int", "Sum": "V"}
 
 
 def _typed_types(head: str) -> str:
@@ -251,16 +254,34 @@ def _with_options(method: Method) -> Method:
     return Method([], whole, method.doc)
 
 
+def _typed_scan(method: Method, *, awaited: bool) -> list[str]:
+    """Return `scan` with the parameters `keys` and `values`, and an overload for each kind of item."""
+    head = _typed_types(_head(method.whole, awaited=False)).rpartition(" -> ")[0]
+    pairs, single = ("TypedScan[K, V]", "DecodedScan") if awaited else ("WrappedScan[tuple[K, V]]", "WrappedScan")
+    default, off = "Literal[True] = True", "Literal[False]"
+
+    def signature(keys: str, values: str, returns: str) -> str:
+        return head.replace("**options", f"keys: {keys}, values: {values}, **options") + f" -> {returns}:"
+
+    forms = [(default, default, pairs), (default, off, f"{single}[K]"), (off, default, f"{single}[V]")]
+    lines = [line for form in forms for line in ("@overload", f"{signature(*form)} ...")]
+    doc = f'"""{method.doc}\n`values=False` yields only keys, and `keys=False` only values."""'
+    body = [
+        *doc.splitlines(),
+        "passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)",
+        "found, decode = self._scan(start, end, prefix, after, passed)",
+        "return TypedScan(found, decode)" if awaited else "return WrappedScan(map(decode, found), found)",
+    ]
+    return [*lines, signature("bool = True", "bool = True", "Any"), *(f"    {line}".rstrip() for line in body), ""]
+
+
 def typed_view(method: Method, *, awaited: bool = False, collects: bool = False) -> list[str]:
     method = _with_options(method)
     passed = _arguments(method.whole, lambda name, annotation: ENCODED.get(annotation, "{}").format(name))
     call, returns = f"self.raw.{method.name}({passed.removesuffix(', default')})", None
     if method.is_scan:
-        if method.returns != "Iterable[tuple[Key, Value]]":
-            raise ValueError(f"a typed view can only iterate over pairs, not over {method.returns}")
-        returns, scan = ("TypedScan[K, V]", "TypedScan(found, self)") if awaited else ("WrappedScan[tuple[K, V]]", "")
-        body, awaited = [f"found = {call}", f"return {scan or 'WrappedScan(map(self.pair_of, found), found)'}"], False
-    elif collects and method.is_collected:
+        return _typed_scan(method, awaited=awaited)
+    if collects and method.is_collected:
         body, returns, awaited = [call, "return DONE"], "Done", False
     else:
         call = "await " * awaited + call
@@ -271,6 +292,7 @@ def typed_view(method: Method, *, awaited: bool = False, collects: bool = False)
             body = [f"stored = {keys}", f"found = {call.replace(keys, 'stored')}", f"return {result}"]
         else:
             body = _returning(call, method) if result == "found" else [f"found = {call}", f"return {result}"]
+            body = [line.replace("found: Sum", "found: V") for line in body]
 
     def retype(head: str) -> str:
         return _typed_types(head if returns is None else f"{head.rpartition(' -> ')[0]} -> {returns}:")
@@ -376,7 +398,7 @@ FORMS = [
         "ClusterTransaction",
         "Reader Transaction",
         _of("txn.transaction:AsyncClusterTransaction"),
-        "count pop popitem setdefault",
+        "count pop popitem setdefault increment touch",
     ),
     Form("nokv/client/blocking.py", "ClusterClient", "Store", _of("aio:AsyncClient")),
 ]

@@ -20,6 +20,7 @@ from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 from nokv._ext.db.handles import Family, Snapshot, SnapshotFamily
 from nokv._ext.read.view import SEQUENCE_MAX, View
 from nokv.api import types
+from nokv.api.arguments import range_after
 from nokv.api.ttl import milliseconds
 
 cdef object UNREAD = types.UNREAD
@@ -84,10 +85,13 @@ cdef class Core(WritableStore):
         self.check_open()
         return Snapshot(self)
 
-    def scan(self, start=None, end=None, *, prefix=None, reverse=False, limit=None, keys=True, values=True):
+    def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True):
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, in key order, as they are at the call.
 
-        `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values."""
+        `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values.
+        `after` continues behind that key, such as the last one of a page."""
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
         cdef uint64_t now_ms = self.view_time()
         return new_scan(self, 0, -1, now_ms, start, end, prefix, reverse, limit, keys, values)
 

@@ -14,6 +14,7 @@ from nokv._ext.read.view cimport Store
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, lock_now
 
 from nokv.api import types
+from nokv.api.arguments import range_after
 from nokv.api.ttl import milliseconds
 from nokv.errors import Closed
 
@@ -78,7 +79,9 @@ cdef class Snapshot:
         self.check()
         return self.core.read_many(0, keys, self.sequence, self.now_ms)
 
-    def scan(self, start=None, end=None, *, prefix=None, reverse=False, limit=None, keys=True, values=True):
+    def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True):
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
         self.check()
         return new_scan(self.core, 0, self.sequence, self.now_ms, start, end, prefix, reverse, limit, keys, values)
 
@@ -146,7 +149,9 @@ cdef class SnapshotFamily:
         self.snapshot.check()
         return self.snapshot.core.read_many(<uint8_t>self.id, keys, self.snapshot.sequence, self.snapshot.now_ms)
 
-    def scan(self, start=None, end=None, *, prefix=None, reverse=False, limit=None, keys=True, values=True):
+    def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True):
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
         cdef Snapshot s = self.snapshot
         s.check()
         return new_scan(s.core, <uint8_t>self.id, s.sequence, s.now_ms, start, end, prefix, reverse, limit, keys, values)
@@ -232,10 +237,13 @@ cdef class Family(FamilyRef):
             return
         self.core._put_many(self.number, pairs, sync, self)
 
-    def scan(self, start=None, end=None, *, prefix=None, reverse=False, limit=None, keys=True, values=True):
+    def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True):
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, in key order, as they are at the call.
 
-        `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values."""
+        `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values.
+        `after` continues behind that key, such as the last one of a page."""
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
         cdef uint64_t now_ms = self.core.view_time()
         made = new_scan(self.core, self.number, -1, now_ms, start, end, prefix, reverse, limit, keys, values)
         self.check()                        # afterwards: other threads may run while a scan is made

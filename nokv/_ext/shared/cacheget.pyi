@@ -8,6 +8,8 @@ class StoreCore:
 class CacheCore:
     _store: Any
     _texts: bytes
+    _hits: int
+    _misses: int
     def get(self, key: Any, default: Any = None) -> Any: ...
 
 class FrontCore:

@@ -9,6 +9,8 @@ from nokv._ext.threads.clock cimport nokv_monotonic_ns
 
 from nokv.errors import NoKVError
 
+cdef object ABSENT = object()
+
 cdef enum:
     SHORT_TEXT = 8192       # a text of this many characters certainly fits into a name
     KIND_BYTES = 0x10       # as in nokv/cache/codec.py
@@ -26,10 +28,16 @@ cdef class StoreCore:
 cdef class CacheCore:
     cdef public object _store
     cdef public bytes _texts    # the prefix of the names of text keys
+    cdef public long long _hits, _misses
 
     def get(self, key, default=None):
         """Return the value of `key`, or `default` if it is missing or has expired."""
-        return self.lookup(key, default)
+        value = self.lookup(key, ABSENT)
+        if value is ABSENT:
+            self._misses += 1
+            return default
+        self._hits += 1
+        return value
 
     @cython.final
     cdef object lookup(self, key, default):

@@ -43,7 +43,7 @@ from nokv._ext.threads.clock cimport nokv_monotonic_ns
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
 
 from nokv._ext.read.iterator import changed
-from nokv.api.arguments import check_isolation
+from nokv.api.arguments import check_isolation, range_after
 from nokv.errors import Closed, Conflict, Corruption, NotFound, UsageError
 
 cdef extern from "Python.h":
@@ -321,9 +321,11 @@ cdef class SharedCore(Core):
         """Return the values of `keys` in their order, with None for a missing key. All come from one consistent view."""
         return self.fresh().get_many(keys)
 
-    def scan(self, start=None, end=None, *, prefix=None, reverse=False, limit=None, keys=True, values=True):
+    def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True):
         """Iterate over start <= key < end in key order, or backwards with reverse=True. The scan sees the state at the time of this
         call."""
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
         cdef TailCore tail = self.fresh()
         cdef uint64_t now_ms = tail.view_time()
         return new_scan(tail, 0, -1, now_ms, start, end, prefix, reverse, limit, keys, values)

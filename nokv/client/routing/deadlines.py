@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Generator
 from threading import get_ident
 from typing import TypeVar
 
+from nokv.api.units import seconds
 from nokv.client.routing.retry import Backoff
 from nokv.errors import Closed, DeadlineExceeded, Forked, KeyLocked, NoKVError, Overloaded, Unavailable, UsageError
 
@@ -44,7 +45,7 @@ class Deadlines:
         """The id of the event loop's thread if calls may begin on other threads, or else 0."""
         self._is_monotonic = False  # The event loop's time is known to be `time.monotonic`.
         self._hint = hint
-        self.timeout(timeout_s)
+        self.timeout_s = self.timeout(timeout_s)
 
     def now(self) -> float:
         if self._is_monotonic or self.loop_thread:
@@ -67,6 +68,8 @@ class Deadlines:
         """Return the timeout of a call that was given `timeout_s`. Raise Closed if the client is closed."""
         self.check_open()
         timeout = self.timeout_s if timeout_s is None else timeout_s
+        if type(timeout) is not float:
+            timeout = seconds(timeout, "timeout_s")
         if not timeout > 0:
             raise UsageError(f"timeout_s must be positive, not {timeout!r}")
         return timeout

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import threading
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
@@ -12,9 +10,9 @@ from typing import Any, TypeVar
 from nokv.api.derived import run_async_transaction, run_transaction
 from nokv.api.types import Isolation
 from nokv.client.backend import Backend
-from nokv.client.contention import STALL_S, KeyQueues, Signal
 from nokv.client.routing.retry import Backoff
 from nokv.client.txn.transaction import AsyncClusterTransaction
+from nokv.env.contention import KeyQueues, Turn
 from nokv.errors import Conflict
 
 __all__ = ["Attempts"]
@@ -29,18 +27,17 @@ class Attempts:
     result of its function then does not count, whatever that has done with the Conflict, and all further attempts
     read a snapshot. So does the last attempt, which leaves none that could make up for it.
 
-    After a conflict the call queues for the key (client/contention.py). The first in the queue pauses instead."""
+    After a conflict the call queues for the key (env/contention.py). The first in the queue pauses instead."""
 
     _last: AsyncClusterTransaction | None = None
     _backoff: Backoff | None = None
-    _place: tuple[bytes, Signal] | None = None  # the key for which this call queues, and its signal
-    _stalled = False  # True once the call has left a stalled queue; it then joins no other
 
     def __init__(
         self, backend: Backend, queues: KeyQueues, attempts_max: int, timeout_s: float | None, isolation: Isolation
     ) -> None:
         self._backend = backend
         self._queues = queues
+        self._turn = Turn(queues)
         self._left = attempts_max
         self._timeout_s = timeout_s
         self._isolation = isolation
@@ -60,7 +57,7 @@ class Attempts:
                 except Conflict as error:
                     self._give_up_laziness(error)
         finally:
-            self._leave()
+            self._turn.leave()
 
     async def run_async(self, function: Callable[[Any], Awaitable[_T]]) -> _T:
         async def attempt(txn: Any) -> _T:
@@ -74,7 +71,7 @@ class Attempts:
                 except Conflict as error:
                     self._give_up_laziness(error)
         finally:
-            self._leave()
+            self._turn.leave()
 
     def _next(self) -> AsyncClusterTransaction:
         self._left -= 1
@@ -92,7 +89,7 @@ class Attempts:
         if last.outdated is not None and isinstance(error, Exception | None):
             raise last.outdated
         # The attempt must not overtake the calls that queue for one of its keys, unless it is the last one.
-        if self._queues.queues and self._place is None and self._left and not self._stalled:
+        if self._queues.queues and self._left and self._turn.may_queue:
             last.gives_way_on = self._queues.queues
 
     def _give_up_laziness(self, error: Conflict) -> None:
@@ -102,54 +99,17 @@ class Attempts:
         self._lazy = False
 
     # -- between two attempts -----------------------------------------------------------------------------------------
-    def _pause(self) -> None:
-        signal = threading.Event()
-        if not self._queue(signal):
+    def _pause(self, _error: Conflict) -> None:
+        if not self._turn.wait(self._lost_on()):
             time.sleep(self._pause_s())
-            return
-        first = self._first()
-        while not signal.wait(STALL_S) and first is not (first := self._first()):
-            continue
-        self._end_wait(signal)
 
-    async def _pause_async(self) -> None:
-        signal = asyncio.Event()
-        if not self._queue(signal):
+    async def _pause_async(self, _error: Conflict) -> None:
+        if not await self._turn.wait_async(self._lost_on()):
             await asyncio.sleep(self._pause_s())
-            return
-        first = None
-        while not signal.is_set() and first is not (first := self._first()):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(STALL_S):
-                    await signal.wait()
-        self._end_wait(signal)
+
+    def _lost_on(self) -> bytes | None:
+        return None if self._last is None else self._last.lost_on
 
     def _pause_s(self) -> float:
         self._backoff = self._backoff or Backoff(self._backend.deadlines.randrange, base_ms=2, cap_ms=200)
         return self._backoff.next_s()
-
-    def _queue(self, signal: Signal) -> bool:
-        """Join the queue of the key on which the last attempt has lost. Return True if other calls come first."""
-        key = None if self._last is None or self._stalled else self._last.lost_on
-        if self._place is not None:
-            if self._place[0] == key:
-                return False
-            self._leave()
-        if key is None:
-            return False
-        self._place = (key, signal)
-        return not self._queues.join(key, signal)
-
-    def _first(self) -> Signal | None:
-        assert self._place is not None
-        return self._queues.first(self._place[0])
-
-    def _end_wait(self, signal: Signal) -> None:
-        if self._first() is not signal:
-            self._stalled = True
-            self._leave()
-
-    def _leave(self) -> None:
-        place, self._place = self._place, None
-        if place is not None:
-            self._queues.leave(*place)

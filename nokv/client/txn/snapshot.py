@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable
 from functools import partial
 from typing import Any, Self, TypeVar, overload
 
-from nokv.api.arguments import as_bytes, scan_range
+from nokv.api.arguments import as_bytes, range_after, scan_range
 from nokv.api.typed_method import async_typed
 from nokv.api.types import Buffer
 from nokv.client.arguments import ReadFrom, from_follower
@@ -94,6 +94,7 @@ class AsyncReads:
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
+        after: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
         keys: bool = True,
@@ -103,9 +104,11 @@ class AsyncReads:
     ) -> AsyncClusterScan:
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call.
 
-        `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values. `timeout_s` bounds
-        each request, not the whole scan."""
+        `reverse=True` goes backwards. `values=False` yields only keys, and `keys=False` only values. `after` continues
+        behind that key, such as the last one of a page. `timeout_s` bounds each request, not the whole scan."""
         point = self._fixed_point()
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
         wanted = scan_range(start, end, prefix, limit, keys=keys, values=values)
         options = Scan(b"", b"", bool(reverse), limit, bool(values), from_follower(read, self.reads_from_follower))
         pages = Pages(self.backend, point, self._space, wanted, options, timeout_s)

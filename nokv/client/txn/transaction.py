@@ -13,7 +13,16 @@ from typing import Any, Self, TypeVar, overload
 
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT, WriteBatch, checked_pairs, expiry_after
 from nokv._ext.cluster.command import WRITE_KEY_MAX
-from nokv.api.arguments import as_bytes, check_isolation, deleted_range, is_empty, missing_key, scan_range
+from nokv.api.arguments import (
+    as_bytes,
+    check_isolation,
+    deleted_range,
+    is_empty,
+    missing_key,
+    range_after,
+    scan_range,
+    several,
+)
 from nokv.api.buffer import ABSENT, PAUSE, PendingWrites, Walk, merge
 from nokv.api.derived import DONE, AsyncTransactionMethods, Done
 from nokv.api.ttl import milliseconds
@@ -181,16 +190,19 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         if await self.get(key, family=family) is None:
             raise missing_key(key)
-        point, space, key = self._check(), await self.keyspace(family), as_bytes(key)
-        await point.hold()
-        own = self._writes.get(space.name)
-        if own is not None and key in own.values:
-            expiry = own.expiries.get(key)
-        else:
-            (expiry,) = await self._stored_expiries([key], family)
+        point, expiry = self._check(), await self._expiry_of(as_bytes(key), family)
         if expiry is None:
             return None
         return max(expiry - self.now_ms() if expiry > 0 else -expiry - int((point.clock() - self._created_s) * 1000), 1)
+
+    async def _expiry_of(self, key: bytes, family: FamilyLike) -> int | None:
+        """Return the expiry of a key that has been read, in the form that `_writes` has."""
+        point, space = self._check(), await self.keyspace(family)
+        await point.hold()
+        own = self._writes.get(space.name)
+        if own is not None and key in own.values:
+            return own.expiries.get(key)
+        return (await self._stored_expiries([key], family))[0]
 
     async def _stored_expiries(self, keys: list[bytes], family: FamilyLike) -> list[int | None]:
         """Return the Unix times in milliseconds at which values that have been read expire. The commit checks them."""
@@ -214,6 +226,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
+        after: Buffer | None = None,
         reverse: bool = False,
         limit: int | None = None,
         keys: bool = True,
@@ -224,6 +237,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
         The commit checks the part of the range that was read, including the gaps between its keys."""
         point, name, reverse = self._check(), self._name(family), bool(reverse)
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
         wanted = scan_range(start, end, prefix, limit, keys=keys, values=values)
         own = self._writes[name].walk(*wanted, reverse) if name in self._writes else None
         self._has_read = True
@@ -308,6 +323,14 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Delete `key` at the commit. It need not exist."""
         self._check()
         self._write([(as_bytes(key), None)], family, None)
+
+    def delete_many(self, keys: Iterable[Buffer], family: FamilyLike = None) -> None:
+        """Delete these keys at the commit. If one is malformed, raise UsageError and delete none."""
+        self._write([(as_bytes(key), None) for key in several(keys)], family, None)
+
+    async def _replace(self, key: bytes, value: bytes, family: FamilyLike) -> None:
+        """Give a key that has been read a new value. It keeps the time at which it expires."""
+        self._write([(key, value)], family, await self._expiry_of(key, family))
 
     def delete_range(
         self,

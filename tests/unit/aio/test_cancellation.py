@@ -115,6 +115,8 @@ OF_TRANSACTIONS = READS | {
     "ttl": lambda db: db.ttl(FIRST),
     "setdefault": lambda db: db.setdefault(FIRST, b"other"),
     "pop": lambda db: db.pop(b"absent", None),
+    "increment": lambda db: db.increment(FIRST, 0),
+    "touch": lambda db: db.touch(FIRST),
 }
 OF_STORES = OF_TRANSACTIONS | {
     "get_versioned": lambda db: db.get_versioned(FIRST),
@@ -124,6 +126,7 @@ OF_STORES = OF_TRANSACTIONS | {
     "put_many in slices": lambda db: db.put_many(iter(PAIRS), atomic=False),
     "update": lambda db: db.update(ROWS),
     "delete": lambda db: db.delete(b"absent"),
+    "delete_many": lambda db: db.delete_many([b"0-absent", b"absent"]),
     "delete_range": lambda db: db.delete_range(b"4-z", b"5-a"),
     "write": lambda db: db.write(batch_of(ROWS)),
     "run": lambda db: db.run(partial(rewrite, keys=[FIRST, LAST])),

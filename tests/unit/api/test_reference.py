@@ -17,7 +17,7 @@ from scripts.dev import reference
 
 READS = "count get get_many scan typed"
 MAPPING = f"{READS} items iterator keys values"
-WRITES = "clear delete delete_range pop popitem put put_many setdefault ttl"
+WRITES = "clear delete delete_many delete_range increment pop popitem put put_many setdefault touch ttl"
 KEYSPACE = f"{MAPPING} {WRITES} compact get_versioned update watch"
 PUBLIC = {
     "db": f"""{KEYSPACE} check checkpoint close closed drop_family durability export_sst families family flush

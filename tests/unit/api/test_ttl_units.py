@@ -3,6 +3,9 @@
 import ast
 import asyncio
 import inspect
+import os
+import subprocess
+import sys
 import warnings
 from datetime import timedelta
 from pathlib import Path
@@ -102,3 +105,20 @@ def test_our_own_code_passes_ttl_only_on_behalf_of_its_caller():
                 if "ttl" in names and "ttl_ms" not in names:
                     found.append(f"{path}:{call.lineno}")
     assert not found, "pass ttl_ms"
+
+
+@pytest.mark.parametrize(
+    ("option", "shown"),
+    [
+        ("", 1),
+        ("ignore::DeprecationWarning", 0),
+        ("ignore:ttl=1", 0),
+        pytest.param("ignore::DeprecationWarning:sessions", 0, marks=pytest.mark.long(ci=True)),
+    ],
+)
+def test_the_warning_is_shown_for_an_imported_module_unless_it_is_filtered(tmp_path, option, shown):
+    (tmp_path / "sessions.py").write_text("from nokv.api.ttl import milliseconds\nmilliseconds(1, None)\n")
+    command = [sys.executable, *(["-W", option] if option else []), "-c", "import sessions"]
+    variables = {name: value for name, value in os.environ.items() if name != "PYTHONWARNINGS"}
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=True)
+    assert done.stderr.count("sessions.py:2: DeprecationWarning") == shown

@@ -1,14 +1,16 @@
 """Which attempts of `run` take a timestamp, and how a blocking caller waits between them. No test really waits."""
 
 import contextlib
+import threading
 from types import SimpleNamespace
 
 import pytest
 
 from nokv.client.backend import conflict_on
-from nokv.client.contention import STALL_S, KeyQueues
 from nokv.client.txn import attempts
 from nokv.client.txn.attempts import Attempts
+from nokv.env import contention
+from nokv.env.contention import STALL_S, KeyQueues
 from nokv.errors import Conflict
 from tests.unit.client.test_txn_parts import virtual
 from tests.unit.client.test_txn_requests import Backend
@@ -20,7 +22,7 @@ class Caller:
     def __init__(self, monkeypatch, *keys):
         self.queues, self.keys, self.waits, self.meanwhile = KeyQueues(), list(keys), [], []
         monkeypatch.setattr(attempts, "time", SimpleNamespace(sleep=self.waits.append))
-        monkeypatch.setattr(attempts, "threading", SimpleNamespace(Event=lambda: Signal(self)))
+        monkeypatch.setattr(contention, "threading", SimpleNamespace(Event=lambda: Signal(self), RLock=threading.RLock))
 
     def run(self, function=lambda txn: "result"):
         backend = Backend()

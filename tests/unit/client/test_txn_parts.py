@@ -8,7 +8,6 @@ import pytest
 
 import nokv
 from nokv._ext.cluster.command import WRITE_KEY_MAX
-from nokv.client.contention import STALL_S, KeyQueues
 from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
 from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.routing.deadlines import Deadlines
@@ -17,6 +16,7 @@ from nokv.client.txn.locks import scan_locks
 from nokv.client.txn.oracle import AHEAD, FOR_LONG, IDS_MAX, IDS_MIN, IDS_S, TOGETHER_MAX, Holds, Oracle, Timestamps
 from nokv.client.txn.steps import LOCKS_MET_MAX, PASSING_MAX, UNLOCKING_MAX
 from nokv.client.txn.transaction import AsyncClusterTransaction
+from nokv.env.contention import STALL_S, KeyQueues
 from nokv.errors import Conflict, DeadlineExceeded, InvariantError, NotTrusted, Unavailable
 from nokv.keyspace import Keyspace
 from tests.sim.cluster.transcript import transcribe

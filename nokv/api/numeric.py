@@ -1,0 +1,110 @@
+"""Numbers: the arithmetic of `increment`, and the Python equals of numpy's scalars. Pure.
+
+This module never imports numpy. A program that has not imported it cannot have one of its objects.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from nokv.errors import UsageError
+
+__all__ = ["Addition", "addition", "converted", "python_scalar", "whole_number"]
+
+DECIMAL_BYTES = b"+-.0123456789eE"
+
+
+class Addition:
+    """The argument `by` of an increment, with the encoding of the counter. A typed view passes one to its handle."""
+
+    def __init__(self, by: Any, decode: Callable[[bytes, bytes], Any], encode: Callable[[Any], bytes]) -> None:
+        """`decode` takes the key and its stored value."""
+        self._by, self._decode, self._encode = python_scalar(by), decode, encode
+        if not _is_number(self._by):
+            raise UsageError(f"by={by!r:.100} is not a finite number")
+
+    def apply(self, key: bytes, stored: bytes | None) -> tuple[bytes, Any]:
+        """Return the bytes to store in place of `stored`, and the sum as a later read returns it."""
+        number = 0 if stored is None else self._decode(key, stored)
+        try:
+            total = number + self._by if _is_number(number) else None
+        except (TypeError, OverflowError) as error:
+            raise UsageError(f"{self._by!r:.100} cannot be added to {number!r:.100}: {error}") from None
+        if not _is_number(total):
+            raise UsageError(f"the key {key[:200]!r} holds {number!r:.100}, so the sum is not a finite number")
+        data = self._encode(total)
+        return data, self._decode(key, data)
+
+
+def addition(by: Any) -> Addition:
+    """Return the addition for the argument `by`. Without a typed view, a counter is decimal text such as b"42"."""
+    return by if isinstance(by, Addition) else Addition(by, _from_decimal, _to_decimal)
+
+
+def _is_number(item: Any) -> bool:
+    if type(item) is int:
+        return True
+    from numbers import Number
+
+    return isinstance(item, Number) and not isinstance(item, bool | complex) and math.isfinite(item)  # type: ignore[arg-type]
+
+
+def _from_decimal(key: bytes, data: bytes) -> int | float:
+    try:
+        if not data.translate(None, DECIMAL_BYTES):  # Python would also take spaces, underscores and "nan"
+            return int(data) if data.lstrip(b"+-").isdigit() else float(data)
+    except ValueError:
+        pass
+    hint = 'a counter is decimal text such as b"42"; if a typed view has written it, call the increment of that view'
+    raise UsageError(f"the key {key[:200]!r} holds {data[:40]!r}, which is not a number", hint=hint)
+
+
+def _to_decimal(number: object) -> bytes:
+    if type(number) not in (int, float):
+        kind = type(number).__name__
+        raise UsageError(f"by must be an int or a float, not a {kind}", hint=f"use typed(value={kind})")
+    return repr(number).encode()
+
+
+def python_scalar(item: Any) -> Any:
+    """Return the object of a standard type that is equal to a scalar of numpy. Anything else is returned as it is."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not isinstance(item, numpy.generic) or item.dtype.kind == "V":
+        return item
+    if item.dtype.kind not in "mM":
+        return item.item()
+    for time in (item, item.astype(f"{item.dtype.kind}8[us]")):  # `item()` of nanoseconds is an int
+        if time == item and not isinstance(time.item(), int):
+            return time.item()
+    return item
+
+
+def whole_number(item: Any) -> Any:
+    """Return the int that is equal to a number such as 2.0. Anything else is returned as it is."""
+    item = python_scalar(item)
+    return int(item) if _is_number(item) and int(item) == item else item
+
+
+def converted(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return a copy of nested collections and records in which each other object is replaced by `convert(object)`."""
+    kind = type(value)
+    if kind is dict:
+        return {converted(key, convert): converted(item, convert) for key, item in value.items()}
+    if kind in (list, tuple, set, frozenset):
+        return kind(converted(item, convert) for item in value)
+    if isinstance(value, tuple) and hasattr(kind, "_make"):
+        return kind._make(converted(item, convert) for item in value)
+    names = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", ())
+    if not names:
+        return convert(value)
+    from copy import copy
+
+    record = copy(value)  # Unlike `replace`, this runs no `__post_init__` again.
+    assign = sys.modules["msgspec"].structs.force_setattr if hasattr(kind, "__struct_fields__") else object.__setattr__
+    for name in names:
+        if (plain := converted(item := getattr(value, name, None), convert)) is not item:
+            assign(record, name, plain)
+    return record

@@ -1,0 +1,84 @@
+"""Combines the concurrent increments of one key into one transaction. It belongs to one event loop.
+
+A key takes one commit at a time, so separate transactions would wait for each other or conflict. Instead, the
+increments that arrive while one transaction is under way form the next one. Each caller gets the sum that it would have
+got in the order of arrival.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from copy import copy
+from typing import Any, NamedTuple
+
+from nokv.errors import Corruption, NoKVError, UsageError
+
+__all__ = ["Counters"]
+
+Step = Callable[[Any], Awaitable[Any]]
+"""Takes a transaction, and does its work there."""
+
+
+class _Call(NamedTuple):
+    step: Step
+    result: asyncio.Future[Any]
+
+
+class Counters:
+    """The increments of one client that wait for a transaction."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[Hashable, list[_Call]] = {}  # has an entry while a task serves that counter
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def increment(self, counter: Hashable, step: Step, run: Callable[[Step], Awaitable[Any]]) -> Any:
+        """Return the result of `step` after its commit. `run` commits a step, and repeats it after a conflict.
+
+        A call that is cancelled before its transaction has begun has no effect. A later one may have."""
+        call = _Call(step, asyncio.get_running_loop().create_future())
+        if counter not in self._waiting:
+            self._waiting[counter] = []
+            task = asyncio.create_task(self._serve(counter, run))  # Cancelling one caller must not end it.
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        self._waiting[counter].append(call)
+        return await call.result
+
+    async def _serve(self, counter: Hashable, run: Callable[[Step], Awaitable[Any]]) -> None:
+        calls: list[_Call] = []
+        try:
+            while calls := [call for call in self._waiting[counter] if not call.result.done()]:
+                self._waiting[counter] = []
+                for call, outcome in zip(calls, await _outcomes(calls, run), strict=True):
+                    if call.result.done():
+                        continue
+                    if isinstance(outcome, Exception):
+                        call.result.set_exception(outcome)
+                    else:
+                        call.result.set_result(outcome)
+                await asyncio.sleep(0)  # The callers that have just been woken may join the next transaction.
+        finally:
+            for call in (*calls, *self._waiting.pop(counter)):  # Any are left only if the event loop shuts down.
+                call.result.cancel()
+
+
+async def _outcomes(calls: list[_Call], run: Callable[[Step], Awaitable[Any]]) -> list[Any]:
+    """Commit the calls together, and return the result or the error of each."""
+
+    async def together(txn: Any) -> list[Any]:
+        outcomes = []
+        for call in calls:
+            try:
+                outcomes.append(await call.step(txn))
+            except (UsageError, Corruption) as error:  # Its number does not fit, which does not concern the others.
+                outcomes.append(error)
+        return outcomes
+
+    try:
+        outcomes: list[Any] = await run(together)
+    except NoKVError as error:
+        return [copy(error) for _ in calls]
+    except Exception as error:  # A codec may raise anything, and the callers must not wait forever.
+        return [error] * len(calls)
+    return outcomes

@@ -1,0 +1,134 @@
+"""numpy's scalars stand for their Python equals, arrays keep their type and shape, and sizes may have units."""
+
+import json
+from dataclasses import dataclass
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from fractions import Fraction
+from typing import NamedTuple
+
+import msgspec
+import numpy
+import pytest
+from numpy.typing import NDArray
+
+import nokv
+from nokv.api.units import byte_count
+
+SCALARS = [
+    (numpy.int64(7), 7),
+    (numpy.uint8(7), 7),
+    (numpy.float64(0.1), 0.1),
+    (numpy.float32(0.5), 0.5),
+    (numpy.bool_(True), True),
+    (numpy.str_("text"), "text"),
+    (numpy.bytes_(b"data"), b"data"),
+    (numpy.datetime64("2026-01-02"), date(2026, 1, 2)),
+    (numpy.datetime64("2026-01-02T03:04:05", "ns"), datetime(2026, 1, 2, 3, 4, 5)),
+]
+
+
+@dataclass(frozen=True)
+class Reading:
+    sensor: int
+    values: list[float]
+
+
+class Struct(msgspec.Struct, frozen=True):
+    sensor: int
+
+
+class Point(NamedTuple):
+    x: int
+
+
+@pytest.fixture
+def db(memory_path):
+    with nokv.open(memory_path, durability="process") as db:
+        yield db
+
+
+def test_a_view_takes_scalars_as_keys_and_values(db):
+    for scalar, plain in SCALARS:
+        for kind, given, key in ((type(plain), scalar, plain), ((str, type(plain)), ("a", scalar), ("a", plain))):
+            view = db.typed(key=kind, value=type(plain))
+            view[given] = scalar
+            assert given in view and list(view.scan(given)) == [(key, plain)] and type(view.pop(key)) is type(plain)
+
+
+def test_a_view_takes_scalars_inside_values(db):
+    one = numpy.int32(1)
+    for kind, given, plain in [
+        (json, {"a": [one], one: numpy.bool_(False)}, {"a": [1], "1": False}),
+        (Reading, Reading(one, [numpy.float32(0.5)]), Reading(1, [0.5])),
+        (Struct, Struct(one), Struct(1)),
+        (Point, Point(one), Point(1)),
+    ]:
+        view, before = db.typed(key=str, value=kind), repr(given)
+        view["k"] = given
+        assert view["k"] == plain and repr(given) == before
+    counts = db.typed(key=str, value=float)
+    assert repr(counts.increment("n", one)) == "1.0" and db.increment(b"raw", numpy.float32(0.5)) == 0.5
+    with pytest.raises(nokv.UsageError):  # A datetime has no nanoseconds.
+        db.typed(key=datetime, value=str)[numpy.datetime64(1, "ns")] = ""
+
+
+def test_a_view_contains_what_a_dict_contains(db):
+    numbers, pairs = db.typed(key=int, value=str), db.typed(key=(str, int), value=str)
+    numbers[2] = pairs["a", 2] = ""
+    for key in (2.0, numpy.float32(2), Decimal(2), Fraction(2), 2.5, 3.0, "2", None, float("nan"), float("inf")):
+        assert (key in numbers) == (("a", key) in pairs) == (key in {2: ""}), key
+
+
+@pytest.mark.parametrize("kind", [numpy.ndarray, NDArray[numpy.float32]])
+def test_a_view_keeps_the_type_and_the_shape_of_an_array(db, kind):
+    view, grid = db.typed(key=int, value=kind), numpy.arange(12, dtype=">i2").reshape(3, 4)
+    records = numpy.zeros(2, [("name", "U3"), ("at", "M8[s]")])
+    for array in (grid, grid.T, grid[::2, 1:], numpy.array(1.5), numpy.zeros((0, 3)), records):
+        view[0] = array
+        found = view[0]
+        assert (found.dtype, found.shape) == (array.dtype, array.shape) and (found == array).all()
+        assert found.flags.writeable
+    for refused in (numpy.array([{}]), numpy.ma.masked_array([1], [True]), [1]):
+        with pytest.raises(nokv.UsageError):
+            view[1] = refused
+    data = view.value_bytes(grid)
+    for damaged in (b"", data[:-1], data[:20], data.replace(b"(3, 4)", b"(3, 4 "), data.replace(b">i2", b"|O ")):
+        with pytest.raises(nokv.Corruption):
+            view.value_of(damaged)
+
+
+def test_a_cache_takes_scalars_as_keys_values_and_arguments(memory_path):
+    with nokv.Cache(memory_path) as cache:
+        for scalar, plain in SCALARS:
+            cache.clear()
+            cache[scalar], cache[scalar, 1] = scalar, {"in": [scalar]}
+            assert cache[plain] == plain and type(cache[plain]) is type(plain) and cache[plain, 1] == {"in": [plain]}
+            runs = []
+            function = cache.memoize(name="f")(lambda *args, runs=runs, **_: runs.append(args))
+            for argument in (scalar, plain):
+                function(argument)
+                function(1, [argument], named=argument)
+            assert len(runs) == 2
+
+
+def test_sizes_and_times_in_options(memory_path):
+    assert [byte_count(text, "size") for text in ("1GB", "1.5 kb", "64MiB", "100")] == [10**9, 1500, 64 << 20, 100]
+    for text in ("", "GB", "1G", "-1MB", "1e3", "1.2.3MB", "nan", "9" * 400):
+        with pytest.raises(nokv.UsageError, match="is not a size"):
+            byte_count(text, "size")
+    options = {"write_buffer_bytes": "1MiB", "block_cache_bytes": numpy.int64(1 << 20), "value_file_threshold": "4kB"}
+    with nokv.open(memory_path / "db", sync_interval_ms=timedelta(seconds=1), **options) as db:
+        assert db._versions.options.value_file_threshold == 4000
+    with nokv.Cache(memory_path / "cache", size_limit="1GB") as cache:
+        assert cache.size_limit == 10**9 and cache.memoize(wait=timedelta(seconds=1), name="f")(abs)(-1) == 1
+        with pytest.raises(nokv.UsageError, match="is not a time"):
+            cache.set("k", 1, expire="5m")
+
+
+def test_the_name_of_sqlites_database_in_memory_gives_a_warning(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.warns(UserWarning, match="is a folder") as caught:
+        nokv.open(":memory:").close()
+    assert caught[0].filename == __file__
+    nokv.open("./:memory:").close()
