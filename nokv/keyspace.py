@@ -25,6 +25,7 @@ __all__ = [
     "AREA_START",
     "CATALOG_KEY",
     "FIRST_PROMOTED_ID",
+    "ID_MAX",
     "PLAIN",
     "PLAIN_NAME",
     "PREFIX_BYTES",

@@ -156,6 +156,7 @@ NETWORK_FILES = frozenset(
         "nokv/multiraft/transport.py",
         "nokv/raftstore/control/cut_off.py",
         "nokv/raftstore/control/heartbeats.py",
+        "nokv/raftstore/control/progress.py",
         "nokv/raftstore/control/rebuilder.py",
         "nokv/raftstore/control/registrar.py",
         "nokv/raftstore/control/stale_peers.py",

@@ -15,7 +15,7 @@ from nokv.cli.output import counted, harmless, note, size_text
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["ProgressLine", "Stage"]
+__all__ = ["ProgressLine", "Stage", "seconds_text"]
 
 REDRAW_S = 0.25
 BAR_WIDTH = 12
@@ -47,9 +47,9 @@ class Stage:
         elif self.done:
             parts.append(self._amount(self.done) + unit)
         if rate > 0 and self.done <= self.total:
-            parts.append(f"{_time_text((self.total - self.done) / rate)} left")
+            parts.append(f"{seconds_text((self.total - self.done) / rate)} left")
         else:
-            parts.append(f"{_time_text(elapsed_s)} so far")
+            parts.append(f"{seconds_text(elapsed_s)} so far")
         if rate >= 1:
             parts.append(f"{self._amount(rate)}/s")
         rows = f" {counted(self.rows, 'row')}" if self.rows else ""
@@ -127,7 +127,7 @@ class ProgressLine:
             sys.stderr.flush()
 
 
-def _time_text(seconds: float) -> str:
+def seconds_text(seconds: float) -> str:
     if seconds < 120:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

@@ -13,8 +13,11 @@ from typing import TYPE_CHECKING
 
 from nokv.coordinator.wire import PROBLEMS_MAX
 from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
+from nokv.hints import Hint, Needs
+from nokv.keyspace import KeyRange
 from nokv.metaroot.events import RegionPublished
 from nokv.operator.witness import ClusterState, Witness, beats_again
+from nokv.raftstore.data.outdated import key_ranges, without
 from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
 from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
@@ -38,6 +41,8 @@ class _Evidence:
     """The regions on each store that has answered, by id."""
     led: list[tuple[int, Region]]
     """The regions that those stores lead, each with the id of its leader's store."""
+    stored: dict[int, list[Region]]
+    """The ranges in which each of those stores has data, whether it serves them or not."""
 
     def may_vote(self, region: Region, peer: Peer) -> bool:
         """Return True unless the peer's store is silent, or says that it has lost this replica."""
@@ -59,46 +64,101 @@ class RecoveryPlan:
     lost_stores: list[int]
     skipped: list[PreconditionFailed]
     """The reasons why further regions without a majority are left to other stores."""
+    gone: list[Region]
+    """Further regions without a majority, for which neither this directory nor a running store has all keys."""
 
 
 class Recovery:
-    """The recovery from `db`, which is the open directory of the stopped store `store_id`."""
+    """The recovery from `db`, which is the open directory of the stopped store `store_id`.
 
-    def __init__(self, db: DB, store_id: int) -> None:
+    `options` are the words with which the user has named the cluster, for the hints that suggest another recovery.
+    """
+
+    def __init__(self, db: DB, store_id: int, options: Sequence[str] = ()) -> None:
+        self._options = options
         self._db = db
         self._store_id = store_id
         self.replicas = regions_left(db, store_id)
+        """The replicas and the outdated ranges in the directory."""
+        meta = LocalMeta.find(db)
+        self._gaps = [] if meta is None else meta.gaps()
+        self._rebuilt_ids = set() if meta is None else {one.region_id for one in meta.lost_replicas()}
+        self._sources: dict[KeyRange, list[RegionLeft]] = {}
+        self._by_id = {one.region.region_id: [one] for one in self.replicas if not one.is_outdated}
+
+    def _replicas_of(self, region_id: int) -> list[RegionLeft]:
+        """Return the local replica of the region with this id, if there is one. An outdated range is no replica."""
+        return self._by_id.get(region_id, [])
 
     def sources(self, region: Region) -> list[RegionLeft]:
-        """Return the local replicas that have data of the region, in the order of their keys."""
-        found = [one for one in self.replicas if one.region.overlaps(region)]
-        return sorted(found, key=lambda one: one.region.start_key)
+        """Return the local replicas and outdated ranges that have data of the region, in the order of their keys."""
+        keys = region.start_key, region.end_key
+        if keys not in self._sources:
+            found = [one for one in self.replicas if one.region.overlaps(region)]
+            self._sources[keys] = sorted(found, key=lambda one: one.region.start_key)
+        return self._sources[keys]
 
-    async def plan(self, witness: Witness, region_ids: Sequence[int] = ()) -> RecoveryPlan:
-        """Choose those of `region_ids`, or of all regions, that have no majority. Raises if there are none."""
+    def missing(self, region: Region) -> list[KeyRange]:
+        """Return the parts of the region's range of which the directory has no data."""
+        return without(key_ranges([region]), key_ranges(one.region for one in self.sources(region)))
+
+    async def plan(
+        self, witness: Witness, region_ids: Sequence[int] = (), *, recreate_empty: bool = False
+    ) -> RecoveryPlan:
+        """Choose those of `region_ids`, or of all regions, that have no majority. Raises if there are none.
+
+        A region of which the directory lacks some or all keys is chosen only with `recreate_empty`.
+        """
         evidence = await self._evidence(witness)
-        regions = [route.region for route in evidence.state.routes if self.sources(route.region)]
-        regions = [self._with_newest_members(region, evidence) for region in regions]
+        regions = [self._with_newest_members(route.region, evidence) for route in evidence.state.routes]
         chosen: list[Region] = []
+        gone: list[Region] = []
         skipped: list[PreconditionFailed] = []
         for region_id in region_ids:
-            chosen += [one for one in self._named(region_id, regions, evidence) if one not in chosen]
+            named = self._named(region_id, regions, evidence, recreate_empty=recreate_empty)
+            chosen += [one for one in named if one not in chosen]
         for region in () if region_ids else regions:
             if self._why_alive(region, evidence):
                 continue
             try:
-                self._check_covered(region)
-                await self._check_newest(witness, region, evidence)
+                if self.missing(region):
+                    self._check_nowhere_else(region, evidence)
+                else:
+                    await self._check_newest(witness, region, evidence)
             except PreconditionFailed as error:
                 skipped.append(error)
             else:
-                chosen.append(region)
+                (gone if self.missing(region) and not recreate_empty else chosen).append(region)
+        if gone and not chosen:
+            raise self.nothing_left(gone)
         if skipped and not chosen:
             raise skipped[0]
         if not chosen:
             raise PreconditionFailed(f"{self._db.path} has no region that needs a recovery", hint="start this store")
         lost = {peer.store_id for region in chosen for peer in region.peers} - evidence.running - {self._store_id}
-        return RecoveryPlan(evidence.state, chosen, self._neighbours(chosen, regions, evidence), sorted(lost), skipped)
+        neighbours = self._neighbours(chosen, regions, evidence)
+        return RecoveryPlan(evidence.state, chosen, neighbours, sorted(lost), skipped, gone)
+
+    def nothing_left(self, regions: Sequence[Region]) -> PreconditionFailed:
+        """Return the error which says that neither this directory nor a running store has all keys of `regions`."""
+        lacks = []
+        for region in regions:
+            share = "only a part of the keys" if self.sources(region) else "no replica"
+            lacks.append(f"{share} of region {region.region_id}")
+        stores = sorted({peer.store_id for region in regions for peer in region.peers} - {self._store_id})
+        others = ", ".join(map(str, stores))
+        hint = Hint(
+            "region recover --db {} --recreate-empty" + " --region {}" * len(regions) + " {}" * len(self._options),
+            self._db.path,
+            *(region.region_id for region in regions),
+            *self._options,
+            needs=Needs.NOTHING,
+            condition=f"if the disks of the stores {others} are lost too; otherwise recover on one of them",
+            loses_data=True,
+        )
+        return PreconditionFailed(
+            f"{self._db.path} has {' and '.join(lacks)}, and no running store has more", hint=hint
+        )
 
     async def carry_out(self, witness: Witness, plan: RecoveryPlan) -> None:
         """Record the recovery in the rooted log, change the directory, and read from each recovered region."""
@@ -128,11 +188,12 @@ class Recovery:
         # The calls to unreachable stores can take seconds, in which one may return. A new incarnation does not show
         # that, because another recovery gives one to each lost store.
         silent -= {one for one in silent if beats_again(members[one], state.store(one))}
-        evidence = _Evidence(state, state.stores.keys() - silent, {}, [])
+        evidence = _Evidence(state, state.stores.keys() - silent, {}, [], {})
         for answer in filter(None, answers):
             hosted = {one.region_id: region_from_pb(one) for one in answer.regions}
             evidence.running.add(answer.store_id)
             evidence.hosted[answer.store_id] = hosted
+            evidence.stored[answer.store_id] = [*hosted.values(), *map(region_from_pb, answer.unserved)]
             evidence.led += [(answer.store_id, hosted[one]) for one in answer.leader_region_ids if one in hosted]
         if self._store_id not in members:
             raise PreconditionFailed(f"store {self._store_id} has left the cluster for good")
@@ -145,27 +206,34 @@ class Recovery:
 
     def _with_newest_members(self, region: Region, evidence: _Evidence) -> Region:
         """Return the region with its newest known members. A leader may have died before it published a change."""
-        known = [region, *(one.region for one in self.replicas if one.region.region_id == region.region_id)]
+        known = [region, *(one.region for one in self._replicas_of(region.region_id))]
         known += [hosted[region.region_id] for hosted in evidence.hosted.values() if region.region_id in hosted]
         newest = max(known, key=lambda one: one.epoch.conf_version)
         epoch = replace(region.epoch, conf_version=newest.epoch.conf_version)
         return replace(region, peers=newest.peers, former_voters=newest.former_voters, epoch=epoch)
 
-    def _named(self, region_id: int, regions: list[Region], evidence: _Evidence) -> list[Region]:
-        """Return the regions without a majority that share a local replica with the region `region_id`."""
+    def _named(
+        self, region_id: int, regions: list[Region], evidence: _Evidence, *, recreate_empty: bool
+    ) -> list[Region]:
+        """Return the region `region_id` and those that share a local replica with it, if they have no majority."""
         replicas = [one for one in self.replicas if one.region.region_id == region_id]
         replicas += [one for region in regions if region.region_id == region_id for one in self.sources(region)]
-        meant = [region for region in regions if any(region.overlaps(one.region) for one in replicas)]
-        if not meant:
-            raise UsageError(f"{self._db.path} has no replica of region {region_id}")
+        meant = [
+            one for one in regions if one.region_id == region_id or any(one.overlaps(it.region) for it in replicas)
+        ]
         lost = [region for region in meant if not self._why_alive(region, evidence)]
+        if not lost and not replicas:
+            raise UsageError(f"{self._db.path} has no replica of region {region_id}")
         if not lost:
             raise PreconditionFailed(
                 f"region {meant[0].region_id} {self._why_alive(meant[0], evidence)}: nothing to recover",
                 hint="start this store: it catches up, or is rebuilt, by itself",
             )
-        for region in lost:
-            self._check_covered(region)
+        incomplete = [region for region in lost if self.missing(region)]
+        for region in incomplete:
+            self._check_nowhere_else(region, evidence)
+        if incomplete and not recreate_empty:
+            raise self.nothing_left(incomplete)
         return lost
 
     def _why_alive(self, region: Region, evidence: _Evidence, *, with_this_store: bool = True) -> str:
@@ -174,30 +242,36 @@ class Recovery:
             if led.overlaps(region) and not _is_from_before_recovery(led, region):
                 return f"has a leader on store {store_id}"
         present = {peer.store_id for peer in region.peers if evidence.may_vote(region, peer)}
-        is_intact = not any(one.forgot or _is_from_before_recovery(one.region, region) for one in self.sources(region))
-        if with_this_store and is_intact:
+        if with_this_store and self._would_vote(region):
             present.add(self._store_id)
         return "has a majority among this store and the running ones" if region.has_majority(present) else ""
 
-    def _check_covered(self, region: Region) -> None:
-        reached = region.start_key
-        for one in self.sources(region):
-            if one.region.contains(reached):
-                reached = one.region.end_key
-                if not reached or not region.contains(reached):
-                    return
-        raise PreconditionFailed(
-            f"{self._db.path} has only a part of the keys of region {region.region_id}",
-            hint="recover it on another store",
-        )
+    def _would_vote(self, region: Region) -> bool:
+        """Return True if this store would vote in the region after a start."""
+        replicas = [one for one in self.sources(region) if not one.is_outdated]
+        if replicas:
+            return not any(one.forgot or _is_from_before_recovery(one.region, region) for one in replicas)
+        # In a gap it would start an empty replica, which can elect another member but cannot lead.
+        is_in_gap = any(gap.contains(region.start_key) for gap in self._gaps)
+        return is_in_gap and len(region.peers) > 1 and region.region_id not in self._rebuilt_ids
+
+    def _check_nowhere_else(self, region: Region, evidence: _Evidence) -> None:
+        """Raise PreconditionFailed if a running store has data that this directory lacks for the region."""
+        missing = [Region(0, *keys) for keys in self.missing(region)]
+        for store_id, stored in sorted(evidence.stored.items()):
+            if any(one.overlaps(keys) for one in stored for keys in missing):
+                raise PreconditionFailed(
+                    f"store {store_id} has keys of region {region.region_id} that {self._db.path} lacks",
+                    hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
+                )
 
     async def _check_newest(self, witness: Witness, region: Region, evidence: _Evidence) -> None:
         """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
         hint = f"recover it there, or accept the older data with --region {region_id}"
-        if region.peer_on(self._store_id) is None:
+        if region.peer_on(self._store_id) is None and region_id not in self._rebuilt_ids:
             raise PreconditionFailed(f"region {region_id} has moved to other stores", hint=hint)
-        last_index = max((one.last_index for one in self.replicas if one.region.region_id == region_id), default=0)
+        last_index = max((one.last_index for one in self._replicas_of(region_id)), default=0)
         for peer in region.peers:
             if region_id in evidence.hosted.get(peer.store_id, ()):
                 with witness.connections.store(evidence.state.stores[peer.store_id].store.address) as store:
@@ -208,7 +282,7 @@ class Recovery:
     def _neighbours(self, chosen: list[Region], regions: list[Region], evidence: _Evidence) -> list[Region]:
         """Return the other regions in the replicas that the recovery uses up. Raises if one needs its replica."""
         chosen_ids = {region.region_id for region in chosen}
-        used = [one.region for region in chosen for one in self.sources(region)]
+        used = [one.region for region in chosen for one in self.sources(region) if not one.is_outdated]
         neighbours = [one for one in regions if one.region_id not in chosen_ids and any(map(one.overlaps, used))]
         for region in neighbours:
             if not self._why_alive(region, evidence, with_this_store=False):
@@ -224,7 +298,7 @@ class Recovery:
         sources = self.sources(region)
         own = region.peer_on(self._store_id)
         # A store that starts deletes a replica whose peer id the log does not list, so the local id has priority.
-        own = next((one.peer for one in sources if one.region.region_id == region.region_id), own)
+        own = next((one.peer for one in self._replicas_of(region.region_id) if one in sources), own)
         if own is None:
             with witness.connections.coordinator(plan.state.holder) as coordinator:
                 own = Peer(await coordinator.alloc_id(), self._store_id)

@@ -8,6 +8,7 @@ from nokv.errors import PreconditionFailed
 from nokv.multiraft.raftlog import RaftLog
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.mvcc.locks import LockedKeys
+from nokv.raftstore.data.outdated import OutdatedRanges
 from nokv.raftstore.data.removal import Gaps, RemovedReplicas
 from nokv.raftstore.meta.former_replicas import LostReplicas, MergedRegions
 from nokv.raftstore.meta.localmeta import LocalMeta, StoreIdent
@@ -33,7 +34,8 @@ class Storage:
         self.other_stores = OtherStores(store_id, address, meta)
         self.lost = LostReplicas(meta)
         self.merged = MergedRegions(meta)
-        self.removed = RemovedReplicas(store_id, db, meta)
+        self.outdated = OutdatedRanges(db, meta)
+        self.removed = RemovedReplicas(store_id, db, meta, self.outdated)
         self.gaps = Gaps(meta, raftlog, self.removed)
         self.drains = meta.drains()
         """True if the store was told to give all its replicas away. Every heartbeat reports this."""

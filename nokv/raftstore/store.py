@@ -71,7 +71,7 @@ class RegionStore:
         self.merges = Merges(storage, replicas, runtime.now_ns)
         self.swaps = Swaps(storage.store_id)
         self.exports = RegionExports(storage, router, runtime)
-        self.snapshots = RegionSnapshots(storage, router, self.merges, runtime)
+        self.snapshots = RegionSnapshots(storage, replicas, self.merges, runtime)
         self.topology = RegionTopology(storage.meta, router, self.merges, runtime)
         self.outbox = EventOutbox(storage.db, storage.meta, runtime.diagnostics)
 
@@ -145,6 +145,7 @@ class RegionStore:
     def check(self) -> None:
         """Test the invariants of the parts. The simulators call this after every step."""
         self.exports.catch_ups.check()
+        self.storage.outdated.check(peer.region for peer in self.hosted())
 
     def cut_logs(self) -> None:
         """Truncate the Raft logs that are too long. Call this after a flush, and periodically."""

@@ -49,6 +49,13 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "nokv_store_pending_root_events": (GAUGE, "Changes of regions that the meta-root has not recorded yet."),
         "nokv_store_snapshots_exported": (COUNTER, "Region snapshots that this store has built."),
         "nokv_store_snapshots_installed": (COUNTER, "Region snapshots that this store has installed."),
+        "nokv_store_catch_up_done_bytes": (GAUGE, "Bytes of snapshots that have arrived in the current catch-up."),
+        "nokv_store_catch_up_left_bytes": (
+            GAUGE,
+            "Bytes that this store still needs to catch up, or 0 if it is level.",
+        ),
+        "nokv_store_catch_up_left_seconds": (GAUGE, "Estimated time until this store has caught up, or 0 if unknown."),
+        "nokv_store_outdated_ranges": (GAUGE, "Key ranges whose old data is kept until its replacement arrives."),
         "nokv_store_rejected_entries": (GAUGE, "Log entries that the current replicas refused to apply."),
         "nokv_store_control_failures": (COUNTER, "Failed heartbeats to the coordinator."),
         "nokv_store_incarnation": (GAUGE, "The number by which the cluster tells the starts of this store apart."),

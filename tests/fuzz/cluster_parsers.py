@@ -42,6 +42,7 @@ from nokv.raft.types import (
     RaftSnapshot,
     SnapshotMetadata,
 )
+from nokv.raftstore.data.outdated import OutdatedRange, decode_outdated, encode_outdated
 from nokv.raftstore.data.snapshot import SnapshotFile, SnapshotManifest, decode_manifest, encode_manifest
 from nokv.raftstore.meta import localmeta
 from nokv.raftstore.meta.collected import decode_collected, decode_kept, encode_collected, encode_kept
@@ -524,6 +525,7 @@ def local_records() -> list[bytes]:
         encode_change(swap),
         localmeta.encode_event(swap.event(swap.apply_to(REGION))),
         collected,
+        encode_outdated(OutdatedRange(REGION, applied, 1 << 60, True)),
         encode_kept(Horizon(1 << 60, (RangeHistory(b"a", b"b", 5), RangeHistory(b"job:", b"", 7)))),
         event,
         localmeta.encode_promise(450_000_000),
@@ -540,6 +542,7 @@ def parse_local(data: memoryview) -> None:
         (decode_change, encode_change),
         (decode_collected, encode_collected),
         (decode_kept, encode_kept),
+        (decode_outdated, encode_outdated),
     ):
         try:
             found = parse(whole)

@@ -6,6 +6,7 @@ import traceback
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, LastCopySim
 from tests.sim.cluster.ledger import LEDGER_MUTANTS, LedgerSim
 from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
 from tests.sim.cluster.moves import MOVE_MUTANTS, MoveSim
@@ -102,6 +103,11 @@ def _run_repair(seed: int, mutant: str) -> ClusterReport:
         return RepairSim(seed).run()
 
 
+def _run_last_copy(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, LAST_COPY_MUTANTS):
+        return LastCopySim(seed).run()
+
+
 def _run_moves(seed: int, mutant: str) -> ClusterReport:
     with planted(mutant, MOVE_MUTANTS):
         return MoveSim(seed).run()
@@ -117,6 +123,7 @@ SYSTEMS = {
     "moves": System(_run_moves, tuple(MOVE_MUTANTS), draws_knobs=False),
     "ranges": System(_run_ranges, tuple(RANGE_MUTANTS)),
     "repair": System(_run_repair, tuple(REPAIR_MUTANTS), draws_knobs=False),
+    "last_copy": System(_run_last_copy, tuple(LAST_COPY_MUTANTS), draws_knobs=False),
     "watch": System(run_watch, tuple(WATCH_MUTANTS)),
 }
 

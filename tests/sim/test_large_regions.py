@@ -265,6 +265,29 @@ def test_a_large_region_is_copied_once_in_parts_which_join_again(cause, sizes) -
 
 
 @pytest.mark.long(ci=True)
+@pytest.mark.parametrize("cause", ["outage", "empty disk"])
+def test_a_store_says_how_far_it_has_caught_up(cause) -> None:
+    async def script(sim: LargeRegion) -> None:
+        hold_snapshots(sim.network, 4)
+        late, seen = await sim.outage(), {}
+        if cause == "empty disk":
+            late.replace_disk()
+        late.start()
+        while len(late.hosted()) < 2 or not covers_all([peer.region for peer in late.hosted()]):
+            await sim.write()
+            if late.serves and (progress := late.node.link.catch_up.progress).done_bytes:
+                seen[sim.loop.time()] = progress
+        assert seen
+        for at_s, progress in seen.items():
+            assert progress.done_bytes + progress.left_bytes == pytest.approx(DATA_BYTES, rel=0.3)
+            assert progress.left_s >= 1 and at_s + progress.left_s < sim.loop.time() + 30
+        await sim.write_until(lambda: not late.node.link.catch_up.progress.left_bytes)
+        assert late.node.stats()["store"]["outdated_ranges"] == 0
+
+    LargeRegion().play(script)
+
+
+@pytest.mark.long(ci=True)
 def test_a_rebuild_finishes_if_its_parts_join_while_the_store_is_down() -> None:
     async def script(sim: LargeRegion) -> None:
         for key in KEYS[50::50]:

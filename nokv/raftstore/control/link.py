@@ -14,6 +14,7 @@ from nokv.multiraft.transport import RaftTransport
 from nokv.raftstore.control.claim import StoreIdClaim
 from nokv.raftstore.control.cut_off import CutOffLeaders
 from nokv.raftstore.control.heartbeats import Heartbeats
+from nokv.raftstore.control.progress import CatchUpMonitor
 from nokv.raftstore.control.rebuilder import ReplicaRebuilder
 from nokv.raftstore.control.registrar import Registrar
 from nokv.raftstore.control_port import ControlPort
@@ -72,6 +73,7 @@ class ControlLink:
         store.timestamps.gate = self._gate
         self._cut_off = CutOffLeaders(store, self._gate, peers, interval_s)
         self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, peers, store.size_limits)
+        self.catch_up = CatchUpMonitor(store, peers)
         self.registrar = Registrar(store, claim, heartbeats, cluster, refused)
 
     def start(self, tasks: StoreTasks, transport: RaftTransport) -> None:
@@ -80,6 +82,7 @@ class ControlLink:
         tasks.loop(self._rebuilder.run(self.heartbeats.registered))
         tasks.loop(self.heartbeats.run())
         tasks.loop(self._cut_off.run())
+        tasks.loop(self.catch_up.run())
         tasks.loop(self._operations.publisher.run(self.heartbeats.registered, self.registrar.check_born))
 
     @property

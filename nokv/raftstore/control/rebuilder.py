@@ -119,7 +119,7 @@ class ReplicaRebuilder:
                 storage.lost.settled(region_id)
                 logger.info("region %d has a full replica here again", region_id)
             case RebuildStep.LEFT:
-                self._replicas.leave(lost)
+                self._replicas.leave(lost, [region])
                 logger.info("region %d has left this store: peer %d was removed", region_id, lost.peer_id)
             case RebuildStep.STUCK:
                 raise Unavailable("no other voter of the region has its data", hint="nokv region recover")
@@ -137,7 +137,8 @@ class ReplicaRebuilder:
 
     async def _was_merged(self, region_id: int, known: Region | None) -> bool:
         here = self._storage.meta.region(region_id) or known
-        for store_id in self._storage.other_stores.ids() if here is None else sorted(here.stores()):
+        members = set() if here is None else here.stores() - {self._storage.store_id}  # A tombstone names no others.
+        for store_id in sorted(members) or self._storage.other_stores.ids():
             address = self._storage.other_stores.address_of(store_id)
             if store_id != self._storage.store_id and address:
                 with suppress(NoKVError):  # another store may know

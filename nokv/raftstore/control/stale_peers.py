@@ -5,7 +5,8 @@
   members by now, or a recovery may have undone the split that created it.
 - A message arrives for an unknown peer. If that peer is a learner, it is new. If it is a voter, it has voted and
   acknowledged entries that this directory does not know about, so its state was lost.
-- The store has missed splits, so it does not know which replicas it still lacks. It is not ready without them.
+- The store has missed splits, so it does not know which replicas it still lacks. It is not ready without them. It
+  also keeps their old data, until it knows that this belongs to other stores.
 
 This module decides when to ask and acts on the answers. peer_stores.py makes the calls. Everything runs on one event
 loop.
@@ -17,12 +18,14 @@ import asyncio
 import contextlib
 import logging
 
-from nokv.errors import NoKVError
+from nokv.errors import Busy, NoKVError, ReadOnly
 from nokv.raftstore.control_port import ControlPort
+from nokv.raftstore.data.outdated import key_ranges, without
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
+from nokv.region import Region
 
 __all__ = ["StalePeerChecker"]
 
@@ -64,7 +67,7 @@ class StalePeerChecker:
             self._awake = awake
             silent = [peer for peer in self._router.all_hosted() if peer.leader is not None and peer.isolated]
             self._to_ask.update({peer.region_id: peer for peer in silent})
-        checks_gaps = self._storage.gaps.awaited and self._ticks % LEADERLESS_TICKS_MAX == 1
+        checks_gaps = self._misses_regions() and self._ticks % LEADERLESS_TICKS_MAX == 1
         if (self._to_ask or checks_gaps) and (self._asking is None or self._asking.done()):
             self._asking = self._tasks.spawn(self._ask_memberships())
 
@@ -73,7 +76,7 @@ class StalePeerChecker:
             peer = self._to_ask.pop(next(iter(self._to_ask)))
             if not peer.removed and peer.isolated:
                 await self._ask_membership(peer)
-        if self._storage.gaps.awaited:
+        if self._misses_regions():
             await self._find_awaited()
 
     async def _ask_membership(self, peer: StorePeer) -> None:
@@ -119,6 +122,9 @@ class StalePeerChecker:
                 logger.info("region %d was merged meanwhile, without its replica here", peer.region_id)
 
     # -- replicas that have not arrived -------------------------------------------------------------------------------
+    def _misses_regions(self) -> bool:
+        return bool(self._storage.gaps.awaited or self._storage.outdated)
+
     async def _find_awaited(self) -> None:
         """Note the regions in which this store votes, and whose range no local replica has yet."""
         try:
@@ -135,6 +141,19 @@ class StalePeerChecker:
             if self._storage.store_id in region.voter_stores()
             and (region.region_id not in hosted or hosted[region.region_id].region.end_key != region.end_key)
         }
+        self._give_up_outdated(known)
+
+    def _give_up_outdated(self, known: list[Region]) -> None:
+        """Delete the outdated data of the regions that have no member here, and are not going to get one."""
+        storage = self._storage
+        # A rebuild removes the old member before it adds the new one, and the region may change its id meanwhile.
+        rebuilt = [one.region for one in storage.outdated if storage.lost.find(one.region.region_id)]
+        elsewhere = [one for one in known if one.peer_on(storage.store_id) is None]
+        elsewhere = [one for one in elsewhere if storage.lost.find(one.region_id) is None]
+        try:
+            storage.removed.give_up(without(key_ranges(elsewhere), key_ranges(rebuilt)))
+        except (Busy, ReadOnly, OSError) as error:
+            logger.debug("the next round deletes the outdated data: %s", error)
 
     # -- peers that were not announced --------------------------------------------------------------------------------
     def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:

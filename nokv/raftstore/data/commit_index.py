@@ -37,6 +37,14 @@ IDLE_RANGES_MAX = 64
 _PREFIX = b"commits/"
 _ROW_HEAD_BYTES = len(_PREFIX) + 16
 
+_OUTDATED_NUMBER = 1 << 63
+OUTDATED_PREFIX = _PREFIX + _OUTDATED_NUMBER.to_bytes(8, "big")
+"""The records of outdated.py are stored as if they were the rows of an index with this number.
+
+Releases up to 0.8.0 delete or replace outdated data without knowing these records, which must then not survive. Those
+releases delete all indexes when they start.
+"""
+
 
 @dataclass(slots=True, eq=False)
 class Fill:
@@ -217,7 +225,7 @@ def stored_indexes(db: DB) -> list[int]:
     local, end = db.family(FAMILY_LOCAL), _prefix_of(TS_MAX)
     while rows := list(local.scan(_prefix_of(numbers[-1] + 1 if numbers else 1), end, values=False, limit=1)):
         numbers.append(int.from_bytes(rows[0][len(_PREFIX) : len(_PREFIX) + 8], "big"))
-    return numbers
+    return [number for number in numbers if number != _OUTDATED_NUMBER]
 
 
 def delete_index(db: DB, number: int) -> None:

@@ -5,8 +5,9 @@ A store usually learns of a split from the parent's log, which creates the child
 - After a snapshot of the parent that was taken after the split, the rest of the parent's old range is a gap.
 - If the parent's replica was removed before it reached the split, its whole range is a gap.
 
-Replicas that belong in a gap are new, and get their own snapshot. The tombstone of a removed replica is permanent.
-Stopping the replica is the job of hosting/replicas.py. Everything runs on one thread.
+Replicas that belong in a gap are new, and get their own snapshot. Until then the old data stays as an outdated range
+(outdated.py). The tombstone of a removed replica is permanent. Stopping the replica is the job of hosting/replicas.py.
+Everything runs on one thread.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from nokv._ext.base.batch import WriteBatch
 from nokv.engine.db import DB
-from nokv.keyspace import KeyRange, complement
+from nokv.keyspace import KeyRange
 from nokv.multiraft.raftlog import RaftLog
+from nokv.raftstore.data.outdated import OutdatedChange, OutdatedRanges, key_ranges, without
 from nokv.raftstore.data.views import region_ranges
 from nokv.raftstore.meta.collected import removed_records
 from nokv.raftstore.meta.localmeta import LocalMeta
@@ -26,10 +29,11 @@ __all__ = ["Gaps", "RemovedReplicas"]
 
 
 class RemovedReplicas:
-    def __init__(self, store_id: int, db: DB, meta: LocalMeta) -> None:
+    def __init__(self, store_id: int, db: DB, meta: LocalMeta, outdated: OutdatedRanges) -> None:
         self._store_id = store_id
         self._db = db
         self._meta = meta
+        self._outdated = outdated
         self._tombstones: dict[int, Region] = {}
         self._clearing: list[KeyRange] = []
 
@@ -39,18 +43,34 @@ class RemovedReplicas:
         if clear:
             self.clear(tombstone)
 
-    def add(self, region: Region, peer_id: int) -> None:
-        """Write the tombstone of a removed replica durably. The next `tick` deletes its data."""
+    def add(self, region: Region, peer_id: int, kept: OutdatedChange | None = None) -> None:
+        """Write the tombstone of a removed replica durably. The next `tick` deletes its data, unless that is `kept`."""
         region_id = region.region_id
         tombstone = replace(region, state=RegionState.TOMBSTONE, peers=(Peer(peer_id, self._store_id),))
         with self._meta.durably() as batch:
             self._meta.put_region(batch, tombstone)
             self._meta.delete_applied(batch, region_id)
+            self._meta.put_frozen(batch, region_id, None)
             self._meta.put_records(batch, removed_records(self._db, region_id))
+            if kept is not None:
+                kept.add_to(batch)
+        if kept is not None:
+            self._outdated.commit(kept)
         self.found(tombstone, clear=True)
 
+    def give_up(self, ranges: list[KeyRange]) -> None:
+        """Delete the outdated data in these ranges, because other stores are responsible for them."""
+        change = self._outdated.plan(given_up=ranges)
+        if change.rows:
+            before = key_ranges(one.region for one in self._outdated)
+            change.add_to(batch := WriteBatch())
+            self._db.write(batch, log=False)  # A crash undoes this and the deletion together, or neither.
+            self._outdated.commit(change)
+            self._clearing += before
+            self.tick()
+
     def clear(self, region: Region) -> None:
-        """Schedule the deletion of the data in the region's range, except where a local replica owns it by then."""
+        """Schedule the deletion of the data in the region's range, except where it is owned or outdated by then."""
         self._clearing.append((region.start_key, region.end_key))
 
     def has(self, region_id: int, peer_id: int) -> bool:
@@ -66,8 +86,8 @@ class RemovedReplicas:
         """Delete the removed data. If a crash undoes that, the tombstones and gaps schedule it again."""
         if not self._clearing:
             return
-        owned = [(region.start_key, region.end_key) for region in self._meta.regions()]  # with those of lost replicas
-        spans = _without(self._clearing, owned)
+        kept = [*self._meta.regions(), *(one.region for one in self._outdated)]  # This includes lost replicas.
+        spans = without(self._clearing, key_ranges(kept))
         self._db._clear_ranges([one for span in spans for one in region_ranges(self._db, Region(0, *span))])
         self._clearing.clear()
 
@@ -111,13 +131,12 @@ class Gaps:
         self._gaps[gap.region_id] = gap
 
     def add(self, gap: Region) -> None:
-        """Register a gap whose record has just become durable, and delete the data in it."""
+        """Register a gap whose record has just become durable."""
         self._gaps[gap.region_id] = gap
         self.awaited.add(gap.region_id)
-        self.clear()
 
     def clear(self) -> None:
-        """Schedule the deletion of the data in the gaps that belongs to no local replica."""
+        """Schedule the deletion of the data in the gaps that is neither owned nor outdated."""
         for gap in self._gaps.values():
             self._removed.clear(gap)
 
@@ -139,8 +158,3 @@ def _furthest(ends: Iterable[bytes]) -> bytes:
     """Return the greatest of these range ends. An empty end is greater than every key."""
     found = list(ends)
     return b"" if b"" in found else max(found)
-
-
-def _without(ranges: list[KeyRange], others: list[KeyRange]) -> list[KeyRange]:
-    """Return the parts of `ranges` that are in none of `others`."""
-    return complement([*complement(ranges), *others])

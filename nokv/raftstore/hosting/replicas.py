@@ -9,17 +9,21 @@ from functools import partial
 from typing import Protocol
 
 from nokv.errors import Corruption
+from nokv.keyspace import KeyRange
 from nokv.multiraft.history import step_logger
 from nokv.multiraft.host import MultiRaftHost
 from nokv.raft import LogLost, RaftConfig, RawNode
+from nokv.raftstore.data.outdated import OutdatedChange, OutdatedRange, key_ranges, without
 from nokv.raftstore.diagnostics import TopologyOutcome
 from nokv.raftstore.hosting.catching_up import CatchingUp
 from nokv.raftstore.hosting.promises import VotePromises
 from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.meta.collected import read_collected
 from nokv.raftstore.meta.localmeta import ApplyState
 from nokv.raftstore.plans.merge import MergeEntry
 from nokv.raftstore.plans.rebuild import LossReason, LostReplica
 from nokv.raftstore.replica.applier import Applier
+from nokv.raftstore.replica.leftover import apply_writes_left
 from nokv.raftstore.replica.peer import ReplicaListener, StorePeer
 from nokv.raftstore.replica.rounds import Rounds
 from nokv.raftstore.replica.timestamps import HeardTimestamps
@@ -120,17 +124,24 @@ class Replicas:
                 self._host.remove_group(lost.region_id)
                 self._stop_peer(peer, "its directory is an older copy")
         held, self.waiting = self.waiting, []
-        gone = {region.region_id for region in removed}
+        gone = {region.region_id: region for region in removed}
         for region in held:
-            own = region.peer_on(storage.store_id)
-            if region.region_id in gone and own is not None:
-                if storage.lost.find(region.region_id) is None:  # an older copy may not know what its range has held
-                    storage.gaps.add_range(region)
-                self.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
-            else:
+            own, known = region.peer_on(storage.store_id), storage.lost.find(region.region_id)
+            if region.region_id not in gone or own is None:
                 self.open_peer(region)
+            elif known is None or not known.asked or known.peer_id != own.peer_id:  # Otherwise its rebuild continues.
+                if known is None:  # an older copy may not know what its range has held
+                    storage.gaps.add_range(region)
+                self.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER), [gone[region.region_id]])
         self.catching_up.add(self.router.all_hosted())
         storage.gaps.clear()
+
+    def unserved(self) -> list[Region]:
+        """Return the ranges in which the store has data that no running replica owns."""
+        storage = self._storage
+        lost = [storage.meta.region(one.region_id) for one in storage.lost if self.router.find(one.region_id) is None]
+        kept = [region for region in lost if region is not None and region.state is not RegionState.TOMBSTONE]
+        return [*self.waiting, *kept, *(one.region for one in storage.outdated)]
 
     def tick(self) -> None:
         self._promises.tick()
@@ -266,14 +277,17 @@ class Replicas:
         self.router.remove(peer.region_id)
         self.router.leaders.follow(peer)
 
-    def remove_peer(self, peer: StorePeer, region: Region) -> None:
+    def remove_peer(self, peer: StorePeer, region: Region, *, keep: Sequence[KeyRange] = ()) -> None:
         """Remove a replica that is no longer a member of its region.
 
-        The tombstone is made durable first, and then the log is removed. The data is deleted at the next tick.
+        The tombstone is made durable first, and then the log is removed. The data is deleted at the next tick, except
+        in the ranges `keep`.
         """
         self.listener.removing_log(peer.region_id)
         peer.mark_removed()
-        self._storage.removed.add(region, peer.peer_id)
+        self._storage.removed.add(region, peer.peer_id, self._set_aside(peer.region, keep))
+        if keep:
+            self._storage.lost.settled(peer.region_id)
         peer.close("the peer was removed")
         self._host.remove_group(peer.region_id)
         peer.log.remove()
@@ -290,14 +304,57 @@ class Replicas:
             self._host.remove_group(region_id)
             self.router.remove(region_id)
 
-    def leave(self, lost: LostReplica) -> None:
-        """Clean up a lost replica that was removed from its region, and delete its data as for any removed replica."""
+    def leave(self, lost: LostReplica, newer: Sequence[Region] = ()) -> None:
+        """Clean up a lost replica that was removed from its region. `newer` has what is known about its keys now."""
         region = self._storage.meta.region(lost.region_id)
         if region is not None and self.router.find(lost.region_id) is None:
-            self.listener.removing_log(lost.region_id)
-            self._storage.removed.add(region, lost.peer_id)
-            self._storage.raftlog.remove(lost.region_id)
+            self._end_stopped(region, lost.peer_id, self._not_handed_over(region, newer))
         self._storage.lost.settled(lost.region_id)
+
+    def make_way(self, region: Region) -> None:
+        """Turn the lost replicas that a new replica of `region` will replace into outdated ranges.
+
+        The new replica needs the old one's log and records for itself, and may replace only a part of its data.
+        """
+        storage = self._storage
+        for lost in storage.lost:
+            old = storage.meta.region(lost.region_id)
+            if old is None or old.state is RegionState.TOMBSTONE or old.peer(lost.peer_id) is None:
+                continue
+            if old.region_id == region.region_id or old.overlaps(region):
+                self._end_stopped(old, lost.peer_id, key_ranges([old]))
+
+    def _end_stopped(self, region: Region, peer_id: int, keep: Sequence[KeyRange]) -> None:
+        """Like `remove_peer`, for a replica that does not run."""
+        self.listener.removing_log(region.region_id)
+        self._storage.removed.add(region, peer_id, self._set_aside(region, keep))
+        if self.router.find(region.region_id) is None:  # Otherwise the log is already that of a new, empty replica.
+            self._storage.raftlog.remove(region.region_id)
+
+    # -- keeping the data of replicas that end ------------------------------------------------------------------------
+    def _not_handed_over(self, region: Region, newer: Sequence[Region]) -> list[KeyRange]:
+        """Return the parts of a replica's range that may still have to come back to this store, in other regions."""
+        elsewhere = [one for one in newer if one.peer_on(self._storage.store_id) is None]
+        return without(key_ranges([region]), key_ranges(elsewhere))
+
+    def _set_aside(self, region: Region, keep: Sequence[KeyRange]) -> OutdatedChange | None:
+        """Make the data of a replica that ends durable without its log, and plan to keep these ranges of it."""
+        storage = self._storage
+        own = region.peer_on(storage.store_id)
+        state = storage.meta.applied(region.region_id) if keep else None
+        if own is None or state is None:
+            return None
+        # Release 0.8.0 has let new replicas overwrite parts of a lost one. The old log must not touch those.
+        others = [one for one in storage.meta.regions() if one.region_id != region.region_id and one.overlaps(region)]
+        if others:
+            left = OutdatedRange(region, state, read_collected(storage.db, region.region_id))
+        else:
+            # The replica applies entries that may be uncommitted, so it must not start again after a crash.
+            storage.lost.add(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
+            left = apply_writes_left(storage.db, storage.meta, storage.raftlog, region, state)
+        storage.db.flush()
+        given_up = [*without(key_ranges([region]), list(keep)), *key_ranges(others)]
+        return storage.outdated.plan(added=[left], given_up=given_up)
 
     # -- replicas that the others have left behind ---------------------------------------------------------------------
     def peer_was_removed(self, region: Region) -> None:
@@ -306,7 +363,7 @@ class Replicas:
         if peer is None or not peer.hosted or region.state is RegionState.TOMBSTONE:
             return
         if region.epoch.conf_version > peer.region.epoch.conf_version and region.peer(peer.peer_id) is None:
-            self._leave_behind(peer, region)
+            self._leave_behind(peer, region, [region])
 
     def peer_was_merged(self, region: Region, target_id: int) -> None:
         """Handle another store's report that a region was merged into `target_id`. `region` is its last descriptor."""
@@ -315,7 +372,7 @@ class Replicas:
             return
         if region.peer(peer.peer_id) is not None and target is not None and target.hosted:
             return  # the target's log or its next snapshot will end this replica
-        self._leave_behind(peer, region)
+        self._leave_behind(peer, region, [])
 
     def remove_if_recovered_elsewhere(self, peer: StorePeer, known: Sequence[Region]) -> None:
         """Remove a replica whose keys have all been recovered on other stores. `known` has the rooted regions."""
@@ -328,10 +385,10 @@ class Replicas:
                 return
         if owners:
             logger.info("region %d is removed, because its keys were recovered on other stores", mine.region_id)
-            self._leave_behind(peer, mine)
+            self._leave_behind(peer, mine, owners)
 
-    def _leave_behind(self, peer: StorePeer, region: Region) -> None:
+    def _leave_behind(self, peer: StorePeer, region: Region, newer: Sequence[Region]) -> None:
         """Remove a lagging replica. Its tombstone keeps the replica's own epoch, as later changes are unknown here."""
         self._storage.gaps.add_range(peer.region)
-        self.remove_peer(peer, replace(region, epoch=peer.region.epoch))
+        self.remove_peer(peer, replace(region, epoch=peer.region.epoch), keep=self._not_handed_over(peer.region, newer))
         self._storage.gaps.clear()

@@ -4,6 +4,7 @@ Raft cannot make this decision, because it is unknown what the lost voters had a
 the rooted log records it (`nokv/operator/recovery.py`). This module then makes the directory match that record. The old
 replicas apply their whole logs, committed or not, so that as little as possible is lost. Each recovered region starts a
 new log on the resulting data. Its range may differ from theirs, because this store may have missed splits and merges.
+Where the store has no replica any more, an outdated range may still supply the data.
 
 The functions are synchronous, and work on the directory of a stopped store.
 """
@@ -16,33 +17,38 @@ from dataclasses import dataclass, replace
 from functools import reduce
 
 from nokv._ext.base.batch import WriteBatch
+from nokv._ext.cluster.mvcc import encode_write
 from nokv.engine.db import DB
-from nokv.errors import Corruption
+from nokv.keyspace import CATALOG_KEY, ID_MAX, Catalog, encode_catalog
 from nokv.multiraft.raftlog import RaftLog
-from nokv.mvcc import MvccReader
-from nokv.mvcc.locks import LockedKeys
-from nokv.raftstore.data.views import region_view
+from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE, MvccReader
+from nokv.mvcc.locks import KIND_PUT, LockedKeys
+from nokv.raftstore.data.outdated import OutdatedRange, OutdatedRanges, key_ranges, without
+from nokv.raftstore.data.views import promoted_families, region_ranges, region_view
 from nokv.raftstore.meta import undated
-from nokv.raftstore.meta.collected import collected_key, encode_collected, kept_key
+from nokv.raftstore.meta.collected import collected_key, encode_collected, has_kept, kept_key
 from nokv.raftstore.meta.former_replicas import LostReplicas
-from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta, versions_record
+from nokv.raftstore.meta.localmeta import RAFT_INIT_INDEX, RAFT_INIT_TERM, ApplyState, LocalMeta, versions_record
+from nokv.raftstore.offline.bootstrap import SEED_FAMILIES_KEY, SEED_TS
 from nokv.raftstore.plans.merge import MergeEntry
 from nokv.raftstore.plans.rebuild import LossReason, LostReplica
 from nokv.raftstore.plans.split import members_of
 from nokv.raftstore.replica.applier import Applier
-from nokv.region import Peer, Region, RegionState
+from nokv.raftstore.replica.leftover import REPLAY_BYTES, as_outdated, log_end
+from nokv.region import EPOCH_JUMP, Peer, Region, RegionState
 
 __all__ = ["RegionLeft", "Replayed", "adopt_regions", "regions_left", "replay_logs"]
 
 TERM_JUMP = 1_000_000
 """The increase of the Raft term. Coordinators ignore a leader whose term is below that of the lost one."""
-REPLAY_BYTES = 4 << 20
+FAMILY_ID_JUMP = 1 << 22
+"""A catalog that is recreated skips this many ids for each recovery, which is more than a cluster uses up."""
 PROBE_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
 class RegionLeft:
-    """A replica as it is stored in a directory.
+    """A replica or an outdated range (data/outdated.py) as it is stored in a directory.
 
     `last_index` is the end of its log, from which a recovered region continues. `forgot` is the reason why the replica
     does not vote, or "" if it does.
@@ -54,24 +60,16 @@ class RegionLeft:
     last_index: int
     last_term: int
     forgot: str = ""
+    outdated_ts: int | None = None
+    """For an outdated range, which has no log and no vote, the timestamp of the newest commit that it can have."""
 
-
-def _log_end(log: RaftLog, region_id: int, applied: ApplyState) -> tuple[int, int] | None:
-    """Return the (index, term) of the last entry, or None if the log is damaged or does not continue the data."""
-    if not log.has_group(region_id):
-        return None
-    try:
-        group = log.group(region_id)
-    except Corruption:
-        return None
-    last = group.last_index()
-    if not group.first_index() - 1 <= applied.index <= last or group.term(applied.index) != applied.term:
-        return None
-    return last, group.term(last)
+    @property
+    def is_outdated(self) -> bool:
+        return self.outdated_ts is not None
 
 
 def regions_left(db: DB, store_id: int) -> list[RegionLeft]:
-    """Return every replica in the directory, including lost ones."""
+    """Return every replica in the directory, including lost ones, and then its outdated ranges."""
     meta = LocalMeta.find(db)
     if meta is None:
         return []
@@ -82,45 +80,64 @@ def regions_left(db: DB, store_id: int) -> list[RegionLeft]:
         own, applied = region.peer_on(store_id), meta.applied(region.region_id)
         if own is None or applied is None:
             continue
-        end = _log_end(log, region.region_id, applied) or (applied.index, applied.term)
+        end = log_end(log, region.region_id, applied) or (applied.index, applied.term)
         why = lost.get(region.region_id)
         forgot = why.reason.text if why is not None and why.peer_id == own.peer_id else ""
         found.append(RegionLeft(region, own, applied.index, *end, forgot))
+    for one in OutdatedRanges(db, meta):
+        own, state = one.region.peer_on(store_id) or Peer(0, store_id), one.state
+        found.append(RegionLeft(one.region, own, state.index, state.index, state.term, outdated_ts=state.max_ts))
     return found
 
 
 def adopt_regions(
     db: DB, store_id: int, regions: Sequence[Region], neighbours: Sequence[Region], lost_starts: Mapping[int, int]
 ) -> None:
-    """Replace the local replicas in the ranges of `regions` with these, whose only peers are on this store.
+    """Replace what the directory has in the ranges of `regions` with replicas of these, which have no other peers.
 
-    `neighbours` are the other regions in the replaced replicas, which the store rebuilds from their leaders.
-    `lost_starts` has the incarnations below which stores are refused. The change is durable on return, and safe to
-    repeat. Raises Corruption if a region cannot be read afterwards.
+    Keys of which the directory has nothing are empty afterwards. `neighbours` are the other regions in the replaced
+    replicas, which the store rebuilds from their leaders. `lost_starts` has the incarnations below which stores are
+    refused. The change is durable on return, and safe to repeat. Raises Corruption if a region cannot be read
+    afterwards.
     """
     meta = LocalMeta(db)
     for lost_store, incarnation in lost_starts.items():
         meta.save_start(lost_store, incarnation)
-    # A replica that applies uncommitted entries must never vote again, even if this function is interrupted.
-    used = [one.region for one in regions_left(db, store_id) if any(map(one.region.overlaps, regions))]
+
+    # 1. Apply the logs. A replica with uncommitted entries must never vote again, even if this is interrupted.
+    replicas = [one.region for one in regions_left(db, store_id) if not one.is_outdated]
+    used = [region for region in replicas if any(map(region.overlaps, regions))]
     for region in (*used, *neighbours):
         if (own := region.peer_on(store_id)) is not None:
             LostReplicas(meta).add(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
     log = RaftLog.open(db._wal)
-    replayed = _Replay(db, log, store_id, regions).run(used)
-    for region, applier in replayed:
-        _cut_range_records(db, applier, [one for one in regions if one.overlaps(region)])
+    replayed = [as_outdated(applier) for _, applier in _Replay(db, log, store_id, regions).run(used)]
+
+    # 2. Give each region exactly its own data. Where there is none, an unfinished deletion may have left some.
+    outdated = OutdatedRanges(db, meta)
+    sources = [*replayed, *outdated]
+    for source in sources:
+        _cut_range_records(db, source.region, [one for one in regions if one.overlaps(source.region)])
+    missing = without(key_ranges(regions), key_ranges(source.region for source in sources))
+    db._clear_ranges([one for keys in missing for one in region_ranges(db, Region(0, *keys))])
+    if any(Region(0, *keys).contains(CATALOG_KEY) for keys in missing):
+        _write_new_catalog(db, max(map(_recoveries, regions)))
     db.flush()
-    for region in (*regions, *(region for region, _ in replayed)):
+
+    # 3. Replace the records. The data of the neighbours stays as outdated ranges, until it has been rebuilt.
+    for region in (*regions, *(source.region for source in replayed)):
         log.remove(region.region_id)
     rebuilt = {region.region_id for region in neighbours if region.peer_on(store_id) is not None}
     with meta.durably() as batch:
-        for region, _ in replayed:
-            _end_replica(meta, batch, region)
+        for source in replayed:
+            _end_replica(meta, batch, source.region)
+        outdated.plan(added=replayed, given_up=key_ranges(regions)).add_to(batch)
         for region_id in {region.region_id for region in (*used, *regions)} - rebuilt:
             meta.forget_lost(batch, region_id)
         for region in regions:
-            _begin_replica(meta, batch, region, [applier for old, applier in replayed if old.overlaps(region)])
+            _begin_replica(meta, batch, region, [source for source in sources if source.region.overlaps(region)])
+            if has_kept(db, region.region_id):  # The record may name keys that another source has swept further.
+                batch.delete(kept_key(region.region_id), meta.family)
     db.flush()
     for region in regions:
         reader = MvccReader(region_view(db, region), LockedKeys())
@@ -129,7 +146,7 @@ def adopt_regions(
 
 @dataclass(frozen=True, slots=True)
 class Replayed:
-    """The replicas of a directory once their whole logs are applied, and the newest timestamp in them."""
+    """The outdated ranges and the replicas of a directory once their logs are applied, and their newest timestamp."""
 
     regions: list[Region]
     max_ts: int
@@ -142,12 +159,13 @@ def replay_logs(db: DB, store_id: int) -> Replayed:
     meta = LocalMeta(db)
     log, before = RaftLog.open(db._wal), meta.regions()
     states = {region.region_id: meta.applied(region.region_id) for region in before}
-    is_intact = all(state is not None and _log_end(log, region_id, state) for region_id, state in states.items())
+    is_intact = all(state is not None and log_end(log, region_id, state) for region_id, state in states.items())
     replayed = _Replay(db, log, store_id, [Region(0)]).run(before)
-    regions = [region for region, _ in replayed]
+    outdated = [one.region for one in OutdatedRanges(db, meta)]
+    regions = [*(region for region, _ in replayed), *outdated]
     has_others = any(region.voter_stores() != {store_id} or region.former_voters for region in (*before, *regions))
     max_ts = max((applier.state.max_ts for _, applier in replayed), default=0)
-    return Replayed(regions, max_ts, is_intact and not has_others and not meta.lost_replicas())
+    return Replayed(regions, max_ts, is_intact and not has_others and not outdated and not meta.lost_replicas())
 
 
 class _SourceMissing(Exception):
@@ -195,7 +213,7 @@ class _Replay:
             self._locked_keys,
             self._source_of,
         )
-        last_index, _ = _log_end(self._log, region_id, state) or (0, 0)
+        last_index, _ = log_end(self._log, region_id, state) or (0, 0)
         index = state.index + 1
         while index <= last_index:
             entries = self._log.group(region_id).entries(index, last_index + 1, REPLAY_BYTES)
@@ -215,13 +233,36 @@ class _Replay:
         return self._appliers.pop(source_id)
 
 
-def _cut_range_records(db: DB, applier: Applier, regions: Sequence[Region]) -> None:
-    """Cut the replica's range deletes and range locks at the borders of `regions`, as a split does."""
-    batch = WriteBatch()
-    for border in sorted({key for region in regions for key in (region.start_key, region.end_key) if key}):
-        applier.cut_ranges(border, batch)
+def _cut_range_records(db: DB, source: Region, regions: Sequence[Region]) -> None:
+    """Cut the range deletes and range locks of `source` at the borders of `regions`, as a split does."""
+    borders = sorted({key for region in regions for key in (region.start_key, region.end_key) if key})
+    if not borders:
+        return
+    ranges, locks, batch = region_view(db, source).ranges, db.family(FAMILY_LOCK), WriteBatch()
+    for border in borders:
+        for key, value in ranges.cut(border):
+            ranges.apply(key, value)
+            if value is None:
+                batch.delete(key, locks)
+            else:
+                batch.put(key, value, locks)
     if len(batch):
         db.write(batch, log=False)
+
+
+def _recoveries(region: Region) -> int:
+    """Return at least the number of recoveries that the region has had, each of which has left a jump in its epoch."""
+    return region.epoch.conf_version // EPOCH_JUMP
+
+
+def _write_new_catalog(db: DB, recoveries: int) -> None:
+    """Replace a lost catalog of families. Only the names of the promoted ones are still known.
+
+    Other regions may still hold keys of the forgotten families, so a new family must not get one of their ids.
+    """
+    ids = {name: db.family(name).id for name in promoted_families(db)}
+    catalog = Catalog(ids, next_id=min(recoveries * FAMILY_ID_JUMP, ID_MAX - FAMILY_ID_JUMP))
+    db.family(FAMILY_WRITE).put(SEED_FAMILIES_KEY, encode_write(KIND_PUT, SEED_TS, encode_catalog(catalog)))
 
 
 def _end_replica(meta: LocalMeta, batch: WriteBatch, region: Region) -> None:
@@ -232,22 +273,22 @@ def _end_replica(meta: LocalMeta, batch: WriteBatch, region: Region) -> None:
         meta.delete_event(batch, region.region_id, epoch)
 
 
-def _begin_replica(meta: LocalMeta, batch: WriteBatch, region: Region, sources: Sequence[Applier]) -> None:
-    """Add the records of a replica that keeps all promises which its `sources` have made to readers."""
+def _begin_replica(meta: LocalMeta, batch: WriteBatch, region: Region, sources: Sequence[OutdatedRange]) -> None:
+    """Add the records of a replica that keeps all promises which its `sources`, if any, have made to readers."""
+    states = [one.state for one in sources] or [ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, SEED_TS)]
+    # The sources may be older than an earlier recovery, whose term a coordinator still knows.
     state = ApplyState(
-        index=max(one.state.index for one in sources) + 1,
-        term=max(one.state.term for one in sources) + TERM_JUMP,
-        max_ts=max(one.state.max_ts for one in sources),
+        index=max(one.index for one in states) + 1,
+        term=max(max(one.term for one in states) + TERM_JUMP, _recoveries(region) * TERM_JUMP),
+        max_ts=max(one.max_ts for one in states),
         from_snapshot=True,
         conf_state=members_of(region),
-        undated=reduce(undated.joined, (one.state.undated for one in sources)),
+        undated=reduce(undated.joined, (one.undated for one in states)),
     )
     meta.put_region(batch, region)
     meta.forget_merge(batch, region.region_id)  # The directory may have a merge that the rooted log has missed.
     meta.put_applied(batch, region.region_id, state)
-    if collected_ts := max(one.collected_ts for one in sources):
+    if collected_ts := max((one.collected_ts for one in sources), default=0):
         batch.put(collected_key(region.region_id), encode_collected(collected_ts), meta.family)
-    if any(one.kept for one in sources):  # The record may name keys that another source has swept further.
-        batch.delete(kept_key(region.region_id), meta.family)
     if any(one.counts_versions for one in sources):
         batch.put(*versions_record(region.region_id, True), meta.family)

@@ -292,7 +292,7 @@ class Applier:
         parent, child = halves
         event = split.event(parent, child)
         self.region = parent
-        self.cut_ranges(split.key, batch)
+        self._cut_ranges(split.key, batch)
         self._meta.put_region(batch, parent)
         self._meta.put_event(batch, parent, event)
         if self._meta.region(child.region_id) is None:  # otherwise a replayed log repeats this split
@@ -307,7 +307,7 @@ class Applier:
                 batch.put(*versions_record(child.region_id, True), self._meta.family)
         done.splits += (AppliedSplit(split, parent, child, event),)
 
-    def cut_ranges(self, border: bytes, batch: WriteBatch) -> None:
+    def _cut_ranges(self, border: bytes, batch: WriteBatch) -> None:
         """Cut the range deletes and range locks at `border`, in the view and in `batch`."""
         for key, value in self.view.ranges.cut(border):
             self.view.ranges.apply(key, value)

@@ -83,6 +83,9 @@ def execution_status(
     if tls is not None:
         response.problems.extend(tls.problems(time.time()))
     response.overloaded = store.admission.backlog.is_overloaded
+    response.snapshot_bytes_owed.update(store.exports.bytes_owed())
+    if link.catch_up.progress.left_bytes:
+        response.catch_up.CopyFrom(admin_pb2.CatchUp(**asdict(link.catch_up.progress)))
     if request.brief:
         response.figures.CopyFrom(_figures(store))
         return response
@@ -104,6 +107,7 @@ def execution_status(
     response.leaderless_region_ids.extend(peer.region_id for peer in store.leaders.leaderless())
     response.incarnation = link.incarnation
     response.waiting.extend(map(region_to_pb, store.replicas.waiting))
+    response.unserved.extend(map(region_to_pb, store.replicas.unserved()))
     response.token = link.claim.identity.token
     response.newest_timestamp = max((peer.applied.max_ts for peer in store.hosted()), default=0)
     response.starts_known.update(store.storage.other_stores.starts_known)
@@ -121,6 +125,10 @@ def store_stats(store: RegionStore, link: ControlLink, runner: OperationRunner) 
             "pending_root_events": len(store.outbox),
             "snapshots_exported": store.exports.count,
             "snapshots_installed": store.snapshots.installs,
+            "catch_up_done_bytes": link.catch_up.progress.done_bytes,
+            "catch_up_left_bytes": link.catch_up.progress.left_bytes,
+            "catch_up_left_seconds": link.catch_up.progress.left_s,
+            "outdated_ranges": len(store.storage.outdated),
             "rejected_entries": sum(peer.applier.rejected_entries for peer in store.router),
             "control_failures": link.heartbeats.failures,
             "incarnation": link.incarnation,

@@ -104,6 +104,7 @@ class NewReplicas:
         if mine is not None and mine.peer_id != peer.peer_id:
             # This learner was given up before its snapshot came. It would keep the new one from starting.
             self._replicas.drop_empty_peer(region_id)
+        self._replicas.make_way(region)
         if storage.lost.find(region_id) is not None and mine is None:
             storage.raftlog.remove(region_id)  # drop the old peer's log; the new peer starts empty
         self.announced(region_id, peer.peer_id)

@@ -21,10 +21,11 @@ from nokv.multiraft.ports import SnapshotOffer, SnapshotStaging
 from nokv.multiraft.snapshot_files import IncomingFiles
 from nokv.mvcc import MVCC_FAMILIES
 from nokv.raft import RaftSnapshot
+from nokv.raftstore.data.outdated import key_ranges
 from nokv.raftstore.data.snapshot import SnapshotManifest, decode_manifest
 from nokv.raftstore.data.snapshot_folder import SnapshotFolder
 from nokv.raftstore.data.views import promoted_record, region_ranges
-from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.hosting.replicas import Replicas
 from nokv.raftstore.meta.collected import (
     collected_records,
     has_kept,
@@ -32,6 +33,7 @@ from nokv.raftstore.meta.collected import (
 )
 from nokv.raftstore.meta.localmeta import ApplyState, versions_record
 from nokv.raftstore.plans.merge import gone
+from nokv.raftstore.replica.leftover import as_outdated
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.runtime import Background, Lane, Runtime
 from nokv.raftstore.storage import Storage
@@ -58,12 +60,16 @@ class Staging:
         self._db = storage.db
         self._background = background
         self._on_end = on_end
-        self._manifest = manifest
+        self.manifest = manifest
         self._directory = directory
         self._files = storage.files
         self._expected = {file.name for file in manifest.files}
         self._incoming = IncomingFiles(storage.files, directory)
         self._tables: list[CheckedTable] | None = None
+
+    @property
+    def arrived_bytes(self) -> int:
+        return sum(size for size, _checksum in list(self._incoming.written.values()))
 
     def write(self, file: str, data: Buffer, /) -> None:
         if file not in self._expected:
@@ -87,7 +93,7 @@ class Staging:
         """Check and sync the received files, and return their tables. Any thread may call this."""
         if self._tables is None:
             files, tables = self._files, []
-            for file in self._manifest.files:
+            for file in self.manifest.files:
                 path = os.path.join(self._directory, file.name)
                 found, expected = self._incoming.written.get(file.name), (file.size, file.crc32c)
                 if found != expected:
@@ -121,18 +127,20 @@ STAGED_TICKS_MAX = 3_000
 class RegionSnapshots:
     """A store's incoming snapshots, in `<workdir>/raft/staging`."""
 
-    def __init__(self, storage: Storage, router: Router, merges: Merges, runtime: Runtime) -> None:
+    def __init__(self, storage: Storage, replicas: Replicas, merges: Merges, runtime: Runtime) -> None:
         path = os.path.join(storage.db.path, "raft", "staging")
         self.folder = SnapshotFolder(storage.files, path, runtime.background)
         self.installs = 0
+        self.installed_bytes = 0
         self._storage = storage
         self._db = storage.db
         self._files = storage.files
-        self._router = router
+        self._replicas = replicas
+        self._router = replicas.router
         self._merges = merges
         self._runtime = runtime
         self._staged: dict[tuple[int, int, int], _Staged] = {}
-        self._arriving: dict[str, int] = {}  # staging directory -> the size of the snapshot that it is receiving
+        self._arriving: dict[str, Staging] = {}  # by directory
 
     def begin(self, offer: SnapshotOffer, /) -> SnapshotStaging:
         """Check an offered snapshot, and return where to write it. A refusal raises an error."""
@@ -151,13 +159,26 @@ class RegionSnapshots:
         if len(self._staged) >= STAGED_MAX:
             raise Busy(f"{len(self._staged)} snapshots wait to be installed")
         self.check(manifest, offer.message.to)
+        self._replicas.make_way(manifest.region)
         self._check_blank(manifest)
         self._check_room(manifest)
         directory = self.folder.new_path(offer.group_id, 0)
         self._files.makedirs(directory)
-        self._arriving[directory] = manifest.total_bytes
         on_end = partial(self._arrived, directory, manifest)
-        return Staging(manifest, directory, self._storage, self._runtime.background, on_end)
+        staging = self._arriving[directory] = Staging(
+            manifest, directory, self._storage, self._runtime.background, on_end
+        )
+        return staging
+
+    def arrived_bytes(self) -> int:
+        """Return how much has arrived of the snapshots that are being received."""
+        return sum(staging.arrived_bytes for staging in self._arriving.values())
+
+    def replacements(self) -> list[tuple[Region, Region]]:
+        """Return the present and the coming descriptor of each replica with data that is receiving a snapshot."""
+        coming = [staging.manifest.region for staging in self._arriving.values()]
+        pairs = [(self._router.find(region.region_id), region) for region in coming]
+        return [(peer.region, region) for peer, region in pairs if peer is not None and peer.hosted]
 
     def _check_room(self, manifest: SnapshotManifest) -> None:
         """Raise PreconditionFailed if the snapshot would leave too little of the disk for the store to work.
@@ -165,9 +186,9 @@ class RegionSnapshots:
         A replica that only lags behind may use the working room too, because the snapshot replaces its old data.
         """
         disk = Disk(*disk_space(self._files, self._db.path))
-        needed = manifest.total_bytes + sum(self._arriving.values())
+        needed = manifest.total_bytes + sum(staging.manifest.total_bytes for staging in self._arriving.values())
         peer = self._router.find(manifest.region.region_id)
-        lags = peer is not None and peer.hosted
+        lags = (peer is not None and peer.hosted) or self._storage.outdated.overlapping(manifest.region)
         if disk.holds(needed) or (lags and needed < disk.free_bytes):
             return
         raise PreconditionFailed(
@@ -212,7 +233,10 @@ class RegionSnapshots:
             raise PreconditionFailed(f"families have other numbers here: {mine}, there {manifest.families}")
 
     def publish(self, peer: StorePeer, snapshot: RaftSnapshot) -> tuple[Region, ApplyState]:
-        """Replace the region's data and local metadata with the snapshot's, in one atomic manifest edit."""
+        """Replace the region's data and local metadata with the snapshot's, in one atomic manifest edit.
+
+        The keys that the replica has had and the snapshot does not cover become outdated ranges in the same edit.
+        """
         metadata = snapshot.metadata
         key = (peer.region_id, metadata.index, metadata.term)
         staged = self._staged.pop(key, None)
@@ -231,8 +255,9 @@ class RegionSnapshots:
                 groups.append(tables)
         local_id = self._storage.meta.family.id
         meta_path = os.path.join(directory, "meta.sst")
-        before = [one.applier.region for one in (peer, *replaced) if one.applier.region is not None]
-        gap = self._storage.gaps.after_snapshot(before, manifest.region)
+        before = [as_outdated(one.applier) for one in (peer, *replaced) if one.applier.region is not None]
+        outdated = self._storage.outdated.plan(added=before, given_up=key_ranges([manifest.region]))
+        gap = self._storage.gaps.after_snapshot([one.region for one in before], manifest.region)
         records = self._storage.meta.snapshot_records(manifest.region, applied, gap)
         here = {one.region_id: gone(one.region) for one in replaced}
         for one in merged:
@@ -246,17 +271,19 @@ class RegionSnapshots:
         records.append(versions_record(manifest.region.region_id, manifest.counts_versions))
         if promoted := manifest.families.keys() - set(MVCC_FAMILIES):
             records.append(promoted_record(promoted))
-        rows = [(local_id, key, value) for key, value in sorted(records)]
+        rows = sorted([*((local_id, key, value) for key, value in records), *outdated.rows])
         # The table names the promoted families, so ingesting it creates those that this store does not have yet.
         write_external(self._files, meta_path, rows, families=self._db.families() | manifest.families)
         groups.append([meta_path])
         self._runtime.failpoint("snapshot-before-publish")
         self._db._replace_ranges(region_ranges(self._db, manifest.region), groups)
         self._runtime.failpoint("snapshot-after-publish")
+        self._storage.outdated.commit(outdated)
         self._merges.installed(merged, replaced)
         if gap is not None:
             self._storage.gaps.add(gap)
         self.installs += 1
+        self.installed_bytes += manifest.total_bytes
         self.folder.remove(directory)
         return manifest.region, applied
 

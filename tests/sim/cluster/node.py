@@ -345,9 +345,9 @@ class StoreProcess(Process):
         self.files = SlowFiles(self.disk, self._block)
         self.crash_mode = "process"
 
-    def replace_disk(self) -> None:
-        """Give a store that is down an empty disk."""
-        self.disk = CrashFiles(seed=1)
+    def replace_disk(self, disk: CrashFiles | None = None) -> None:
+        """Give a store that is down another disk, which by default is empty."""
+        self.disk = CrashFiles(seed=1) if disk is None else disk
         self.files = SlowFiles(self.disk, self._block)
 
     def end(self) -> None:

@@ -11,7 +11,7 @@ from nokv._ext.cluster import command
 from nokv.errors import Busy, EpochNotMatch, PreconditionFailed, UsageError
 from nokv.raftstore.plans.membership import MembersMissing
 from nokv.raftstore.plans.merge import MergeStep, decode_merge_entry
-from nokv.region import RegionEpoch
+from nokv.region import Region, RegionEpoch
 from tests.counts import sampled
 
 from .sim import Sim, SimStore
@@ -297,7 +297,7 @@ def test_a_replica_whose_neighbour_is_damaged_is_lost_and_the_others_go_on(sim: 
     assert not hurt.store.hosted()
     assert sim.get([b"key-0150", b"key-0160"]) == [b"high", b"after"]
     for lost in list(hurt.store.storage.lost):
-        hurt.store.replicas.leave(lost)
+        hurt.store.replicas.leave(lost, [Region(1)])  # The only region has no member here any more.
     sim.loop.run_for(2)
     assert not len(hurt.store.storage.lost) and not list(hurt.db.scan())
 

@@ -1,37 +1,29 @@
-"""`nokv region show | split | merge | move | replicate | check | recover`: inspect and change regions."""
+"""`nokv region show | split | merge | move | replicate | check`: inspect and change regions."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
-import nokv
 from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_option, run_repair
-from nokv.cli.confirm import ask_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.notation import typed_option
-from nokv.cli.output import bound, counted, emit, note, output_option
-from nokv.cli.paths import complete_connections
+from nokv.cli.output import bound, counted, emit, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import locate
 from nokv.cli.target import (
     POSITIVE,
     Target,
     cluster_options,
-    coordinators_of,
     current_tls,
-    db_option,
-    tls_option,
 )
-from nokv.errors import NotFound, PreconditionFailed, UsageError
-from nokv.region import Region
+from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.operator.reports import Check, RegionRow
-    from nokv.raftstore.offline.recover import RegionLeft
 
-__all__ = ["check", "merge", "move", "recover", "region", "replicate", "show", "split"]
+__all__ = ["check", "merge", "move", "region", "replicate", "show", "split"]
 
 COMMANDS = {
     "list": (".cluster.routes:regions", "Alias of `nokv regions`."),
@@ -42,7 +34,7 @@ COMMANDS = {
     "replicate": (".cluster.region:replicate", "Add the replicas that regions lack."),
     "check": (".cluster.region:check", "Verify that all replicas hold the same data."),
     "locks": (".cluster.locks:locks", "List the keys that transactions have locked."),
-    "recover": (".cluster.region:recover", "Revive a region that has lost its majority."),
+    "recover": (".cluster.region_recover:recover", "Revive a region that has lost its majority."),
 }
 
 family_option = click.option("--family", metavar="NAME", help="The column family of --key.")
@@ -253,128 +245,3 @@ def _show_text(one: RegionRow) -> str:
         state = "" if peer["there"] else ", not there"
         lines.append(f"peer    {peer['peer_id']} on store {peer['store_id']}, {peer['role']}{behind}{state}")
     return "\n".join(lines)
-
-
-@click.command()
-@db_option("workdir", required=True, env=False, note="It belongs to the stopped store that has the replica.")
-@click.option(
-    "--region",
-    "region_ids",
-    multiple=True,
-    type=POSITIVE,
-    help="The region to recover (repeatable). May be omitted if the store has only one.",
-)
-@click.option("--all", "every_region", is_flag=True, help="Recover every region of the store that has no majority.")
-@click.option(
-    "--coordinator-addr",
-    "addresses",
-    multiple=True,
-    shell_complete=complete_connections,
-    metavar="HOST:PORT",
-    help="A coordinator (repeatable).  [default: those with which the store last ran]",
-)
-@click.option(
-    "--confirm",
-    default="",
-    metavar="WORDS",
-    help="Confirm in advance by giving the words that the prompt would ask for.",
-)
-@click.option("--dry-run", is_flag=True, help="Print the plan without changing anything.")
-@tls_option
-@output_option
-def recover(
-    workdir: str,
-    region_ids: tuple[int, ...],
-    every_region: bool,
-    addresses: tuple[str, ...],
-    confirm: str,
-    dry_run: bool,
-    output: str,
-) -> None:
-    """Make a stopped store's replica the only member of its region. Writes that only the others had are lost.
-
-    Use this only if a majority of the region's voters can never return. Choose the store with the longest log, which
-    --dry-run prints for each. When you restart the store, the region serves again. `nokv region replicate` then gives
-    it new replicas. A coordinator must answer, because its heartbeats show which stores still run.
-    """
-    from nokv.engine.directory.contents import require_directory
-    from nokv.engine.directory.mode import read_mode
-    from nokv.env.files import OsFiles
-    from nokv.operator.recovery import Recovery
-    from nokv.operator.witness import with_witness
-    from nokv.raftstore.meta.localmeta import LocalMeta
-
-    if every_region and region_ids:
-        raise UsageError("--all and --region cannot be used together")
-    files = OsFiles()
-    require_directory(files, workdir)
-    record = read_mode(workdir, files)
-    if record.mode != "cluster" or record.role != "store":
-        raise PreconditionFailed(f"{workdir} is not the directory of a store in a cluster ({record.mode})")
-    with nokv.open(workdir, mode=record.mode, create=False, wal_retainers=("raft",)) as db:
-        recovery = Recovery(db, record.store_id)
-        region_ids = _named_regions(recovery.replicas, region_ids, workdir, every_region=every_region)
-        words = "recover " + (",".join(map(str, region_ids)) or "all")
-        recorded = [] if addresses else LocalMeta(db).coordinators()
-        coordinators = recorded or coordinators_of(addresses)
-        if not coordinators:
-            raise UsageError(
-                f"{workdir} does not record its coordinators, which know what has been lost",
-                hint="add --coordinator-addr HOST:PORT",
-            )
-        chosen = with_witness(coordinators, current_tls(), lambda witness: recovery.plan(witness, region_ids))
-        plan = [_plan(one, recovery.sources(one), record.store_id) for one in chosen.regions]
-        for reason in chosen.skipped:
-            note(f"left out, because {reason}: {reason.hint}")
-        if output == "table" or not (dry_run or confirm):
-            click.echo("\n".join(line for item in plan for line in _text(item)), err=output != "table")
-        if not dry_run:
-            ask_name(words, confirm, "" if confirm else "Continue only if no majority can come back.")
-            if not confirm:  # The prompt may have been open for a long time.
-                shown = chosen.regions
-                chosen = with_witness(coordinators, current_tls(), lambda witness: recovery.plan(witness, region_ids))
-                if chosen.regions != shown:
-                    raise PreconditionFailed("the cluster has changed since this plan was made", hint="run this again")
-            with_witness(coordinators, current_tls(), lambda witness: recovery.carry_out(witness, chosen))
-    done = (
-        None if dry_run else f"start the store again: nokv serve --workdir {workdir} --store-id {record.store_id} ..."
-    )
-    emit("region-recover", {"plan": plan, "next": done}, output, lambda p: f"next: {p['next']}" if p["next"] else "")
-
-
-def _named_regions(
-    replicas: list[RegionLeft], region_ids: tuple[int, ...], workdir: str, *, every_region: bool
-) -> tuple[int, ...]:
-    """Return the ids of the regions that the options mean. The result is empty for --all."""
-    if not replicas and every_region:
-        raise PreconditionFailed(f"{workdir} has no region that needs a recovery", hint="start this store")
-    if not replicas:
-        raise UsageError(f"{workdir} has no replica of any region")
-    if every_region or region_ids:
-        return tuple(dict.fromkeys(region_ids))
-    if len(replicas) > 1:
-        raise UsageError(
-            f"{workdir} has replicas of {len(replicas)} regions",
-            hint="name those without a majority: --region N, or --all",
-        )
-    return (replicas[0].region.region_id,)
-
-
-def _plan(lost: Region, sources: list[RegionLeft], store_id: int) -> dict[str, Any]:
-    one = max(sources, key=lambda source: source.region.region_id == lost.region_id)
-    peers = [peer for peer in lost.peers if peer.store_id != store_id]
-    others = ", ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in peers)
-    return {
-        "region_id": lost.region_id,
-        "keeps": f"the replica of store {store_id}, up to entry {one.last_index} of term {one.last_term}"
-        + (f" of region {one.region.region_id}" if one.region.region_id != lost.region_id else "")
-        + (f" (careful: {one.forgot})" if one.forgot else ""),
-        "loses": [
-            f"every write after that entry which only others had: {others or 'none'}",
-            f"the membership of the others: {others or 'none'}",
-        ],
-    }
-
-
-def _text(item: dict[str, Any]) -> list[str]:
-    return [f"region {item['region_id']}", f"keeps: {item['keeps']}", *(f"loses: {text}" for text in item["loses"])]

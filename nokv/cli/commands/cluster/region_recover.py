@@ -1,0 +1,250 @@
+"""`nokv region recover`: continue from the directory of one store, after a region has lost its majority."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+import nokv
+from nokv.cli.confirm import ask_name
+from nokv.cli.output import bound, emit, note, output_option, quoted, time_text
+from nokv.cli.paths import complete_connections
+from nokv.cli.progress import seconds_text
+from nokv.cli.target import POSITIVE, coordinators_of, current_tls, current_tls_dir, db_option, tls_option
+from nokv.errors import PreconditionFailed, UsageError
+from nokv.hints import Hint, Needs, Target
+from nokv.keyspace import AREA_END, AREA_START, CATALOG_KEY, KeyRange, intersection, outside_area
+from nokv.keytext import format_key
+from nokv.region import Region
+from nokv.timestamps import physical_ms
+
+if TYPE_CHECKING:
+    from nokv.operator.recovery import Recovery, RecoveryPlan
+    from nokv.raftstore.offline.recover import RegionLeft
+
+__all__ = ["recover"]
+
+_WARNING = "Continue only if no majority can come back."
+_EMPTY_WARNING = "Continue only if no disk with these keys is left. A store that returns with them will delete them."
+
+
+@click.command()
+@db_option("workdir", required=True, env=False, note="It belongs to the stopped store that has the replica.")
+@click.option(
+    "--region",
+    "region_ids",
+    multiple=True,
+    type=POSITIVE,
+    help="The region to recover (repeatable). May be omitted if the store has only one.",
+)
+@click.option("--all", "every_region", is_flag=True, help="Recover every region of the store that has no majority.")
+@click.option(
+    "--recreate-empty",
+    is_flag=True,
+    help="Also take the regions whose keys no store has any more, and make those key ranges empty.",
+)
+@click.option(
+    "--coordinator-addr",
+    "addresses",
+    multiple=True,
+    shell_complete=complete_connections,
+    metavar="HOST:PORT",
+    help="A coordinator (repeatable).  [default: those with which the store last ran]",
+)
+@click.option(
+    "--confirm",
+    default="",
+    metavar="WORDS",
+    help="Confirm in advance by giving the words that the prompt would ask for.",
+)
+@click.option("--dry-run", is_flag=True, help="Print the plan without changing anything.")
+@tls_option
+@output_option
+def recover(
+    workdir: str,
+    region_ids: tuple[int, ...],
+    every_region: bool,
+    recreate_empty: bool,
+    addresses: tuple[str, ...],
+    confirm: str,
+    dry_run: bool,
+    output: str,
+) -> None:
+    """Make a stopped store's replica the only member of its region. Writes that only the others had are lost.
+
+    Use this only if a majority of the region's voters can never return. Choose the store with the longest log, which
+    --dry-run prints for each. When you restart the store, the region serves again. `nokv region replicate` then gives
+    it new replicas. A coordinator must answer, because its heartbeats show which stores still run.
+
+    A store that was catching up still has its outdated data, and the plan says how old that is. A region of which no
+    copy is left is named, and is recreated only with --recreate-empty.
+    """
+    from nokv.engine.directory.contents import require_directory
+    from nokv.engine.directory.mode import read_mode
+    from nokv.env.files import OsFiles
+    from nokv.operator.recovery import Recovery
+    from nokv.operator.witness import with_witness
+    from nokv.raftstore.meta.localmeta import LocalMeta
+
+    if every_region and region_ids:
+        raise UsageError("--all and --region cannot be used together")
+    files = OsFiles()
+    require_directory(files, workdir)
+    record = read_mode(workdir, files)
+    if record.mode != "cluster" or record.role != "store":
+        raise PreconditionFailed(f"{workdir} is not the directory of a store in a cluster ({record.mode})")
+    options = [word for address in addresses for word in ("--coordinator-addr", address)]
+    options += ["--tls-dir", tls_dir] if (tls_dir := current_tls_dir()) else []
+    with nokv.open(workdir, mode=record.mode, create=False, wal_retainers=("raft",)) as db:
+        recovery = Recovery(db, record.store_id, options)
+        region_ids = _named_regions(recovery.replicas, region_ids, workdir, every_region=every_region)
+        recorded = [] if addresses else LocalMeta(db).coordinators()
+        coordinators = recorded or coordinators_of(addresses)
+        if not coordinators:
+            raise UsageError(
+                f"{workdir} does not record its coordinators, which know what has been lost",
+                hint="add --coordinator-addr HOST:PORT",
+            )
+
+        def make_plan() -> RecoveryPlan:
+            plan = partial(recovery.plan, region_ids=region_ids, recreate_empty=recreate_empty)
+            return with_witness(coordinators, current_tls(), plan)
+
+        chosen = make_plan()
+        plan = [_plan(one, recovery, record.store_id) for one in chosen.regions]
+        emptied = [keys for one in chosen.regions for keys in recovery.missing(one)]
+        for reason in chosen.skipped:
+            note(f"left out, because {reason}: {reason.hint}")
+        if output == "table" or not (dry_run or confirm):
+            click.echo("\n".join(line for item in plan for line in _text(item)), err=output != "table")
+        if not dry_run:
+            words = ("recreate " if recreate_empty else "recover ") + (",".join(map(str, region_ids)) or "all")
+            ask_name(words, confirm, "" if confirm else _EMPTY_WARNING if emptied else _WARNING)
+            if not confirm:  # The prompt may have been open for a long time.
+                shown, chosen = chosen.regions, make_plan()
+                if chosen.regions != shown:
+                    raise PreconditionFailed("the cluster has changed since this plan was made", hint="run this again")
+            with_witness(coordinators, current_tls(), lambda witness: recovery.carry_out(witness, chosen))
+    start = f"start the store again: nokv serve --workdir {quoted(workdir)} --store-id {record.store_id} ..."
+    result = {
+        "plan": plan,
+        "next": None if dry_run else start,
+        "not_recovered": [_not_recovered(one, recovery) for one in chosen.gone],
+        "recreate": recovery.nothing_left(chosen.gone).hint if chosen.gone else None,
+        "fill": [] if dry_run else _fill_steps(emptied, Target(chosen.state.holder, tls_dir or "")),
+    }
+    emit("region-recover", result, output, _result_text)
+
+
+def _named_regions(
+    replicas: list[RegionLeft], region_ids: tuple[int, ...], workdir: str, *, every_region: bool
+) -> tuple[int, ...]:
+    """Return the ids of the regions that the options mean. The result is empty for --all."""
+    if every_region or region_ids:
+        return tuple(dict.fromkeys(region_ids))
+    if not replicas:
+        raise UsageError(f"{workdir} has no replica of any region", hint="--all names the regions without a majority")
+    if len(replicas) > 1:
+        raise UsageError(
+            f"{workdir} has replicas of {len(replicas)} regions",
+            hint="name those without a majority: --region N, or --all",
+        )
+    return (replicas[0].region.region_id,)
+
+
+def _plan(lost: Region, recovery: Recovery, store_id: int) -> dict[str, Any]:
+    """Describe what the recovery of one region keeps and loses."""
+    sources, missing = recovery.sources(lost), recovery.missing(lost)
+    replicas = [one for one in sources if not one.is_outdated]
+    outdated_ts = min((one.outdated_ts for one in sources if one.outdated_ts is not None), default=None)
+    peers = [peer for peer in lost.peers if peer.store_id != store_id]
+    others = ", ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in peers) or "none"
+    keeps, loses = [], []
+    if replicas:
+        one = max(replicas, key=lambda source: source.region.region_id == lost.region_id)
+        text = f"the replica of store {store_id}, up to entry {one.last_index} of term {one.last_term}"
+        text += f" of region {one.region.region_id}" if one.region.region_id != lost.region_id else ""
+        keeps.append(text + (f" (careful: {one.forgot})" if one.forgot else ""))
+        loses.append(f"every write after that entry which only others had: {others}")
+    if outdated_ts is not None:
+        keeps.append(f"the outdated copy of store {store_id}, {_age_text(outdated_ts)}")
+        loses.append("every later write to the keys of that copy, because the store had not caught up yet")
+    for keys in missing:
+        loses.append(f"all keys in {_range_text(keys)}, which is empty afterwards")
+        if Region(0, *keys).contains(CATALOG_KEY):
+            loses.append("the names of the families that were created in the cluster, and with them all their keys")
+    return {
+        "region_id": lost.region_id,
+        "keeps": ", and ".join(keeps) or "nothing",
+        "loses": [*loses, f"the membership of the others: {others}"],
+        "outdated_since_ms": None if outdated_ts is None else physical_ms(outdated_ts),
+    }
+
+
+def _age_text(timestamp: int) -> str:
+    time_ms = physical_ms(timestamp)
+    if not time_ms:
+        return "which has none of the writes since the promotion"
+    age_s = max(0.0, time.time() - time_ms / 1000)
+    return f"whose last write is from {time_text(time_ms)}, {seconds_text(age_s)} ago"
+
+
+def _range_text(keys: KeyRange) -> str:
+    return f"[{bound(keys[0])}, {bound(keys[1])})"
+
+
+def _not_recovered(region: Region, recovery: Recovery) -> dict[str, Any]:
+    missing = [{"start_key": low, "end_key": high} for low, high in recovery.missing(region)]
+    return {"region_id": region.region_id, "stores": sorted(region.stores()), "missing": missing}
+
+
+def _fill_steps(emptied: list[KeyRange], cluster: Target) -> list[Hint]:
+    """Return the commands that copy these ranges, and no others, from a backup into the cluster."""
+    if not emptied:
+        return []
+    steps = [Hint("backup restore BACKUP --workdir restored", needs=Needs.NOTHING, note="BACKUP is your repository")]
+    plain = [part for keys in emptied for part in _plain_keys(keys)]
+    for number, (low, high) in enumerate(plain, 1):
+        bounds = [
+            word for option, key in (("--start", low), ("--end", high)) if key for word in (option, format_key(key))
+        ]
+        file = f"lost-{number}.jsonl"
+        steps.append(Hint("export {} --db restored" + " {}" * len(bounds), file, *bounds, needs=Needs.NOTHING))
+        steps.append(Hint("import {}", file, target=cluster))
+    if any(intersection(*keys, AREA_START, AREA_END) for keys in emptied):
+        condition = "for each family whose keys are lost"
+        steps.append(Hint("export NAME.jsonl --db restored --family NAME", needs=Needs.NOTHING, condition=condition))
+        steps.append(Hint("import NAME.jsonl --family NAME", target=cluster, condition=condition))
+    return steps
+
+
+def _plain_keys(keys: KeyRange) -> list[KeyRange]:
+    """Return the range of the plain keys in a range of raw keys, if it has any. An export skips the families itself."""
+    parts = outside_area(*keys)
+    return [(parts[0][0], parts[-1][1])] if parts else []
+
+
+def _text(item: dict[str, Any]) -> list[str]:
+    return [f"region {item['region_id']}", f"keeps: {item['keeps']}", *(f"loses: {text}" for text in item["loses"])]
+
+
+def _result_text(result: dict[str, Any]) -> str:
+    lines = []
+    for one in result["not_recovered"]:
+        ranges = " and ".join(_range_text((keys["start_key"], keys["end_key"])) for keys in one["missing"])
+        lines.append(
+            f"region {one['region_id']} stays unavailable: no running store has {ranges}, and nor has this one"
+        )
+    if result["recreate"]:
+        lines += [
+            "to make those keys writable again, but empty, run this while the store is stopped:",
+            f"  {result['recreate']}",
+        ]
+    if result["next"]:
+        lines.append(f"next: {result['next']}")
+    if result["fill"]:
+        lines += ["then fill the empty ranges from a backup:", *(f"  {step}" for step in result["fill"])]
+    return "\n".join(lines)

@@ -1,0 +1,96 @@
+"""Measures how far this store has come while it gets its regions again, for the status and the metrics.
+
+Only the leaders know how much is still to come, so a store that is behind asks the other stores once a second. A store
+that merely replays a log has no progress here. Everything runs on one event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from dataclasses import dataclass
+
+from nokv.errors import NoKVError
+from nokv.raftstore.data.outdated import key_ranges, without
+from nokv.raftstore.data.sizes import region_size
+from nokv.raftstore.peer_stores import PeerStores
+from nokv.raftstore.store import RegionStore
+from nokv.region import Region
+
+__all__ = ["CatchUpMonitor", "CatchUpProgress"]
+
+logger = logging.getLogger("nokv.raftstore")
+
+CHECK_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class CatchUpProgress:
+    """The sizes of the snapshots of one catch-up. All fields are 0 while there is none."""
+
+    done_bytes: int = 0
+    left_bytes: int = 0
+    left_s: int = 0
+    """The time that the rest takes at the rate so far, or 0 while nothing has arrived."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Start:
+    at_ns: int
+    installed_bytes: int
+
+
+class CatchUpMonitor:
+    def __init__(self, store: RegionStore, peers: PeerStores) -> None:
+        self.progress = CatchUpProgress()
+        self._store = store
+        self._peers = peers
+
+    async def run(self) -> None:
+        """Run forever, and keep `progress` up to date."""
+        snapshots, now_ns = self._store.snapshots, self._store.runtime.now_ns
+        start = _Start(now_ns(), snapshots.installed_bytes)
+        while True:
+            await asyncio.sleep(CHECK_S)
+            is_behind = self._is_behind()
+            owed_bytes = await self._owed_bytes() if is_behind else 0
+            self.progress = self._measure(start, owed_bytes) if owed_bytes else CatchUpProgress()
+            if not is_behind:
+                start = _Start(now_ns(), snapshots.installed_bytes)
+
+    def _is_behind(self) -> bool:
+        """Return True if a replica of this store lags or is rebuilt. One that is merely moved here does not count."""
+        store = self._store
+        if store.storage.gaps.awaited or store.storage.lost or store.replicas.catching_up.regions():
+            return True
+        return bool(store.snapshots.replacements())  # A store that was only cut off has not restarted.
+
+    async def _owed_bytes(self) -> int:
+        others = self._store.storage.other_stores
+        addresses = [others.address_of(one) for one in others.ids() if one != self._store.storage.store_id]
+        return sum(await asyncio.gather(*map(self._owed_by, filter(None, addresses))))
+
+    async def _owed_by(self, address: str) -> int:
+        try:
+            async with self._peers.at(address) as other:
+                answer = await other.execution_status(brief=True)
+        except NoKVError as error:
+            logger.debug("the store at %s sends no snapshots now: %s", address, error)
+            return 0
+        return int(answer.snapshot_bytes_owed.get(self._store.storage.store_id, 0))
+
+    def _measure(self, start: _Start, owed_bytes: int) -> CatchUpProgress:
+        snapshots = self._store.snapshots
+        arrived_bytes = snapshots.arrived_bytes()  # A leader counts a snapshot in full until it is installed.
+        done_bytes = snapshots.installed_bytes - start.installed_bytes + arrived_bytes
+        left_bytes = max(owed_bytes - arrived_bytes, 1) + self._bytes_behind_first_part()
+        elapsed_s = (self._store.runtime.now_ns() - start.at_ns) / 1e9
+        left_s = math.ceil(elapsed_s * left_bytes / done_bytes) if done_bytes else 0
+        return CatchUpProgress(done_bytes, left_bytes, left_s)
+
+    def _bytes_behind_first_part(self) -> int:
+        """Estimate the other parts of a divided region, whose leaders get no answer before the first is installed."""
+        pairs = self._store.snapshots.replacements()
+        rest = without(key_ranges(present for present, _ in pairs), key_ranges(coming for _, coming in pairs))
+        return sum(region_size(self._store.storage.db, Region(0, *keys), quick=True).used_bytes for keys in rest)
