@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator
 from typing import Protocol
 
@@ -73,6 +74,18 @@ class Router:
                     found.append(peer.region)
         return found
 
+    def _split_off(self, region: Region, version: int) -> list[Region]:
+        """Return hosted regions that may have the other keys of a caller who knows `region` at an earlier `version`.
+
+        The store may not remember every split since then, because it was restarted or has installed a snapshot. Keys
+        that are split off always lie above a region, in regions of a later version, so it then names the next of those.
+        """
+        if region.epoch.version - version <= len(self._children.get(region.region_id, ())):
+            return self.out_of(region.region_id)
+        newer = (peer.region for peer in self.all_hosted() if peer.region.epoch.version > version)
+        above = (other for other in newer if region.end_key and other.start_key >= region.end_key)
+        return heapq.nsmallest(TOLD_MAX, above, key=lambda other: other.start_key)
+
     def find(self, region_id: int) -> StorePeer | None:
         """Return the region's peer, even if it is still waiting for its first snapshot, or None."""
         return self._peers.get(region_id)
@@ -103,11 +116,11 @@ class Router:
     def _not_hosted(self, region_id: int) -> RegionNotFound:
         return RegionNotFound(f"store {self.store_id} does not host region {region_id}", region_id=region_id)
 
-    def _merged_or_not_hosted(self, region_id: int) -> EpochNotMatch | RegionNotFound:
+    def _merged_or_not_hosted(self, region_id: int, version: int) -> EpochNotMatch | RegionNotFound:
         successor = self._peers.get(self._merged.successor_of(region_id))
         if successor is None or not successor.hosted:
             return self._not_hosted(region_id)
-        regions = (successor.region, *self.out_of(successor.region_id))
+        regions = (successor.region, *self._split_off(successor.region, version))
         return EpochNotMatch(f"region {region_id} has become a part of region {successor.region_id}", regions=regions)
 
     def overlapping(self, region: Region) -> list[StorePeer]:
@@ -128,10 +141,10 @@ class Router:
             raise StoreNotMatch(f"this is store {self.store_id}, not {store_id}")
         peer = self._peers.get(region_id)
         if peer is None or peer.removed or (region := peer.applier.region) is None:
-            raise self._merged_or_not_hosted(region_id)
+            raise self._merged_or_not_hosted(region_id, epoch.version)
         mine = region.epoch
         if epoch.version != mine.version or epoch.conf_version != mine.conf_version:
-            others = self.out_of(region_id) if epoch.version < mine.version else ()
+            others = self._split_off(region, epoch.version) if epoch.version < mine.version else ()
             raise EpochNotMatch(
                 f"region {region_id} has epoch {mine.conf_version}.{mine.version}, "
                 f"not {epoch.conf_version}.{epoch.version}",

@@ -123,12 +123,17 @@ def test_writes_and_reads_that_wait_learn_where_their_keys_are(sim: Sim) -> None
     assert sim.get([b"key-0150"], region_id=split.child_id) == [b"value-150"]
 
 
-def test_who_knows_an_old_region_is_told_of_all_its_parts(sim: Sim) -> None:
+@pytest.mark.parametrize("restarted", [False, True])
+def test_who_knows_an_old_region_is_told_of_all_its_parts(sim: Sim, restarted: bool) -> None:
     three(sim)
     old = sim.leader().peer().region.epoch
     _, child = sim.split(MIDDLE)
     _, grandchild = sim.split(b"key-0150", child.region_id)
     _, lower = sim.split(b"key-0050")
+    if restarted:
+        sim.settle()
+        for store in sim.stores.values():
+            store.restart()
     with pytest.raises(EpochNotMatch) as caught:
         sim.call(sim.leader(), write=False, commands=command.pack_gets([b"k"]), epoch=old)
     assert {region.region_id for region in caught.value.regions} == {
