@@ -135,6 +135,9 @@ class ControlLink:
     def problems(self) -> list[str]:
         """Return the problems of this store, the worst first. The list is empty if there are none."""
         found = []
+        db = self._store.storage.db
+        if failure := db._access.refusal or db._wal.failure:  # Even an idle store notices, as it syncs for heartbeats.
+            found.append(f"it cannot write ({failure}); check its disk, and restart it")
         if not self.claim.allowed:
             found.append(f"no replica votes yet: {self.claim.waits_for}")
         found += [problem.detail for problem in self._rebuilder.problems()]

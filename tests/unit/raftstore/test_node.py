@@ -10,6 +10,7 @@ import asyncio
 import socket
 import threading
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -45,6 +46,7 @@ from nokv.raftstore.offline import bootstrap
 from nokv.raftstore.plans.membership import plan_addition
 from nokv.raftstore.topology.snapshots import RegionSnapshots
 from nokv.region import Peer, Region, Store
+from nokv.testing.faults import FaultFiles
 from tests.support.addresses import free_address
 from tests.support.knobs import knobs
 from tests.unit.raftstore.sim import submit
@@ -649,3 +651,19 @@ async def test_the_event_loop_removes_no_segment_of_the_log(
     first.store.storage.raftlog.maintain()
     await first.wait_until(lambda: bool(threads), 30, "no segment was freed")
     assert threading.current_thread() not in threads
+
+
+async def test_an_idle_store_reports_that_its_disk_has_failed(tmp_path: Path) -> None:
+    seed(tmp_path / "store", {b"k": b"v"})
+    files = FaultFiles(OsFiles())
+    store = node(tmp_path / "store", 1, None)
+    store.files = files
+    await store.start()
+    try:
+        await store.wait_until(lambda: not store.waits_for(), 30, "the store is not ready")
+        files.fail("sync", path="wal")
+        await store.wait_until(lambda: bool(store.link.problems()), 30, "the store reports nothing")
+        assert "it cannot write" in store.waits_for() and "Input/output error" in store.waits_for()
+    finally:
+        with suppress(nokv.ReadOnly):  # The close reports the failed sync too.
+            await store.stop()
