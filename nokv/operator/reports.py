@@ -391,6 +391,12 @@ class ReleaseRow(TypedDict):
     enabled: NotRequired[bool]
 
 
+class BoundaryKeys(TypedDict):
+    kept: list[bytes]
+    unknown: list[bytes]
+
+
 class UpgradeStatus(FormatRow):
     formats: list[FormatRow]
     processes: list[ReleaseRow]
+    boundaries: NotRequired[BoundaryKeys]  # only from `upgrade enable`

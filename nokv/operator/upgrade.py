@@ -14,11 +14,13 @@ from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.admin.store import RegionStatus
 from nokv.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_rolling_upgrade
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
+from nokv.operator.boundaries import Boundaries, unrecorded_boundaries
 from nokv.operator.facts import Facts, gather
 from nokv.operator.health import disruptions, judge
 from nokv.operator.leader import Waiter
 from nokv.operator.reports import FormatRow, ReleaseRow, UpgradeStatus
 from nokv.operator.root_members import enable_format
+from nokv.operator.truth import read_truth
 from nokv.pb import meta_pb2
 from nokv.region import PeerRole
 from nokv.rpc.release import release_from_pb
@@ -61,7 +63,8 @@ class Upgrade:
         first = next((one for one in formats if not one["enabled"]), formats[-1])
         for one in processes:
             one["enabled"] = first["format"] in one["formats_enabled"]
-        return {**first, "formats": formats, "processes": processes}
+        name, enabled, blockers = first["format"], first["enabled"], first["blockers"]
+        return {"format": name, "enabled": enabled, "blockers": blockers, "formats": formats, "processes": processes}
 
     def _about(self, role: str, name: str, address: str) -> ReleaseRow:
         found = ReleaseRow(name=name, role=role, address=address, release=None, formats=[], formats_enabled=[])
@@ -187,6 +190,14 @@ class Upgrade:
         for name in (FORMAT_V2, FORMAT_V3):
             enable_format([one["address"] for one in roots], name, self.tls)
         return ""
+
+    def boundaries(self) -> Boundaries:
+        """Return the boundaries that cluster-v5 lets stores remove, although an operator has or may have made them."""
+        if not (roots := self._facts().meta_roots):  # `enable` refuses that, unless the format is on already.
+            return Boundaries([], [])
+        truth = read_truth([root.address for root in roots], self.tls)
+        regions = truth.state.ranges.overlapping(b"", b"")
+        return unrecorded_boundaries((record.event for record in truth.records), regions)
 
     def enable(self, name: str, waiter: Waiter, agreed: Callable[[], bool] = lambda: True) -> UpgradeStatus:
         """Turn the format on permanently, and return the status once every process uses it. Safe to repeat.

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from uuid import UUID
 
 import pytest
@@ -24,8 +25,11 @@ from nokv.compat import plyvel
 from nokv.control import FORMATS
 from nokv.local.site import decode_site
 from nokv.migrate.rollback import rollback
+from nokv.operator import boundaries
+from nokv.operator.facts import gather
 from tests.compat.surface import broken, surface
-from tests.e2e.commands import ROOT, ok
+from tests.e2e.commands import ROOT, call, ok
+from tests.support.addresses import free_addresses
 from tests.support.archives import extract
 
 RELEASES = sorted((Path(__file__).parents[1] / "data" / "released").iterdir())
@@ -186,3 +190,60 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
         off = [one["format"] for one in status["formats"] if not one["enabled"]]
         lacking = {"8039cb04": ["cluster-v5"], "e118e813": []}.get(release.name, ["cluster-v4", "cluster-v5"])
         assert off == (lacking if want["shape"] == "cluster" else [])  # A seed founds a new cluster.
+
+
+@pytest.mark.e2e
+@pytest.mark.long(ci=True)
+@pytest.mark.timeout(300)
+def test_cluster_v5_keeps_requested_boundaries_even_after_an_interruption(tmp_path: Path) -> None:
+    """This test is in this file because the cluster of 0.7.0 has fixed ports, which only one worker can use."""
+    folder = unpack(ROOT / "tests/data/released/8039cb04", "cluster", tmp_path)
+    description = json.loads((folder / "cluster.json").read_text())
+    processes = {process["name"]: process for process in description["processes"]}
+    assert processes["coordinator-1"]["arguments"][-2] == "--replicas"
+    del processes["coordinator-1"]["arguments"][-2:]  # The coordinator then leaves the replicas where they are.
+    fourth = json.dumps(processes["store-3"]).replace("store-3", "store-4").replace('"3"', '"4"')
+    for old, new in zip(("address", "metrics_address"), free_addresses(2), strict=True):
+        fourth = fourth.replace(processes["store-3"][old], new)
+    description["processes"].append({**json.loads(fourth), "id": 4})
+    (folder / "cluster.json").write_text(json.dumps(description))
+    with served(folder, {"shape": "cluster"}, tmp_path) as coordinators:
+        target = ("--db", coordinators[0])
+        enable = ("upgrade", "enable", "cluster-v5", "--confirm", "cluster-v5", *target)
+
+        def layout() -> dict[bytes, Any]:
+            return {one.start_key: (one.boundary.name, one.stores()) for one in gather(coordinators).regions}
+
+        with nokv.connect(coordinators, timeout_s=60) as db:
+            db.put_many({b"zz/%s" % name: b"v" for name in (b"a", b"a\0", b"a1", b"b", b"c", b"c1")})
+            data = digest(db.scan())
+        earlier = sorted(layout())[1:]
+        ids = {
+            key: json.loads(ok("region", "split", "--key", key, "--json", *target))["child"]["id"]
+            for key in ("zz/a", "zz/b", "zz/c")
+        }
+        ok("region", "merge", "--key", "zz/b", *target)
+        ok("region", "move", ids["zz/c"], 1, 2, 4, *target)
+        before = layout()
+
+        plan = call(*enable, "--dry-run", "--json")
+        assert "zz/a" in plan.stderr and "zz/b" not in plan.stderr
+        listed = json.loads(plan.stdout)["boundaries"]
+        assert [key["text"] for key in listed["kept"]] == ["zz/a", "zz/c"]
+        assert len(listed["unknown"]) == len(earlier)
+        assert layout() == before
+
+        def merge_and_stop(*arguments: Any) -> None:
+            merge(*arguments)
+            raise KeyboardInterrupt
+
+        merge = boundaries.merge_regions
+        with mock.patch.object(boundaries, "merge_regions", merge_and_stop):
+            assert call(*enable).returncode == 130
+        assert b"zz/a" not in layout()
+        ok(*enable)
+        kept = {key: ("OPERATOR", before[key][1]) for key in (b"zz/a", b"zz/c")}
+        assert {key: found for key, found in layout().items() if key.startswith(b"zz")} == kept
+        assert json.loads(ok(*enable, "--json"))["boundaries"]["kept"] == []
+        with nokv.connect(coordinators, timeout_s=60) as db:
+            assert digest(db.scan()) == data

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import shlex
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -12,9 +11,10 @@ import click
 from nokv.cli.commands.cluster.local import dir_option
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import emit, note, output_option, table
+from nokv.cli.output import emit, note, output_option, raw_key_text, table
 from nokv.cli.target import cluster_options, current_tls, current_tls_dir, load_cluster
-from nokv.control import FORMATS
+from nokv.control import FORMAT_V5, FORMATS
+from nokv.hints import Hint, Target
 
 if TYPE_CHECKING:
     from nokv.operator.leader import Waiter
@@ -23,6 +23,11 @@ if TYPE_CHECKING:
 
 __all__ = ["upgrade"]
 
+KEYS_SHOWN_MAX = 20
+_UNKNOWN_ORIGIN = (
+    "Regions will join across these boundaries, whose origin is not recorded. To keep one, run "
+    "`nokv region merge --key KEY` afterwards if it still exists, and then `nokv region split --key KEY`:"
+)
 
 COMMANDS = {
     "status": (".cluster.upgrade:status", "Show each process's release and the enabled formats."),
@@ -102,11 +107,8 @@ def _text(found: UpgradeStatus) -> str:
 def _enable_command(name: str) -> str:
     """Return the command that switches a format on in the cluster that the running command addresses."""
     given = click.get_current_context().params
-    words = ["nokv", "upgrade", "enable", name]
-    if target := given.get("directory") or ",".join(given.get("coordinator") or ()):
-        words += ["--db", target]
-    tls_dir = current_tls_dir()
-    return shlex.join([*words, *(["--tls-dir", tls_dir] if tls_dir else [])])
+    db = given.get("directory") or ",".join(given.get("coordinator") or ())
+    return Hint("upgrade enable {}", name, target=Target(db, current_tls_dir() or ""))
 
 
 @click.command()
@@ -153,15 +155,41 @@ def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, wait
 
     A new cluster has all formats. An upgraded one enables those before cluster-v4 by itself.
 
+    With cluster-v5, regions that are being written join. The boundaries that you have made with release 0.8.0 or later
+    stay, and those of unknown origin are listed.
+
     \b
     Example:
       nokv upgrade enable cluster-v5 --db 10.0.0.1:2379
     """
+    from nokv.operator.boundaries import Boundaries, keep_boundary
+
+    cluster = _upgrade(coordinators)
+
+    def boundaries() -> Boundaries:
+        return cluster.boundaries() if name == FORMAT_V5 else Boundaries([], [])
 
     def agreed() -> bool:
+        before = boundaries()
+        _list_keys(before.requested, "These boundaries from `nokv region split` will be kept:")
+        _list_keys(before.unknown, _UNKNOWN_ORIGIN)
         note(f"{name} can be switched on. After that, no process can go back to release {FORMATS[name]}.")
         if not dry_run:
             ask_name(name, confirm)
         return not dry_run
 
-    emit("upgrade-status", _upgrade(coordinators).enable(name, waiter, agreed), output, _text)
+    found = cluster.enable(name, waiter, agreed)
+    left = boundaries()
+    for number, key in enumerate(() if dry_run else left.requested, 1):
+        note(f"keeping boundary {number:,} of {len(left.requested):,}, at {raw_key_text(key)}")
+        keep_boundary(coordinators, key, waiter, current_tls())
+    found["boundaries"] = {"kept": left.requested, "unknown": left.unknown}
+    emit("upgrade-status", found, output, _text)
+
+
+def _list_keys(keys: list[bytes], heading: str) -> None:
+    lines = [f"  {raw_key_text(key)}" for key in keys[:KEYS_SHOWN_MAX]]
+    if len(keys) > KEYS_SHOWN_MAX:
+        lines.append(f"  and {len(keys) - KEYS_SHOWN_MAX:,} more, which --json lists")
+    if lines:
+        note("\n".join([heading, *lines]))
