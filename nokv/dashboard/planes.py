@@ -128,8 +128,6 @@ def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
         root.leads = one is leader  # The responses have different ages, so two may claim to lead.
         facts.meta_roots.append(root)
     facts.coordinators = responses.coordinator_facts()
-    if roots_out_of_reach(facts) and not any(one.answer for one in responses.of("meta-root")):
-        facts.meta_roots = []
     facts.stores = {number: store_facts(view) for number, view in responses.store_views.items()}
     for one in responses.of("store"):
         store = facts.stores.setdefault(one.id, StoreFacts(one.id, one.address))
@@ -139,4 +137,6 @@ def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
             store.update(one.answer)
             figures = one.answer.figures
             store.disk = Disk(figures.disk_free_bytes, figures.disk_size_bytes, store.used_bytes)
+    if roots_out_of_reach(facts) and not any(one.answer for one in responses.of("meta-root")):
+        facts.meta_roots = []
     return facts

@@ -80,10 +80,11 @@ class RegionTable:
 def _row(route: Route, leader: int, up: set[int], unseen: set[int], *, has_spare: bool) -> Row:
     hidden = len(unseen.intersection(route.voters))
     there = len(up.intersection(route.voters)) + hidden
+    # Only a leader reports the load, so the coordinator still has the last one of a region that serves nothing.
     if 2 * there <= len(route.voters):
-        return Row(route, 0, "lost")
+        return Row(route._replace(operations_per_s=0), 0, "lost")
     if not leader and not hidden:
-        return Row(route, 0, "leaderless")
+        return Row(route._replace(operations_per_s=0), 0, "leaderless")
     if there < len(route.voters):
         return Row(route, leader, "weak")
     if hidden:

@@ -49,6 +49,10 @@ SLOW_COORDINATOR_S = 5.0
 HEARTBEAT_DUE_MS = 2_500
 """A running store sends its next heartbeat within this time, even if one of its coordinators does not answer."""
 HEARTBEAT_POLL_S = 0.25
+CHANGE_POLLS_S = (0.05, 0.1, 0.2, 0.4, 0.8)
+"""The pauses before a region that seems to lack a leader or a replica is asked again, in case it is only changing."""
+CHANGING_MAX = 64
+"""If more regions than this seem to lack something, the cause is no split or merge, and they are not asked again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,11 +91,12 @@ class RootFacts:
     address: str
     error: str = ""  # set if it did not answer
     leads: bool = False
+    knows_leader: bool = False
     standing: str = ""  # "voter", "learner", or the state that keeps it from taking part
     reason: str = ""  # the explanation of `standing`
 
     def update(self, answer: RootStatusResponse) -> None:
-        self.leads = answer.leader_id == answer.node_id
+        self.leads, self.knows_leader = answer.leader_id == answer.node_id, bool(answer.leader_id)
         self.standing, self.reason = answer.standing, answer.reason
 
 
@@ -107,6 +112,7 @@ class StoreFacts:
     drains: bool = False  # True if it is giving its replicas away
     zone: str = ""
     regions: dict[int, Region] = field(default_factory=dict)
+    waiting: frozenset[int] = frozenset()  # the regions whose replicas it starts once a coordinator has confirmed it
     replica_count: int = 0  # for a caller that does not fetch `regions`
     leads: tuple[int, ...] = ()
     problems: tuple[str, ...] = ()
@@ -121,6 +127,7 @@ class StoreFacts:
         """Add what the store says about itself to what a coordinator has said."""
         self.regions = {region.region_id: region for region in map(region_from_pb, answer.regions)}
         self.leads = tuple(answer.leader_region_ids)
+        self.waiting = frozenset(region.region_id for region in answer.waiting)
         self.problems, self.overloaded = tuple(answer.problems), answer.overloaded
 
     def candidate(self, *, live: bool) -> Candidate:
@@ -188,6 +195,10 @@ def gather(
             facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=True)
             for store in facts.stores.values():
                 store.still_beats = bool(store.error) and store.store_id in beating
+        for pause_s in CHANGE_POLLS_S if probe else ():
+            if not await _follow_changes(connections, facts):
+                break
+            time.sleep(pause_s)
         if tls is not None:  # A store reports its own certificate among its problems.
             names = {c.address: "the coordinator" for c in facts.coordinators if not c.error}
             names |= {root.address: f"meta-root-{root.node_id}" for root in facts.meta_roots if not root.error}
@@ -237,14 +248,57 @@ async def collect(
     if probe and (witness := lease_witness(facts.coordinators)) is not None:
         addresses = {store.store_id: store.address for store in living}
         facts.probes = await run_probes(connections, witness.holder, witness.holder_address, _led(living), addresses)
-    leading = (_ask_leader(connections, store, region_id) for store in living for region_id in store.leads)
+    leading = (_ask_replica(connections, store, region_id) for store in living for region_id in store.leads)
     for status in await connections.each(leading):
-        if status is None or status.region is None:
-            continue
-        before = facts.leaders.get(status.region.region_id)
-        if before is None or status.term > before.term:
-            facts.leaders[status.region.region_id] = status
+        _note_leader(facts, status)
     return facts
+
+
+async def _follow_changes(connections: Connections, facts: Facts) -> bool:
+    """Ask the stores again about the regions that seem to be incomplete. Return True if some still seem so.
+
+    The coordinator, the stores and the leaders answer one after the other. If a region is split, merged or handed over
+    in between, their answers do not fit together, although nothing is wrong.
+    """
+    changing = _changing(facts)
+    asked = [(store, region.region_id) for region in changing for store in _answering_stores(region, facts)]
+    answers = await connections.each(_ask_replica(connections, store, region_id) for store, region_id in asked)
+    merged: set[int] = set()
+    for (store, region_id), status in zip(asked, answers, strict=True):
+        if status is not None and status.merged_into:
+            merged.add(region_id)
+            facts.leaders.pop(status.merged_into, None)  # It may have the range from before the merge.
+        elif status is not None and status.region is not None:
+            store.regions[region_id] = status.region
+            _note_leader(facts, status)
+    facts.regions = [region for region in facts.regions if region.region_id not in merged]
+    return await _follow_changes(connections, facts) if merged else bool(_changing(facts))
+
+
+def _changing(facts: Facts) -> list[Region]:
+    """Return the regions whose stores all answer, but among which the leader or a replica was not found."""
+    found = []
+    for region in facts.regions:
+        leader = facts.leaders.get(region.region_id)
+        region = region if leader is None or leader.region is None else leader.region
+        stores = _answering_stores(region, facts)
+        lacks_replica = any(region.region_id not in store.regions for store in stores)
+        if len(stores) == len(region.voter_stores()) and (leader is None or lacks_replica):
+            found.append(region)
+    return found if len(found) <= CHANGING_MAX else []
+
+
+def _answering_stores(region: Region, facts: Facts) -> list[StoreFacts]:
+    stores = map(facts.stores.get, sorted(region.voter_stores()))
+    return [store for store in stores if store is not None and not store.error and store.state != "tombstone"]
+
+
+def _note_leader(facts: Facts, status: RegionStatus | None) -> None:
+    """Record `status` if it is that of its region's leader, unless a leader of a later term is known."""
+    if status is not None and status.is_leader and status.region is not None:
+        before = facts.leaders.get(status.region.region_id)
+        if before is None or status.term >= before.term:
+            facts.leaders[status.region.region_id] = status
 
 
 async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Collection[int]) -> bool:
@@ -361,10 +415,18 @@ def store_facts(view: StoreView) -> StoreFacts:
 def roots_out_of_reach(facts: Facts) -> bool:
     """Return True if the meta-roots seem to be on a network that is unreachable from here.
 
-    That is assumed when at least half of them do not answer although a coordinator is in contact with them.
+    That is assumed when at least half of them do not answer although a coordinator is in contact with them. A
+    coordinator notices a loss only after some seconds, so two signs count against it: a meta-root that answers and
+    knows no leader, and a store that is silent on the machine of a silent meta-root.
     """
-    silent = sum(bool(root.error) for root in facts.meta_roots)
-    return 2 * silent >= len(facts.meta_roots) and any(c.degraded == "healthy" for c in facts.coordinators)
+    silent = [host_of(root.address) for root in facts.meta_roots if root.error]
+    if any(not root.error and not root.knows_leader for root in facts.meta_roots):
+        return False
+    if any(
+        store.error and not store.still_beats and host_of(store.address) in silent for store in facts.stores.values()
+    ):
+        return False
+    return 2 * len(silent) >= len(facts.meta_roots) and any(c.degraded == "healthy" for c in facts.coordinators)
 
 
 def _hosted(stores: list[StoreFacts]) -> list[Region]:
@@ -462,10 +524,9 @@ async def _ask_store(connections: Connections, store: StoreFacts) -> None:
         store.error, store.timed_out = str(error), isinstance(error, DeadlineExceeded)
 
 
-async def _ask_leader(connections: Connections, store: StoreFacts, region_id: int) -> RegionStatus | None:
+async def _ask_replica(connections: Connections, store: StoreFacts, region_id: int) -> RegionStatus | None:
     try:
         with connections.store(store.address) as client:
-            status = await client.region_status(region_id)
+            return await client.region_status(region_id)
     except NoKVError:
         return None  # The store has just gone, so the region is shown without a leader.
-    return status if status.is_leader else None

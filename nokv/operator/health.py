@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 __all__ = [
     "IF_LOST",
     "NEW_STORE",
+    "RECOVER_REGIONS",
+    "RECOVER_ROOT",
     "START_IT",
     "Finding",
     "Severity",
@@ -68,6 +70,19 @@ START_IT = "start it on its machine"
 IF_LOST = "if it is lost for good"
 """The condition of replacing a store that does not answer."""
 NEW_STORE = Hint("serve --store-id NEW_ID ...", needs=Needs.NOTHING, note="start another store")
+RECOVER_REGIONS = Hint(
+    "region recover --all --workdir STOPPED_STORE",
+    needs=Needs.CERTIFICATE,
+    condition="if the missing replicas never come back",
+    loses_data=True,
+)
+RECOVER_ROOT = Hint(
+    "root recover --workdir STOPPED_META_ROOT",
+    needs=Needs.NOTHING,
+    condition="if a majority of the meta-roots never comes back with its directories",
+    note="take the one with the highest revision",
+    loses_data=True,
+)
 _READVERTISE = Hint(
     "coordinator --advertise-addr HOST:PORT ...",
     needs=Needs.NOTHING,
@@ -101,6 +116,7 @@ class _RegionFinding:
     text: str
     of_several: str
     in_general: str
+    remedies: tuple[Hint, ...] = ()
 
 
 def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
@@ -117,7 +133,7 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
         regions.append(row)
         of_regions += found
         voters.setdefault(sum(peer["voter"] for peer in row["peers"]), []).append(region.region_id)
-    counted = _count_regions(of_regions, [Hint("regions")])
+    counted = _count_regions(of_regions)
     # A region that is down explains failed reads. One that is only weak is the effect of a store's problem.
     findings = [one for one in counted if one.severity is Severity.STOPS]
     findings += cluster_findings(facts, voters)
@@ -165,10 +181,6 @@ def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]]) -> list[
     return sorted(_count_alike(findings), key=lambda one: one.severity)
 
 
-def _start(command: str, name: object) -> Hint:
-    return Hint(f"{command} {{}} ...", name, needs=Needs.NOTHING, note=START_IT)
-
-
 def _count_alike(findings: Iterable[Finding]) -> Iterator[Finding]:
     """Yield the findings. Of many that differ only in their numbers and addresses, yield the first with a count."""
     groups: dict[tuple[Severity, str], list[Finding]] = {}
@@ -206,12 +218,15 @@ def _judge_meta_roots(found: list[RootFacts]) -> Iterator[Finding]:
     causes = [f"{_listed([_name(root) for root in silent])} {_do(silent)} not answer"] if silent else []
     causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in idle]
     details = [Hint("root status")]
-    starts = [_start("meta-root --node-id", root.node_id) for root in silent]
+    starts = [Hint("meta-root --node-id {} ...", root.node_id, needs=Needs.NOTHING, note=START_IT) for root in silent]
     spare = _spare(len(found), len(silent) + len(idle))
     stops = "scans, snapshots and changes of the cluster"
     if spare < 0:
         text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
-        yield Finding(Severity.STOPS, text, starts or details, is_cause=True)
+        # A member that has lost its log votes only after a leader has rebuilt it. Other states end by themselves.
+        gone = len(silent) + sum(root.standing == "lost" for root in idle)
+        recover = [RECOVER_ROOT] if _spare(len(found), gone) < 0 else []
+        yield Finding(Severity.STOPS, text, [*starts, *details, *recover], is_cause=True)
         return
     if causes:
         yield Finding(
@@ -230,7 +245,7 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
     answering = [c for c in facts.coordinators if not c.error]
     has_holder = lease_witness(facts.coordinators) is not None
     missing = f"{_coordinators(silent)} {_do(silent)} not answer" if silent else ""
-    starts = [_start("coordinator --addr", address) for address in silent]
+    starts = [Hint("coordinator --addr {} ...", address, needs=Needs.NOTHING, note=START_IT) for address in silent]
     if missing and not answering:
         yield Finding(
             Severity.STOPS, f"{missing}: without one, scans, snapshots and new clients fail", starts, is_cause=True
@@ -288,6 +303,14 @@ def _members(facts: Facts) -> list[StoreFacts]:
 
 def _answers(facts: Facts, store_id: int) -> bool:
     return store_id in facts.stores and not facts.stores[store_id].error
+
+
+def _is_coming(region: Region, peer: Peer, facts: Facts) -> bool:
+    """Return True if the peer's store is about to start or to create it. A store reports a replica that it has lost."""
+    store = facts.stores.get(peer.store_id)
+    if store is None or store.error or store.state != "up":
+        return False
+    return region.region_id in store.waiting or not store.problems
 
 
 def _inspection(store: StoreFacts, note: str = "") -> Hint:
@@ -365,7 +388,7 @@ def _judge_silence(store: StoreFacts, now_ms: int) -> Finding:
         commands = [inspect, _SHOW_LOAD]
     else:
         text = f"{name} is silent{since}"
-        start = _start("serve --store-id", store.store_id)
+        start = Hint("serve --store-id {} ...", store.store_id, needs=Needs.NOTHING, note=START_IT)
         commands = [start, Hint("store replace {}", store.store_id, condition=IF_LOST)]
     return Finding(Severity.WEAKENS, text, commands, is_cause=True)
 
@@ -517,17 +540,22 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     present = {peer.store_id for peer in voters if peer not in missing}
     has_majority = region.has_majority(present)
     leader = region.peer(status.local_peer_id) if status is not None and has_majority else None
+    coming = {peer.store_id for peer in missing if _is_coming(region, peer, facts)}
     slow = [peer for peer in missing if _may_be_slow(facts.stores.get(peer.store_id), facts.now_ms)]
     if leader is None and slow and region.has_majority(present | {peer.store_id for peer in slow}):
         doubt = "may be slow or unavailable"
         several = f"{doubt}: {_stores(slow)} did not answer in time"
         found.append(_RegionFinding(Severity.STOPS, f"{name} {several}", several, f"{doubt}: stores did not answer"))
+    elif not has_majority and region.has_majority(present | coming):
+        several = f"cannot be written yet: the replicas on {_stores(missing)} are not there"
+        found.append(_RegionFinding(Severity.STOPS, f"{name} {several}", several, "cannot be written yet"))
     elif not has_majority:
         lost = "no majority and cannot be written"
         advice = "if they never come back: nokv region recover"
         text = f"{name} has {lost}: {_peers(missing)} {_is_or_are(missing)} not there; {advice}"
         several = f"have {lost}: their replicas on {_stores(missing)} are not there; {advice}"
-        found.append(_RegionFinding(Severity.STOPS, text, several, f"have {lost}: replicas are missing; {advice}"))
+        in_general = f"have {lost}: replicas are missing; {advice}"
+        found.append(_RegionFinding(Severity.STOPS, text, several, in_general, (RECOVER_REGIONS,)))
     elif leader is None and any(_is_unreachable(facts, peer.store_id) for peer in voters):
         lost = "no leader that can be reached from here"
         found.append(_RegionFinding(Severity.STOPS, f"{name} has {lost}", f"have {lost}", f"have {lost}"))
@@ -552,20 +580,25 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     row["term"] = status.term if status is not None and leader is not None else None
     reported = facts.sizes.get(region.region_id, (0, 0))
     row["used_bytes"], row["keys"] = reported if status is None else (status.used_bytes, status.keys)
-    row["reads_per_s"], row["writes_per_s"] = facts.loads.get(region.region_id, (0, 0))
+    # Only a leader reports the load, so the coordinator still has the last one of a region that serves nothing.
+    may_serve = leader is not None or (has_majority and any(_is_unreachable(facts, peer.store_id) for peer in voters))
+    row["reads_per_s"], row["writes_per_s"] = facts.loads.get(region.region_id, (0, 0)) if may_serve else (0, 0)
     for shown, peer in zip(row["peers"], region.peers, strict=True):
         shown["there"] = _is_there(region, peer, facts)
         shown["behind"] = behind.get(peer.peer_id)
     return row, found
 
 
-def _count_regions(found: list[_RegionFinding], commands: Sequence[Hint]) -> list[Finding]:
+def _count_regions(found: list[_RegionFinding]) -> list[Finding]:
     """Count the regions that have the same problem. The stores are named unless there are many combinations of them."""
-    kinds: dict[tuple[Severity, str], dict[str, list[str]]] = {}
+    kinds: dict[tuple[Severity, str, tuple[Hint, ...]], dict[str, list[str]]] = {}
     for one in found:
-        kinds.setdefault((one.severity, one.in_general), {}).setdefault(one.of_several, []).append(one.text)
+        kinds.setdefault((one.severity, one.in_general, one.remedies), {}).setdefault(one.of_several, []).append(
+            one.text
+        )
     findings = []
-    for (severity, in_general), groups in kinds.items():
+    for (severity, in_general, remedies), groups in kinds.items():
+        commands = [Hint("regions"), *remedies]
         if len(groups) > ALIKE_MAX:
             findings.append(Finding(severity, f"{sum(map(len, groups.values())):,} regions {in_general}", commands))
             continue

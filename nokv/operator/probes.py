@@ -10,7 +10,17 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from nokv.errors import EpochNotMatch, KeyLocked, KeyNotInRegion, NoKVError, NotLeader, RegionNotFound
+from nokv.errors import (
+    DeadlineExceeded,
+    EpochNotMatch,
+    KeyLocked,
+    KeyNotInRegion,
+    NoKVError,
+    NotFound,
+    NotLeader,
+    RegionNotFound,
+    Unavailable,
+)
 from nokv.operator.connections import Connections
 from nokv.region import PeerRole
 
@@ -21,8 +31,9 @@ HOLD_MS = 10_000
 READS_MAX = 64
 """Maximum number of regions that are read, unless more stores than this lead a region."""
 
-_NO_FAILURE = (EpochNotMatch, KeyLocked, KeyNotInRegion, NotLeader, RegionNotFound)
-"""The region has just changed, or a transaction is writing the key. A client would retry at once."""
+_NO_FAILURE = (EpochNotMatch, KeyLocked, KeyNotInRegion, NotFound, NotLeader, RegionNotFound)
+"""The region has just changed, or a transaction is writing the key, so a client would retry at once. NotFound is the
+right answer if the region begins in a family that was dropped."""
 
 
 class LedRegion(NamedTuple):
@@ -85,7 +96,12 @@ async def _read(connections: Connections, address: str, led: LedRegion, timestam
             for peer in status.region.peers:
                 if peer.role is PeerRole.VOTER and peer.peer_id in inactive:
                     probes.unheard.add((led.leader, peer.store_id))
-            await store.read_at(led.region_id, status.region.start_key, timestamp)
+            try:
+                await store.read_at(led.region_id, status.region.start_key, timestamp)
+            except Unavailable as error:
+                # This is also the error of a region that has just been merged away or moved.
+                if isinstance(error, DeadlineExceeded) or (await store.region_status(led.region_id)).hosted:
+                    raise
     except _NO_FAILURE:
         return
     except NoKVError as error:

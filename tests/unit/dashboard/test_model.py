@@ -57,9 +57,11 @@ def test_a_hand_over_is_no_failure_but_a_leader_that_stays_away_is() -> None:
 
 def test_a_store_without_a_majority_is_not_believed() -> None:
     viewer = Viewer(1)
+    viewer.responses.routes = [viewer.responses.routes[0]._replace(operations_per_s=500)]
     viewer.stores[2].error = viewer.stores[3].error = "refused"
     assert viewer.look()[0] == "down"
-    assert viewer.frame["regions"]["rows"][0][1:] == (0, "lost")
+    (row,) = viewer.frame["regions"]["rows"]
+    assert (row.leader, row.health, row.route.operations_per_s) == (0, "lost", 0)
 
 
 def test_one_replica_beside_empty_stores_is_not_healthy() -> None:

@@ -14,7 +14,15 @@ from nokv.admin.store import Progress, RegionStatus
 from nokv.control import Reach
 from nokv.coordinator.disks import Disk
 from nokv.operator import health, views
-from nokv.operator.facts import CoordinatorFacts, Facts, OperationFacts, RootFacts, StoreFacts, coverage_problems
+from nokv.operator.facts import (
+    CoordinatorFacts,
+    Facts,
+    OperationFacts,
+    RootFacts,
+    StoreFacts,
+    coverage_problems,
+    roots_out_of_reach,
+)
 from nokv.operator.health import disruptions, duration
 from nokv.operator.probes import Probes
 from nokv.region import Peer, PeerRole, Region
@@ -356,3 +364,31 @@ def test_regions_are_healthy_only_if_they_cover_every_key_once(facts: Facts) -> 
 def test_a_coordinator_that_knows_no_store_is_not_healthy(facts: Facts) -> None:
     found = judge(replace(facts, stores={}, regions=[], leaders={}))
     assert not found["healthy"] and "know no store" in found["problems"][0]
+
+
+def test_a_region_without_a_leader_has_no_load(facts: Facts) -> None:
+    facts.loads = {1: (70, 30)}
+    assert judge(facts)["regions"][0]["reads_per_s"] == 70
+    silence(facts, 2, 0)
+    silence(facts, 3, 0)
+    (row,) = judge(facts)["regions"]
+    assert row["reads_per_s"] == row["writes_per_s"] == 0
+
+
+@pytest.mark.parametrize(
+    ("standings", "is_advised"), [(("lost", "lost"), True), (("lost", "waiting"), False), (("lost", "voter"), False)]
+)
+def test_root_recover_is_advised_only_if_no_majority_can_form(facts: Facts, standings, is_advised) -> None:
+    facts.meta_roots[0].standing, facts.meta_roots[2].standing = standings
+    assert any("root recover" in hint for hint in judge(facts)["next"]) == is_advised
+
+
+def test_meta_roots_on_dead_machines_are_not_taken_for_a_private_network(facts: Facts) -> None:
+    facts.coordinators[0].degraded = "healthy"  # It has not noticed yet.
+    facts.meta_roots = [RootFacts(n, f"m{n}:1", error="no answer" * (n > 1), knows_leader=n == 1) for n in (1, 2, 3)]
+    assert roots_out_of_reach(facts)
+    facts.meta_roots[0].knows_leader = False
+    assert not roots_out_of_reach(facts)
+    facts.meta_roots[0].knows_leader = True
+    facts.stores[2] = StoreFacts(2, "m2:2", error="no answer")
+    assert not roots_out_of_reach(facts)

@@ -120,8 +120,9 @@ def health_text(view: ClusterStatus) -> str:
     lines = [f"PROBLEM  {problem}" for problem in view["problems"]] or ["healthy"]
     lines += [f"  next   {command}" for command in view["next"]]
     lines += [f"warning  {risk}" for risk in risks(view)]
+    truth = f"{up(view['meta_roots'], 'meta-root')}, {view['root_leader'] or 'none'} leads"
     lines += [
-        f"truth      {up(view['meta_roots'], 'meta-root')}, {view['root_leader'] or 'none'} leads",
+        f"truth      {truth if view['meta_roots'] else 'unknown: the meta-roots cannot be asked from here'}",
         f"control    {view['lease_holder'] or 'no coordinator'} holds the lease",
         f"execution  {up(view['stores'], 'store')}, {counted(len(view['regions']), 'region')}",
     ]
