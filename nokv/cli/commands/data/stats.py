@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from nokv.cli.output import emit, note, output_option, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.errors import Unavailable, UsageError
+from nokv.hints import Hint
+
+if TYPE_CHECKING:
+    from nokv.local.cluster import ProcessRecord
 
 __all__ = ["stats"]
 
@@ -45,21 +49,34 @@ def stats(
 
         found = diagnostics.survey(coordinators_of(coordinator, directory), current_tls(), diagnostics.stats)
         payload = {"source": "coordinator", **found}
-        for text in found["missing"] if output == "table" else ():
-            note(f"warning  {text}")
     else:
-        answers = {}
-        for record in records:
-            if record.state == "running":
-                answers[record.name] = _fetch(record.metrics_address)
-        payload = {"source": "cluster", "directory": directory, "stats": answers}
+        payload = {"source": "cluster", "directory": directory, **_of_processes(records)}
+    for text in payload.get("missing", ()) if output == "table" else ():
+        note(f"warning  {text}")
     if no_region_metrics:
         payload["stats"] = _without_regions(payload["stats"])
     emit("stats", payload, output, lambda p: table(["name", "value"], _flat(p["stats"])))
 
 
+def _of_processes(records: Sequence[ProcessRecord]) -> dict[str, Any]:
+    """Ask the processes of a local cluster concurrently. Raise Unavailable if some run, and none of them answers."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    with ThreadPoolExecutor(len(records)) as pool:
+        asked = {one.name: pool.submit(_fetch, one.metrics_address) for one in records if one.state == "running"}
+    answers, missing = {}, [f"{one.name} does not run" for one in records if one.state == "dead"]
+    for name, answer in asked.items():
+        try:
+            answers[name] = answer.result()
+        except Unavailable as error:
+            missing.append(f"{name}: {error}")
+    if asked and not answers:
+        raise Unavailable(f"no process answers; {missing[-1]}", hint=Hint("cluster status"))
+    return {"stats": answers, "missing": missing}
+
+
 def _fetch(address: str) -> dict[str, Any]:
-    import urllib.error
+    import http.client
     import urllib.parse
     import urllib.request
 
@@ -75,7 +92,7 @@ def _fetch(address: str) -> dict[str, Any]:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({} if is_local else None))
         with opener.open(url, timeout=5.0) as answer:
             found = json.loads(answer.read())
-    except (urllib.error.URLError, TimeoutError, ValueError) as error:
+    except (OSError, http.client.HTTPException, ValueError) as error:
         hint = "was the process started with --metrics-addr?"
         raise Unavailable(f"no statistics from {url}: {error}", hint=hint) from None
     return dict(found)
