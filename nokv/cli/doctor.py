@@ -79,7 +79,7 @@ def _subjects(target: Target, addresses: tuple[str, ...]) -> Iterator[tuple[str,
 def _health(target: Target) -> Iterator[Finding]:
     view = cluster_view(target)
     for number, problem in enumerate(view["problems"], 1):
-        yield Finding(PROBLEM, problem, "; ".join(view["next"]) if number == len(view["problems"]) else "")
+        yield Finding(PROBLEM, problem, "\n".join(view["next"]) if number == len(view["problems"]) else "")
     if view["healthy"]:
         yield Finding(OK, f"every process answers; {counted(len(view['regions']), 'region')}")
     if view["lease_holder"]:
@@ -97,5 +97,5 @@ def _catching_errors(findings: Iterable[Finding]) -> Iterator[Finding]:
 def _text(payload: dict[str, Any]) -> str:
     checks = payload["checks"]
     rows = [(c["check"], "PROBLEM" if c["state"] == PROBLEM else c["state"], c["detail"]) for c in checks]
-    steps = dict.fromkeys(f"next  {check['next']}" for check in checks if check["next"])
+    steps = dict.fromkeys(f"next  {step}" for check in checks for step in check["next"].splitlines())
     return "\n".join([table(["check", "state", "found"], rows), *steps])

@@ -1,7 +1,8 @@
-"""Completes the commands in a hint with the directory or the cluster that the failed command was given.
+"""Completes the commands in a hint with the directory or the cluster that the user has named.
 
 The code that raises an error does not know how the user named the target, so it suggests `nokv regions`. That command
-only works as printed once it has the user's `--db`, or one of its aliases. Pure.
+only works as printed once it has the user's `--db` and certificate. The hint of an error may come from another process,
+so it is read as text, and each command's own parser says which options it takes.
 """
 
 from __future__ import annotations
@@ -9,34 +10,92 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Sequence
+from itertools import pairwise
 
-__all__ = ["completed"]
+import click
 
-_CLUSTER = ("--db", "--dir", "--coordinator", "--coordinator-addr", "--pd-addr", "--tls-dir")
-_NEEDS = {
-    r"regions|stores|(?:region|store) list|region check|upgrade enable \S+": _CLUSTER,
-    r"store (?:drain|remove|replace) \d+|region replicate": _CLUSTER,
-    r"cluster start \S+": ("--db", "--dir"),
-    r"repair": ("--db", "--workdir"),
-    r"root (?:member list|audit)": ("--addr", *_CLUSTER),
-    r"import --from-\w+ .+": ("--workdir", "--family", *_CLUSTER),
-}
-"""Maps a command that ends a hint to the options that it takes over from the failed command."""
+from nokv.cli.locations import resolve_target
+from nokv.errors import NoKVError
+from nokv.hints import Hint, Needs
 
+__all__ = ["COMMAND", "completed", "parse"]
 
-def completed(hint: str, words: Sequence[str]) -> str:
-    """Return `hint` with the target options from `words` added to the command at its end."""
-    for command, options in _NEEDS.items():
-        found = re.search(rf"\bnokv (?:{command})( --db HOST:PORT)?$", hint)
-        if found and (given := _given(words, options)) and (found[1] or not set(options) & set(found[0].split())):
-            return f"{hint.removesuffix(found[1] or '')} {shlex.join(given)}"
-    return hint
+COMMAND = re.compile(r"(?<![\w./-])(?<!, )nokv ((?:'[^']*'|[^'`;])+?)(?=$|[`;]|  #| &&)")
+"""Finds a command that ends a clause, unless it is only the last item of a list."""
+_ALIASES = {"--workdir": "workdir", "--dir": "directory"}
+_ALIASES |= dict.fromkeys(("--coordinator", "--coordinator-addr", "--pd-addr"), "coordinator")
+"""Maps each alias of `--db` to the kind of target that it names, which is also the name of its parameter."""
+_OF_GROUP = ("--addr", "--family")
+"""Options that a hint takes over only from a command of the same group."""
+_ANY_CLUSTER = " --db HOST:PORT"
 
 
-def _given(words: Sequence[str], options: Sequence[str]) -> list[str]:
-    given = []
-    for word, following in zip(words, [*words[1:], ""], strict=False):
+def completed(hint: str, words: Sequence[str], root: click.Command) -> str:
+    """Return `hint`, in which each command has the options of the command line `words` that name its target.
+
+    `root` is the command `nokv`.
+    """
+    if isinstance(hint, Hint) and hint.needs is Needs.NOTHING:
+        return hint
+    given: list[tuple[str, str]] = []
+    for word, following in pairwise([*words, ""]):
         name, equals, value = word.partition("=")
-        if name in options:
-            given += [name, value if equals else following]
-    return given
+        given.append((name, value if equals else following))
+
+    def complete(found: re.Match[str]) -> str:
+        line = found[0].removesuffix(_ANY_CLUSTER)
+        try:
+            own = shlex.split(line)[1:]
+            command, arguments = parse(own, root)
+            kind, target, tls_dir = _target(given)
+        except (ValueError, OSError, ImportError, click.ClickException, NoKVError):
+            return found[0]  # It is a sentence about a command, or the user's target is itself the problem.
+        takes = {name: parameter for parameter in command.params for name in parameter.opts}
+        missing: list[str] = []
+        # An optional argument may be the target itself, or a part of an example.
+        has_target = {"--db", "--addr", "--help", *_ALIASES} & set(own) or any(not one.required for one in arguments)
+        if not has_target:
+            if own[:1] == list(words[:1]):
+                missing = [word for pair in given if pair[0] in _OF_GROUP and pair[0] in takes for word in pair]
+            fits = any(one.name == kind for one in command.params) and (kind != "workdir" or line == found[0])
+            missing += target if "--db" in takes and fits else []
+        # A server receives `--tls-dir` as a parameter, and that names its own certificate.
+        is_client = "--tls-dir" in takes and not takes["--tls-dir"].expose_value and "--tls-dir" not in own
+        names_server = "--addr" in own or any(re.search(r":(\d+|PORT)$", word) for word in own)
+        if is_client and tls_dir and (names_server or (missing and "--tls-dir" in dict(given))):
+            missing += ["--tls-dir", tls_dir]
+        return f"{line} {shlex.join(missing)}" if missing else found[0]
+
+    text = COMMAND.sub(complete, hint)
+    return hint if text == hint else text
+
+
+def parse(words: Sequence[str], root: click.Command) -> tuple[click.Command, list[click.Argument]]:
+    """Return the command that `words` name, and those of its arguments that have got a value.
+
+    Raise click.UsageError if its parser refuses the words. Their values are not checked, as they may be placeholders.
+    """
+    command, rest = root, list(words)
+    while rest and isinstance(command, click.Group) and (inner := command.get_command(click.Context(command), rest[0])):
+        command, rest = inner, rest[1:]
+    values, extra, _ = command.make_parser(click.Context(command)).parse_args(rest)
+    arguments = [one for one in command.params if isinstance(one, click.Argument)]
+    filled = [one for one in arguments if isinstance(value := values.get(one.name or ""), str | tuple) and value]
+    if extra or any(one.required and one not in filled for one in arguments):
+        raise click.UsageError(f"wrong arguments: {shlex.join(words)}")
+    return command, filled
+
+
+def _target(given: Sequence[tuple[str, str]]) -> tuple[str, list[str], str | None]:
+    """Return the kind of the target among these options, the words that name it, and its certificate."""
+    named = [(name, value) for name, value in given if name == "--db" or name in _ALIASES]
+    kind, tls_dir = "", None
+    if named:
+        kind, address, tls_dir = resolve_target(named[0][1])
+        if kind == "directory" and tls_dir is None:
+            from nokv.local.cluster import LocalCluster
+
+            tls_dir = LocalCluster.load(address).client_tls_dir
+        kind = _ALIASES.get(named[0][0], kind)
+        named = [pair for pair in named if _ALIASES.get(pair[0], kind) == kind]
+    return kind, [word for pair in named for word in pair], dict(given).get("--tls-dir", tls_dir)

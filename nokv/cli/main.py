@@ -33,7 +33,7 @@ from nokv.cli.examples import epilog_of
 from nokv.cli.paths import interpret_paths
 from nokv.env.collector import begin_startup
 from nokv.env.descriptors import fill_standard_descriptors
-from nokv.errors import NoKVError, NotFound, UsageError
+from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -359,7 +359,7 @@ def _run_command(
         if report is None:  # the shell adds its own target to a command
             from nokv.cli.hints import completed
 
-            ours.hint = completed(ours.hint, words)
+            ours.hint = completed(ours.hint, words, cli)
         (report or report_error)(ours, why)
         return ours.exit_code
 
@@ -379,6 +379,10 @@ def explained(error: BaseException, words: list[str]) -> tuple[NoKVError, str]:
         return UsageError(error.format_message(), hint=hint), ""
     _debug()
     full = _full_disk(error)
+    if isinstance(error, KeyLocked):
+        from nokv.hints import Hint
+
+        error.hint = error.hint or Hint("blockers", note="names the client that holds the lock")
     if isinstance(error, NoKVError):
         error.hint = error.hint or (_OS_HINTS[errno.ENOSPC] if full else "")
         return error, _why(error)

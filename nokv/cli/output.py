@@ -17,7 +17,6 @@ from typing import Any, TextIO, TypeVar
 import click
 
 from nokv.cli.host import current_host
-from nokv.hints import Hint
 from nokv.literal import json_bytes, printable, printable_json
 
 __all__ = [
@@ -80,8 +79,11 @@ def json_text(kind: str, payload: Mapping[str, object], indent: int | None = Non
 
     If "next" is a list of hints, "hints" repeats them with their parts.
     """
-    if isinstance(steps := payload.get("next"), list) and all(isinstance(step, Hint) for step in steps):
-        payload = {**payload, "hints": [step.as_json() for step in steps]}
+    if isinstance(steps := payload.get("next"), list):
+        from nokv.hints import Hint
+
+        if all(isinstance(step, Hint) for step in steps):
+            payload = {**payload, "hints": [step.as_json() for step in steps]}
     return to_json({"schema_version": SCHEMA_VERSION, "kind": kind, **payload}, indent)
 
 

@@ -45,6 +45,7 @@ class ClusterView:
 def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | None) -> ClusterView:
     """Ask the store for its state. If it does not answer, the error is part of the result.
 
+    For a region that was merged away, the view describes the region that has its keys now.
     `stage` is that of the last rollout, and `cluster` the value of --db in commands.
     """
     from nokv.admin.blocking import AdminClient
@@ -52,11 +53,14 @@ def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | N
     with AdminClient(address, tls=tls) as client:
         try:
             found = client.region_status(region_id)
+            while found.merged_into:
+                region_id = found.merged_into
+                found = client.region_status(region_id)
             store = StoreRegions.ask(client, cluster)
         except NoKVError as error:
             return ClusterView(address, region_id, error=str(error))
     peers = found.region.peers if found.region is not None else ()
-    remaining = store.after_removal(region_id) if stage.startswith("remove-peer") or not found.hosted else ""
+    remaining = store.after_removal(region_id) if stage.startswith("remove-peer") else ""
     remaining = remaining or store.after_expansion()
     if stage.startswith("transfer-leader"):
         remaining = remaining or store.after_transfer(found.leader_store_id)

@@ -153,4 +153,6 @@ def members_of(status: RegionStatus) -> list[MemberProgress]:
 
 def disagree(side: str, detail: str) -> NoKVError:
     """Return an error that names the side that disagrees with the other."""
-    return PreconditionFailed(f"{side} disagrees: {detail}", hint="run `nokv migrate status --addr` on both stores")
+    return PreconditionFailed(
+        f"{side} disagrees: {detail}", hint="run `nokv migrate status --addr STORE_ADDR` on both stores"
+    )

@@ -58,7 +58,7 @@ class ClusterTarget:
         from nokv.operator import views
 
         if self._directory:
-            return cluster_status(LocalCluster.load(self._directory))
+            return cluster_status(LocalCluster.load(self._directory), self._tls_dir)
         return as_status(views.cluster(self._coordinators, load_tls(self._tls_dir))) if self.mode == "cluster" else None
 
     def has_name(self, name: str) -> bool:
@@ -76,10 +76,13 @@ class ClusterTarget:
         elif options == {"--workdir"} and not command.arguments:
             hint = "region check compares replicas" if command.name == "check" else "name one with --db"
             raise NotSupported(f"{command.name} needs a directory, and {self.label} is a cluster", hint=hint)
-        tls = command.options.get("--tls-dir")
-        if words and self._tls_dir and tls is not None and tls.envvar and "--tls-dir" not in command.given:
-            words += ["--tls-dir", self._tls_dir]
-        return words
+        return words + self.certificate(command) if words else []
+
+    def certificate(self, command: Command) -> list[str]:
+        option = command.options.get("--tls-dir")
+        if self._tls_dir and option is not None and option.envvar and "--tls-dir" not in command.given:
+            return ["--tls-dir", self._tls_dir]
+        return []
 
     def release(self) -> None:
         """Do nothing, because a cluster serves many clients at once."""

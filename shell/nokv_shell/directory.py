@@ -95,6 +95,9 @@ class DirectoryTarget:
         hint = "`migrate` turns it into one, and \\connect switches to another target"
         return NotSupported(f"{command.name} needs a cluster, and {self.name} is a directory", hint=hint)
 
+    def certificate(self, command: Command) -> list[str]:
+        return []
+
     def release(self) -> None:
         with self._opening:
             db, self._db = self._db, None

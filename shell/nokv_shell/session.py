@@ -27,7 +27,7 @@ from nokv_shell.opening import open_target
 from nokv_shell.results import Results
 from nokv_shell.runner import routed, run_interruptibly
 from nokv_shell.sinks import Pager, ReaderGone, Sink, onward_sink, pager_command
-from nokv_shell.target import Target, named_target, names_target
+from nokv_shell.target import Target, named_target, names_target, target_options
 from nokv_shell.why import Failure, why_text
 
 __all__ = ["SETTINGS", "Session"]
@@ -202,12 +202,22 @@ class Session:
             return [*words, *command.inner.path, *self._words(command.inner)]
         if command.path and not names_target(command):
             words += self.target.naming(command)
+        elif command.path and self._calls_own_cluster(command):
+            words += self.target.certificate(command)
         if self.family is not None and self._uses_selected_family(command):
             words += ["--family", self.family]
         chosen = command.given.keys() & {"--json", "--output"} or command.name == "del"  # scripts expect its "ok"
         if self.settings["output"] != "table" and "--json" in command.options and not chosen:
             words += ["--output", "jsonl"]
         return words
+
+    def _calls_own_cluster(self, command: Command) -> bool:
+        """Return True if a line calls a server that it names only by --addr, or names the session's cluster."""
+        option = command.options.get("--tls-dir")
+        if option is None or option.expose_value:  # A server receives it as a parameter, for its own certificate.
+            return False
+        named = command.given.keys() & {"--db", *target_options(command)}
+        return named == {"--addr"} or self.target.has_name(named_target(command))
 
     def _uses_selected_family(self, command: Command) -> bool:
         """Return True if `use` applies to a line. At the prompt, raise UsageError if its target leaves that unclear."""

@@ -63,6 +63,10 @@ class Target(Protocol):
         """Return the options that point `command` at this target. Raise NotSupported if it needs another kind."""
         ...
 
+    def certificate(self, command: Command) -> list[str]:
+        """Return the option that gives `command` this target's certificate, if there is one and the line has none."""
+        ...
+
     def release(self) -> None:
         """Close the target temporarily, so that a child process can open it. `data` reopens it."""
         ...

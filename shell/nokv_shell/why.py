@@ -8,6 +8,7 @@ from typing import NamedTuple
 from nokv import errors
 from nokv.cli.layout import cut
 from nokv.cli.selection import Selection
+from nokv.hints import Hint
 from nokv.keytext import format_key
 from nokv.literal import printable
 from nokv_shell.grammar import Command
@@ -27,6 +28,7 @@ MEANINGS: dict[type, tuple[str, str]] = {
         "Another client changed a key of the transaction after it began. None of its writes happened.",
         "begin, and repeat the steps",
     ),
+    errors.KeyLocked: ("Another client's transaction holds the key, and has not ended. Nothing was done.", "blockers"),
     errors.RetryError: ("The target is busy or is changing. Nothing was done.", "repeat the command"),
     errors.Unavailable: (
         "No answer came. A key needs a coordinator for its route, and a majority of its replicas.",
@@ -66,6 +68,7 @@ def why_text(failure: Failure | None, target: Target) -> str:
             lines.append(("now", str(another)))
     if lines[-1][0] != "next":
         lines.append(("next", error.hint or otherwise))
+    lines = [(label, text.for_prompt() if isinstance(text, Hint) else text) for label, text in lines]
     return "\n".join(f"{label:<5}  {printable(text)}" for label, text in lines if text)
 
 
@@ -85,8 +88,9 @@ def _findings(
         if view is None:
             return
         yield from (("now", problem) for problem in view["problems"] or ["the cluster is healthy"])
-        yield from (("next", step.for_prompt()) for step in view["next"])
+        yield from (("next", step) for step in view["next"])
         if isinstance(error, errors.Indeterminate):
             yield "next", MEANINGS[errors.Indeterminate][1]
         elif view["healthy"]:
-            yield "next", "repeat the command"
+            remedy = error.hint if isinstance(error, errors.RetryError) else ""
+            yield "next", remedy or "repeat the command"

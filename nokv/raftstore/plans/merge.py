@@ -127,7 +127,7 @@ class MergePlan:
             raise PreconditionFailed(
                 f"region {target.region_id} lives on stores {_listed(ours)}, and region {source.region_id} on stores "
                 f"{_listed(theirs)}",
-                hint="nokv region move brings one of them to the stores of the other",
+                hint="`nokv region move` brings one of them to the stores of the other",
             )
         for region in (target, source):
             # A learner could not lead if the others died.

@@ -12,6 +12,7 @@ import pytest
 
 import nokv
 from nokv.cli.hints import completed
+from nokv.cli.main import cli
 from nokv.cli.output import fitted, table, to_json
 from nokv.transfer.rows import KINDS, LONG_LINE_CHARACTERS, Layout, read_rows, write_rows
 from tests.e2e.commands import call, follow_hint, ok
@@ -83,10 +84,21 @@ def test_the_hint_for_a_lost_log_repairs_the_directory(line):
         ("nokv import --from-leveldb l --db NEW", "get k --workdir l", "nokv import --from-leveldb l --db NEW"),
         ("nokv regions --db h:1", "get k --dir c", "nokv regions --db h:1"),
         ("nokv stores", "store drain 9", "nokv stores"),
+        ("`nokv hot` shows it", "get k --db h:1 --tls-dir t", "`nokv hot --db h:1 --tls-dir t` shows it"),
+        ("nokv blockers  # why", "put k v --db h:1", "nokv blockers --db h:1  # why"),
+        ("nokv regions --db h:1", "get k --db h:1 --tls-dir t", "nokv regions --db h:1 --tls-dir t"),
+        ("nokv root member list", "root member add 4=h:4 --addr h:1", "nokv root member list --addr h:1"),
+        ("nokv stores", "migrate expand --addr h:1", "nokv stores"),
+        ("nokv region recover", "store replace 1 --db h:1", "nokv region recover"),
+        ("nokv backup create r --db HOST:PORT", "backup create r --db d", "nokv backup create r --db HOST:PORT"),
+        ("nokv serve --coordinator-addr h:1", "x --db h:1 --tls-dir t", "nokv serve --coordinator-addr h:1"),
+        ("nokv manifest show DIR", "manifest show --db d", "nokv manifest show DIR"),
+        ("copy it: nokv export, nokv import", "serve --workdir d", "copy it: nokv export, nokv import"),
+        ("nokv status shows the cause", "get k --db d", "nokv status shows the cause"),
     ],
 )
 def test_a_hint_gets_the_target_of_the_failed_command(hint, line, wanted):
-    assert completed(hint, shlex.split(line)) == wanted
+    assert completed(hint, shlex.split(line), cli) == wanted
 
 
 @pytest.mark.parametrize("kind", KINDS)

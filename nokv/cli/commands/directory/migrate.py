@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import click
 
 from nokv.cli.confirm import ask_name, confirm_option, wants_name
-from nokv.cli.main import LazyGroup
+from nokv.cli.hints import completed
+from nokv.cli.main import LazyGroup, cli
 from nokv.cli.output import counted, emit, note, output_option, table
 from nokv.cli.progress import ProgressLine
 from nokv.cli.target import (
@@ -421,6 +422,8 @@ def _peer_request(
 
 
 def _emit_change(subcommand: str, payload: PeerChange, output: str, *shown: str) -> None:
+    if "remaining" in payload and (tls_dir := current_tls_dir()):
+        payload["remaining"] = completed(payload["remaining"], ["--tls-dir", tls_dir], cli)
     emit(
         f"migrate-{subcommand}",
         payload,

@@ -4,13 +4,25 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from nokv.cli.commands.directory.migrate import described_cluster, lines, members_text, recorded_coordinators
+from nokv.cli.hints import completed
+from nokv.cli.main import cli
 from nokv.cli.output import emit, note, output_option
-from nokv.cli.target import POSITIVE, coordinators_of, current_tls, db_option, load_cluster, tls_option
+from nokv.cli.target import (
+    POSITIVE,
+    coordinators_of,
+    current_coordinators,
+    current_tls,
+    current_tls_dir,
+    db_option,
+    load_cluster,
+    tls_option,
+)
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -44,7 +56,7 @@ def status(output: str, **target: Any) -> None:
     This works while the store is running, and then shows the cluster's view too. Given only an address, it shows that
     view alone.
     """
-    found = _find_status(**target)
+    found = _runnable_status(**target)
     text = lines(
         found.as_dict(), *("workdir", "mode", "milestone") * bool(found.workdir), "store_id", "region_id", "peer_id"
     )
@@ -62,11 +74,21 @@ def report(output: str, **target: Any) -> None:
     """Print the migration's stage, its readiness, the cluster's view and the next steps as one document."""
     from nokv.migrate.status import report as make_report
 
-    found = make_report(_find_status(**target))
+    found = make_report(_runnable_status(**target))
     names = ("mode", "stage", "summary", "ready_for_init", "ready_for_serve")
     text = lines(found.as_dict(), *["workdir"] * bool(found.workdir), *names) + _view_text(found.cluster)
     text += "".join(f"\nnext          {step}" for step in found.next_steps)
     emit("migrate-report", found.as_dict(), output, lambda _: text)
+
+
+def _runnable_status(**target: Any) -> Status:
+    """Return the status, with the cluster and the certificate added to the commands that it suggests."""
+    found = _find_status(**target)
+    if found.cluster is None:
+        return found
+    options = {"--db": ",".join(current_coordinators()), "--tls-dir": current_tls_dir()}
+    words = [f"{name}={value}" for name, value in options.items() if value]
+    return replace(found, resume_hint=completed(found.resume_hint, words, cli))
 
 
 def _find_status(
@@ -108,7 +130,7 @@ def _find_status(
     if store := addr or next((one.address for one in running if (one.role, one.id) == ("store", now.store_id)), None):
         name = recorded_coordinators(workdir) if cluster is None else ",".join(coordinators)
         view = view_at(store, region_id or now.region_id or 1, stage, name, tls)
-        # If the region has merged or moved, the store's view would take that for an unfinished removal of the store.
+        # If the region has moved to other stores, only they can describe it.
         if addr or view.error or view.local_hosted or stage.startswith("remove-peer"):
             return with_view(now, view)
     return with_view(now, view_through(coordinators, region_id, tls))
