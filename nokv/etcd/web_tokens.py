@@ -32,9 +32,15 @@ class WebTokens:
             raise UsageError("--auth-token names no key", hint="add priv-key=FILE")
         try:
             signing: Any = algorithm.prepare_key(private_key) if private_key else None
-            self._private_key = self._public_key = signing
+            verifying = signing
             if not is_secret:
-                self._public_key = algorithm.prepare_key(public_key) if public_key else signing.public_key()
+                verifying = algorithm.prepare_key(public_key) if public_key else signing.public_key()
+
+            def bound(key: object) -> Any:
+                """PyJWT 3 takes only a key that is bound to its algorithm."""
+                return jwt.PyJWK(algorithm.to_jwk(key, as_dict=True), method)
+
+            self._private_key, self._public_key = bound(signing) if private_key else None, bound(verifying)
             if private_key and self.user(self.issue("root", 1), 1) is None:
                 raise UsageError("--auth-token: pub-key does not belong to priv-key")
         except (jwt.PyJWTError, ValueError, TypeError, AttributeError) as error:
@@ -46,15 +52,13 @@ class WebTokens:
         claims = {"username": user, "revision": revision, "exp": int(time.time() + self._ttl_s) + 1}
         return self._jwt.encode(claims, self._private_key, self._method)
 
-    def user(self, token: str, revision: int) -> str | None:
-        """Return the token's user. Return None if it is invalid or expired, or if the accounts have changed since."""
+    def user(self, token: str, revision: int | None) -> str | None:
+        """Return the token's user, or None if it is invalid or expired.
+
+        Unless `revision` is None, the token is also refused if the accounts had another revision when it was issued."""
         claims = self._claims(token)
-        name = claims.get("username")
-        return (
-            name
-            if isinstance(name, str) and claims.get("revision") == revision and time.time() < claims["exp"]
-            else None
-        )
+        name, is_current = claims.get("username"), revision is None or claims.get("revision") == revision
+        return name if isinstance(name, str) and is_current and time.time() < claims["exp"] else None
 
     def _verified_claims(self, token: str) -> dict[str, Any]:
         try:

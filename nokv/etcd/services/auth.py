@@ -96,20 +96,20 @@ class AuthService:
 
     # -- changes: the state machine checks that the user is an admin --------------------------------------------------
     async def _change(self, op: Op, fields: tuple[str, ...], request: Any, caller: Caller) -> bytes:
-        user = await self._gate.admit(caller)
+        user = await self._gate.admit(caller, on_keys=False)
         return await self._node.command(op, *(getattr(request, name) for name in fields), user=user)
 
     async def add_user(self, request: pb.AuthUserAddRequest, caller: Caller) -> bytes:
-        user = await self._gate.admit(caller)
+        user = await self._gate.admit(caller, on_keys=False)
         password = "" if request.options.no_password else await self._new_hash(request)
         return await self._node.command(Op.ADD_USER, request.name, password, user=user)
 
     async def set_password(self, request: pb.AuthUserChangePasswordRequest, caller: Caller) -> bytes:
-        user = await self._gate.admit(caller)
+        user = await self._gate.admit(caller, on_keys=False)
         return await self._node.command(Op.SET_PASSWORD, request.name, await self._new_hash(request), user=user)
 
     async def grant(self, request: pb.AuthRoleGrantPermissionRequest, caller: Caller) -> bytes:
-        user, given = await self._gate.admit(caller), request.perm
+        user, given = await self._gate.admit(caller, on_keys=False), request.perm
         if not request.HasField("perm"):
             raise errors.PERMISSION_NOT_GIVEN()
         if not READ <= given.permType <= READ_WRITE:
@@ -120,7 +120,7 @@ class AuthService:
     # -- reads --------------------------------------------------------------------------------------------------------
     async def _accounts(self, caller: Caller, *, user: str | None = None, role: str | None = None) -> Accounts:
         """Return the current accounts if the caller is an admin, is `user`, or has `role`, and otherwise raise."""
-        name = await self._gate.admit(caller)
+        name = await self._gate.admit(caller, on_keys=False)
         await self._node.barrier()
         accounts = self._node.machine.accounts
         if name not in accounts.users or not (name == user or role in accounts.users[name].roles):

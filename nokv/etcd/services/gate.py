@@ -92,7 +92,7 @@ class Gate:
             require(caller, role)
             response = await handler(self.parse(METHODS[name].request, data), caller)
             if role is Role.ADMIN:
-                audit.info("%s, asked by %r: done", name, self._known_user(caller) or caller.common_name)
+                audit.info("%s, asked by %r: done", name, self._known_user(caller, on_keys=False) or caller.common_name)
             return response if isinstance(response, bytes) else self.node.header() + response.SerializeToString()
 
         self.spawn(serve(), reply)
@@ -139,25 +139,27 @@ class Gate:
         if node.is_learner and not learners:
             raise errors.NOT_FOR_LEARNER()
 
-    async def admit(self, caller: Caller, *, admin: bool = False, learners: bool = False) -> str:
-        """Check the caller, wait for `ready`, and return the user name, which is "" for an anonymous caller."""
+    async def admit(self, caller: Caller, *, admin: bool = False, learners: bool = False, on_keys: bool = True) -> str:
+        """Check the caller, wait for `ready`, and return the user name, which is "" for an anonymous caller.
+
+        As in etcd, a change of the accounts ends a JWT only for calls `on_keys`, which those of an `admin` are not."""
         require(caller, Role.ADMIN if admin else Role.READER)
         await self.ready(caller, learners=learners)
         if self._known_user(caller) is None:
             await self.node.barrier()  # Another member may have just issued the token.
-        user, accounts = self._known_user(caller), self.node.machine.accounts
+        user, accounts = self._known_user(caller, on_keys=on_keys and not admin), self.node.machine.accounts
         if user is None and accounts.enabled:
             raise errors.INVALID_TOKEN()
         if admin:
             accounts.check_admin(user or "")
         return user or ""
 
-    def _known_user(self, caller: Caller) -> str | None:
+    def _known_user(self, caller: Caller, *, on_keys: bool = True) -> str | None:
         if not caller.token:
             return caller.common_name if self.node.config.certificate_users else ""
         machine, web_tokens = self.node.machine, self.node.config.web_tokens
         if web_tokens is not None:
-            return web_tokens.user(caller.token, machine.accounts.revision)
+            return web_tokens.user(caller.token, machine.accounts.revision if on_keys else None)
         return machine.tokens.use(token_digest(caller.token), machine.leases.now_s, self.node.config.token_idle_s)
 
     def write(self, op: Op, user: str, data: bytes, reply: Reply, *, grows: bool) -> None:

@@ -54,7 +54,7 @@ class MaintenanceService:
 
     async def alarm(self, request: pb.AlarmRequest, caller: Caller) -> pb.AlarmResponse:
         node, action, alarm = self._node, request.action, (request.memberID, request.alarm)
-        await self._gate.admit(caller, admin=action != pb.AlarmRequest.GET)
+        await self._gate.admit(caller, admin=action != pb.AlarmRequest.GET, on_keys=False)
         if not (0 <= action <= pb.AlarmRequest.DEACTIVATE and request.alarm in (0, NO_SPACE, CORRUPT)):
             raise errors.INVALID_ALARM()
         await node.barrier()

@@ -158,6 +158,8 @@ def test_a_web_token_outlasts_a_restart_but_not_a_change_of_the_accounts(members
     assert token.count(".") == 2 and ask(address, "/v3/kv/put", {"key": "aw=="}, Authorization=token)[0] == 200
     assert "updated" in etcdctl(address, "--user root:secret user passwd root --interactive=false", "other\n")
     assert ask(address, "/v3/kv/put", {"key": "aw=="}, Authorization=token)[0] == 401
+    for path, body in (("auth/role/add", {"name": "shop"}), ("auth/role/list", {}), ("maintenance/defragment", {})):
+        assert ask(address, f"/v3/{path}", body, Authorization=token)[0] == 200  # Only calls on keys need a new one.
 
 
 @needs("promtool")
