@@ -8,7 +8,7 @@ import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NoReturn, TypeVar
 
-from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.descriptor_pool import Default, DescriptorPool
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2, reflection_pb2_grpc
 
@@ -48,6 +48,22 @@ def stats_to_pb(stats: Mapping[str, object]) -> diagnostics_pb2.StatsResponse:
     return diagnostics_pb2.StatsResponse(json=json.dumps(stats, default=str))
 
 
+class _WithMethods:
+    """A pool of descriptors that also finds the file of a method, as reflection requires. Protobuf's own does not."""
+
+    def __init__(self, pool: Any) -> None:
+        self._pool = pool
+
+    def FindFileContainingSymbol(self, name: str) -> Any:
+        try:
+            return self._pool.FindFileContainingSymbol(name)
+        except KeyError:
+            return self._pool.FindMethodByName(name).containing_service.file
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pool, name)
+
+
 async def add_common_services(server: Any, *names: str, files: Sequence[bytes] = ()) -> Any:
     """Add health and reflection to `server` before it starts. `names` are the full names of its own services.
 
@@ -58,10 +74,12 @@ async def add_common_services(server: Any, *names: str, files: Sequence[bytes] =
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
     for name in ("", *names):
         await servicer.set(name, health_pb2.HealthCheckResponse.SERVING)
-    pool: Any = DescriptorPool() if files else None
+    pool: Any = DescriptorPool() if files else Default()
     if files:
         for file in (*files, health_pb2.DESCRIPTOR.serialized_pb, reflection_pb2.DESCRIPTOR.serialized_pb):
             pool.AddSerializedFile(file)
-    services: Any = reflection.aio.ReflectionServicer((*names, health.SERVICE_NAME, reflection.SERVICE_NAME), pool)
+    services: Any = reflection.aio.ReflectionServicer(
+        (*names, health.SERVICE_NAME, reflection.SERVICE_NAME), _WithMethods(pool)
+    )
     reflection_pb2_grpc.add_ServerReflectionServicer_to_server(services, server)  # type: ignore[no-untyped-call]
     return servicer
