@@ -8,6 +8,7 @@ See docs/internals/formats/typed.md.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import json
@@ -50,6 +51,9 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
         except msgspec.DecodeError as error:
             if (filled := _empty_cells_as_null(data, kind)) is not None:
                 return decode(filled)
+            if b"NaN" in data or b"Infinity" in data:  # An imported file from Python's `json` may have these.
+                with contextlib.suppress(RecursionError, msgspec.DecodeError):
+                    return decoder.decode(json.dumps(json.loads(data, parse_constant=str)))
             raise ValueError(str(error)) from None
 
     dump, load = msgspec.json.Encoder().encode, decoder.decode

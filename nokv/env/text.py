@@ -98,10 +98,11 @@ def open_text(raw: BinaryIO, name: str, encoding: str | None = None) -> TextIO:
     return io.TextIOWrapper(stream, found, "surrogatepass" if wide else "surrogateescape", newline="")
 
 
-def beginning(text: TextIO) -> str:
+def beginning(text: TextIO, skipped_lines: int = 0) -> str:
     """Return the first characters of an unread stream from `open_text`, without leading whitespace."""
     head = text.buffer.peek(_HEAD_BYTES)  # type: ignore[attr-defined]
-    return codecs.decode(head, text.encoding, "ignore").lstrip("\ufeff \t\r\n")
+    rest = codecs.decode(head, text.encoding, "ignore").split("\n", skipped_lines)[-1]
+    return rest.lstrip("\ufeff \t\r\n")
 
 
 @contextmanager

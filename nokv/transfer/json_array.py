@@ -22,13 +22,13 @@ _SPACE = re.compile(r"[ \t\r\n\ufeff]*")
 class JsonArray:
     """A cursor over the objects of an array. Its methods raise BadRow, and `line` then says where."""
 
-    def __init__(self, stream: TextIO, decoder: json.JSONDecoder) -> None:
+    def __init__(self, stream: TextIO, decoder: json.JSONDecoder, lines_above: int = 0) -> None:
         self._stream = stream
         self._decoder = decoder
         self._text = ""
         self._at = 0
         self._began = 0  # the offset of the current element, or of an error
-        self._lines_above = 0
+        self._lines_above = lines_above
         self._opened = False
 
     @property

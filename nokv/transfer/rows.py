@@ -174,7 +174,10 @@ def read_batches(
     """
     if kind in ("jsonl", "json"):
         read = _json_batches if kind == "jsonl" else _array_batches
-        return read(stream, name, layout.keys(), set() if left_out is None else left_out)
+        for _ in range(layout.skip):
+            while _is_cut(stream.readline(LONG_LINE_CHARACTERS)):
+                continue
+        return read(stream, name, layout.keys(), set() if left_out is None else left_out, layout.skip)
     return _csv_batches(stream, kind, name, layout)
 
 
@@ -272,11 +275,8 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _no_constant(name: str) -> None:
-    raise BadRow(f"{name} is not JSON", "write null, or put it in quotes")
-
-
-_DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_constant=_no_constant)
+# It also takes the NaN and Infinity that Python's own `json` writes.
+_DECODER = json.JSONDecoder(object_pairs_hook=_object)
 
 
 def _as_bytes(value: Any) -> bytes | None:
@@ -328,6 +328,8 @@ def _keyed_json_row(row: Any, text: str, keys: KeyColumns) -> Row:
             raise BadRow(f"expected an object with the field {shown(name)}", hint)
     cells = [row[name] for name in keys.names]
     if any(type(cell) is float for cell in cells):  # Take the source text, because a parsed number can lose digits.
+        if any(cell != cell for cell in cells):
+            raise BadRow("a key cannot be NaN", "fill in the missing keys, or pass --number-rows")
         cells = [_source(text, name) if type(row[name]) is float else row[name] for name in keys.names]
     key = _as_bytes(cells[0]) if keys.is_text else None
     return key or keys.key(cells), text.strip().encode(), None
@@ -369,8 +371,10 @@ def _from_base64(text: str) -> bytes:
         ) from None
 
 
-def _json_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str]) -> Iterator[list[Row]]:
-    above = 0  # lines before this part
+def _json_batches(
+    stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str], skipped: int
+) -> Iterator[list[Row]]:
+    above = skipped  # lines before this part
     good = False  # True once a valid row has shown that this is a file of rows
     long_line = 0  # the number of the last very long line
 
@@ -396,8 +400,10 @@ def _json_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out: 
         raise _refuse(name, max(above + 1, long_line), "jsonl", error) from None
 
 
-def _array_batches(stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str]) -> Iterator[list[Row]]:
-    array = JsonArray(stream, _DECODER)
+def _array_batches(
+    stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str], skipped: int
+) -> Iterator[list[Row]]:
+    array = JsonArray(stream, _DECODER, skipped)
     batch: list[Row] = []
     size = 0
     first = True
@@ -458,13 +464,23 @@ def _careful_json(
         if invalid := _INVALID.search(text):  # the encoding may be the only problem
             encoding = UnicodeEncodeError("utf-8", text, invalid.start(), invalid.end(), "")
             raise _refuse(name, line, "jsonl", encoding, text) from None
-        broken = BadRow(f"{error.msg} at column {error.colno}", "" if good or batch else _json_hint(text))
+        hint = "" if good or batch else _skip_hint(lines[line - above :], line, text) or _json_hint(text)
+        broken = BadRow(f"{error.msg} at column {error.colno}", hint)
         raise _refuse(name, line, "jsonl", broken) from None
     except (ValueError, RecursionError) as error:  # UnicodeError too
         if isinstance(error, UsageError):
             raise
         raise _refuse(name, line, "jsonl", error, text) from None
     return batch
+
+
+def _skip_hint(following: Iterable[str], line: int, text: str) -> str:
+    """Return a hint if JSON begins soon after the `text` of this line, which is then a comment or a title."""
+    if text.lstrip()[:1] not in ("{", "["):
+        for number, later in enumerate(islice(following, TITLE_LINES_MAX), line):
+            if later.lstrip()[:1] in ("{", "["):
+                return f"JSON begins on line {number + 1}: --skip-lines {number} leaves out the lines above it"
+    return ""
 
 
 def _json_hint(text: str) -> str:
@@ -676,12 +692,15 @@ def _top_lines(stream: TextIO, name: str, layout: Layout) -> Iterator[str]:
 def _no_header(first: str, lines: Iterator[str], above: int, separators: str, name: str) -> UsageError:
     """Return the error for a missing header. It points to a header further down, or explains how to do without."""
     number = above + 1
-    for ahead, text in enumerate(islice(lines, TITLE_LINES_MAX), number + 1):
+    following = list(islice(lines, TITLE_LINES_MAX))
+    for ahead, text in enumerate(following, number + 1):
         if _header(text, separators) is not None:
             return UsageError(
                 f"{name}:{number}: {shown(first.strip())} is not a header; the header is on line {ahead}",
                 hint=f"--skip-lines {ahead - 1} leaves out the lines above it",
             )
+    if hint := _skip_hint(following, number, first):
+        return UsageError(f"{name}:{number}: {shown(first.strip())} is neither a header nor JSON", hint=hint)
     if first.lstrip()[:1] in ("{", "["):
         return UsageError(
             f"{name}:{number}: this looks like JSON, not CSV",

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import io
 import json
+import math
 import os
 import pty
 import re
@@ -317,3 +319,24 @@ def test_a_seed_that_no_store_has_served_can_be_copied(tmp_path: Path, capsys: p
     capsys.readouterr()
     assert run(["import", str(tmp_path / "a.csv"), "--workdir", str(tmp_path / "db")]) == 4
     assert "is seeded" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("name", "rows"), [("a.jsonl", "{0}\n{1}\n"), ("a.json", "[{0},\n{1}]"), ("a", "{0}\n{1}\n")])
+def test_json_from_python_below_a_comment(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, rows: str
+) -> None:
+    @dataclasses.dataclass
+    class Reading:
+        id: str
+        degrees: float
+
+    objects = [json.dumps({"id": "a", "degrees": math.nan}), json.dumps({"id": "b", "degrees": -math.inf})]
+    (tmp_path / name).write_text("# Readings\n\n// of 2026\n" + rows.format(*objects))
+    command = ["import", str(tmp_path / name), "--db", str(tmp_path / "db"), "--key-column"]
+    assert run([*command, "id"]) == 2 and f"--skip-lines {3 if '.' in name else 'N'}" in capsys.readouterr().err
+    assert run([*command, "degrees", "--skip-lines", "3"]) == 2
+    assert f"{name}:4: a key cannot be NaN" in capsys.readouterr().err
+    assert run([*command, "id", "--skip-lines", "3"]) == 0
+    with nokv.open(tmp_path / "db") as db:
+        assert db[b"a"].decode() == objects[0]
+        assert [str(row.degrees) for row in db.typed(key=str, value=Reading).values()] == ["nan", "-inf"]

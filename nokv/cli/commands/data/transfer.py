@@ -271,7 +271,7 @@ def _noting_progress(store: _Loader) -> Iterator[None]:
     "column. Add --skip-lines 1 to replace a CSV header.",
 )
 @click.option(
-    "--skip-lines", type=click.IntRange(0), default=0, help="Number of lines to skip at the top of a CSV file."
+    "--skip-lines", type=click.IntRange(0), default=0, help="Number of lines to skip at the top of a text file."
 )
 @click.option(
     "--verbatim", is_flag=True, help="Take every CSV cell as literal text, including b64:..., text:... and 4.9E+11."
@@ -456,13 +456,15 @@ def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys)
 def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> tuple[str, Iterator[list[Row]]]:
     """Detect the format of a file, and return it with the rows. `raw` is None for a directory."""
     file, kind, layout = source.path, source.kind, source.layout
-    for_csv = layout != Layout(columns=layout.columns, key_column=layout.key_column, number_rows=layout.number_rows)
+    for_csv = layout != Layout(
+        columns=layout.columns, skip=layout.skip, key_column=layout.key_column, number_rows=layout.number_rows
+    )
     head = raw.peek(len(PARQUET_MAGIC)) if isinstance(raw, io.BufferedReader) else b""
     looks_like_parquet = head.startswith(PARQUET_MAGIC) or promised_format(file) == "Parquet"
     if raw is None or kind == "parquet" or (kind is None and looks_like_parquet):
         from nokv.transfer.parquet import ReadOptions, read_parquet, read_parquet_folder
 
-        if for_csv or source.encoding or kind not in (None, "parquet"):
+        if for_csv or layout.skip or source.encoding or kind not in (None, "parquet"):
             raise UsageError("this is Parquet: --encoding, --separator, --skip-lines and the like are for text")
         options = ReadOptions(layout.keys(), layout.columns, source.partition_types, _warn)
         if raw is not None:
@@ -470,7 +472,7 @@ def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> 
         assert source.folder is not None
         return "parquet", read_parquet_folder(source.folder, options)
     stream = open_text(raw, file, source.encoding)
-    kind = kind or kind_of(file, beginning(stream))
+    kind = kind or kind_of(file, beginning(stream, layout.skip))
     if (for_csv or layout.columns) and kind in ("jsonl", "json"):
         raise UsageError(f"this is {KIND_NAMES[kind]}: --separator, --columns and the like are for CSV")
     return kind, read_batches(stream, kind, file, layout, left_out)
