@@ -87,8 +87,10 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] not in self.lazy and not args[0].startswith("-") and not ctx.resilient_parsing:
             from nokv.cli.suggestions import nearest, suggested_command
+            from nokv.cli.tree import subcommand_paths
 
-            near = (suggested_command if ctx.parent is None else nearest)(args[0], self.lazy)
+            word = args[0]
+            near = nearest(word, self.lazy) if ctx.parent else suggested_command(word, self.lazy, subcommand_paths())
             hint = f" Did you mean `{near}`?" if near else ""
             raise click.UsageError(f"no such command `{args[0]}`.{hint}", ctx)
         return super().resolve_command(ctx, args)

@@ -11,7 +11,7 @@ import json
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TextIO, TypeVar
 
 import click
@@ -29,7 +29,10 @@ __all__ = [
     "fitted",
     "harmless",
     "json_text",
+    "left_out",
+    "limited",
     "note",
+    "note_more",
     "output_option",
     "quoted",
     "raw_key_text",
@@ -42,6 +45,7 @@ __all__ = [
 SCHEMA_VERSION = 1
 _LAYOUT = re.compile(r"([\n\t]|\x1b\[(?:38;5;\d{1,3}|0)m)")
 _Row = TypeVar("_Row", bound=Mapping[str, object])
+_T = TypeVar("_T")
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -137,6 +141,28 @@ def emit_rows(
         count += 1
     write("\n]" + (", " + to_json(tail)[1:] if tail else "}") + "\n")
     return count
+
+
+def limited(rows: Iterable[_T], limit: int) -> Iterator[_T]:
+    """Yield up to `limit` rows, or all if that is 0. Say on standard error if more follow."""
+    for number, row in enumerate(rows):
+        if limit and number == limit:
+            note_more(limit)
+            return
+        yield row
+
+
+def note_more(shown: int, remedy: str = "--limit 0 shows all") -> None:
+    """Say that a list has ended early. This goes to standard error, because a pipe or a file would hide it."""
+    sys.stdout.flush()
+    note(f"({shown:,} shown, more follow: {remedy})")
+
+
+def left_out(text: str) -> str:
+    """Return the last line of a report, which says what it leaves out. Outside a terminal, also print it as a note."""
+    if not sys.stdout.isatty():
+        note(text)
+    return text
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

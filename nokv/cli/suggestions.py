@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 __all__ = ["FOREIGN_WORDS", "nearest", "suggested_command"]
 
@@ -33,6 +33,8 @@ FOREIGN_WORDS = {
     "blockers": "client locks",
     "compact": "vacuum defrag compaction",
     "backup create": "save bgsave snapshot .backup",
+    "migrate run": "promote replicate",
+    "migrate collapse": "demote",
     "export": "dump .dump",
     "import": "load .import \\copy",
     "begin": "multi start",
@@ -47,13 +49,18 @@ FOREIGN_WORDS = {
 """Maps a command to the words for it in redis-cli, psql, sqlite3, fdbcli, etcdctl, ldb and Unix shells."""
 
 
-def suggested_command(word: str, commands: Collection[str]) -> str | None:
-    """Return the line that the user probably means by `word`. It begins with one of `commands`."""
+def suggested_command(word: str, commands: Collection[str], paths: Iterable[tuple[str, ...]] = ()) -> str | None:
+    """Return the line that the user probably means by `word`. It begins with one of `commands`.
+
+    `paths` are the subcommands, such as ("backup", "restore"). They are read only for a word that no shell has."""
     word = word.lower().rstrip(";")
     for line, words in FOREIGN_WORDS.items():
         if word in words.split():
             return line if line.split()[0] in commands else None
-    return nearest(word, commands)
+    if found := [" ".join(path) for path in paths if path[-1] == word]:
+        return ", or ".join(found)
+    # A misspelling seldom has another first letter. A guessed verb often contains a command that does something else.
+    return nearest(word, [name for name in commands if name[0] == word[:1] or abs(len(name) - len(word)) < 2])
 
 
 def nearest(word: str, known: Collection[str]) -> str | None:

@@ -18,7 +18,16 @@ from nokv.errors import UsageError
 from nokv.keytext import format_key, is_text, is_uuid, parse_typed, typed_end
 from nokv.literal import format_literal, has_form, parse_literal
 
-__all__ = ["Token", "commands_of", "is_complete", "on_screen", "readable", "require_closed", "tokenize"]
+__all__ = [
+    "Token",
+    "commands_of",
+    "comment_start",
+    "is_complete",
+    "on_screen",
+    "readable",
+    "require_closed",
+    "tokenize",
+]
 
 _TOKEN = re.compile(
     r"""(?P<blank>\s+)|(?P<option>--[a-z][a-z0-9-]*=?)|(?P<single>'[^']*'(?=\s|\Z))
@@ -127,9 +136,21 @@ def _brackets_end(text: str, start: int) -> int | None:
     return None
 
 
+def comment_start(line: str) -> int | None:
+    """Return the offset of a comment at the end of a line: a word of only `#` signs, with text after it.
+
+    A program after `|` gets its own comment, which the system's shell understands."""
+    for token in tokenize(line)[1:]:
+        if token.kind == "bare" and not token.text.strip("#") and line[token.start + len(token.text) :].strip():
+            return token.start
+        if token.kind == "onward" and token.text[0] == ">" and (inner := comment_start(token.text)) is not None:
+            return token.start + inner
+    return None
+
+
 def is_complete(line: str) -> bool:
     """Return False if the line has an open quote or unfinished JSON, so that a prompt should read another line."""
-    tokens = tokenize(line)
+    tokens = tokenize(line[: comment_start(line)])
     if not tokens or tokens[0].text.startswith("#"):
         return True
     begins_json = tokens[0].text.lower() in _PUT and tokens[-1].text in ("{", "[")

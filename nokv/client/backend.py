@@ -22,8 +22,8 @@ from nokv.errors import Conflict, NoKVError, NotSupported
 from nokv.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 
 if TYPE_CHECKING:
-    from nokv.client.routing.pacing import Pacing
     from nokv.client.counters import Counters
+    from nokv.client.routing.pacing import Pacing
     from nokv.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 

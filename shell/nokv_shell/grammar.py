@@ -15,8 +15,8 @@ import click
 
 from nokv.cli.main import cli
 from nokv.cli.suggestions import nearest, suggested_command
-from nokv.cli.tree import subcommand, summaries
-from nokv.cli.words import Token, require_closed, tokenize
+from nokv.cli.tree import subcommand, subcommand_paths, summaries
+from nokv.cli.words import Token, comment_start, require_closed, tokenize
 from nokv.errors import UsageError
 from nokv_shell.commands import ALIASES, DATA, OWN, all_commands
 
@@ -78,8 +78,10 @@ class Command:
         return words
 
 
-def read(tokens: list[Token]) -> Command:
-    """Parse a line that may be unfinished. Raise UsageError for an unknown command or option."""
+def read(tokens: list[Token], *, is_final: bool = False) -> Command:
+    """Parse a line that may be unfinished. Raise UsageError for an unknown command or option.
+
+    If the line `is_final`, the hint for an unknown command may take its time and import all commands."""
     command = Command()
     for at, token in enumerate(tokens):
         short = (
@@ -97,9 +99,9 @@ def read(tokens: list[Token]) -> Command:
             _take_option(command, token)
         elif isinstance(command.definition, click.Group) and not command.parts:
             if at or token.text.lower() != "nokv":  # a leading `nokv` is skipped, so that hints can be pasted
-                _take_name(command, token.text.lower())
+                _take_name(command, token.text.lower(), is_final=is_final)
         elif command.name == "watch":
-            command.inner = read(tokens[at:])
+            command.inner = read(tokens[at:], is_final=is_final)
             command.onward = command.inner.onward
             break
         else:
@@ -116,7 +118,7 @@ def _hint(suggestion: str | None, otherwise: str) -> str:
     return f"did you mean {suggestion}?" if suggestion else otherwise
 
 
-def _take_name(command: Command, name: str) -> None:
+def _take_name(command: Command, name: str, *, is_final: bool) -> None:
     if command.path:
         found = subcommand(command.definition, name)
         if found is None:
@@ -126,7 +128,8 @@ def _take_name(command: Command, name: str) -> None:
         name = ALIASES.get(name, name)
         found = OWN.get(name) or subcommand(cli, name)
         if found is None:
-            hint = _hint(suggested_command(name, all_commands()), "help lists the commands")
+            suggestion = suggested_command(name, all_commands(), subcommand_paths() if is_final else ())
+            hint = _hint(suggestion, "help lists the commands")
             raise UsageError(
                 f"unknown command '{name[:80]}'", hint="| needs a space on each side" if "|" in name else hint
             )
@@ -147,13 +150,17 @@ def _take_option(command: Command, token: Token) -> None:
         raise UsageError(f"{name} takes no value", hint=f"help {command.name}")
 
 
-def parse(line: str) -> Command | None:
-    """Parse a complete line. Return None if it is blank or a `#` comment."""
-    tokens = tokenize(line)
+def parse(line: str, *, prompt: bool = False) -> Command | None:
+    """Parse a complete line. Return None if it is blank or a `#` comment.
+
+    At the `prompt`, a line may end in a comment. In a script those words are arguments, as they have always been."""
+    tokens = tokenize(line[: comment_start(line)] if prompt else line)
     if not tokens or tokens[0].text.startswith("#"):
         return None
     require_closed(tokens)
-    command = read(tokens)
+    command = read(tokens, is_final=True)
+    if prompt and command.name == "del":
+        _refuse_unspaced_comment(command)
     last = command.inner or command
     if "--help" in last.given:
         return command
@@ -164,6 +171,15 @@ def parse(line: str) -> Command | None:
     if last.name in DATA:
         _check_arguments(last)
     return command
+
+
+def _refuse_unspaced_comment(command: Command) -> None:
+    """Refuse `del user:1 #the former admin`, which may name four keys. Keys such as `#tag` are fine elsewhere."""
+    keys = [token for token, parameter in command.parts if isinstance(parameter, click.Argument)]
+    for token, following in pairwise(keys[1:]):
+        if token.text.startswith("#") and not following.text.startswith("#"):
+            hint = f'put a space after the # of a comment, or the key in quotes: "{token.text}"'
+            raise UsageError(f"{token.text[:80]} may begin a comment, and nothing was deleted", hint=hint)
 
 
 def intended_command(line: str) -> str:

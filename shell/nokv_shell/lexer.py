@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from pygments.lexer import Lexer
 from pygments.token import Comment, Error, Keyword, Name, String, Text
 
-from nokv.cli.words import Token, commands_of, tokenize
+from nokv.cli.words import Token, commands_of, comment_start, tokenize
 from nokv_shell.commands import ALIASES, all_commands
 
 __all__ = ["NoKVLexer"]
@@ -24,7 +24,8 @@ class NoKVLexer(Lexer):
     def get_tokens_unprocessed(self, text: str) -> Iterator[tuple[int, Any, str]]:
         names, begin, done = {*all_commands(), *ALIASES, "nokv"}, 0, 0
         for line in commands_of(text):
-            tokens = [Token("onward", line, 0)] if line.lstrip().startswith("#") else tokenize(line)
+            comment = 0 if line.lstrip().startswith("#") else comment_start(line)
+            tokens = tokenize(line[:comment]) + ([] if comment is None else [Token("onward", line[comment:], comment)])
             for token in tokens:
                 kind = _KINDS.get(token.kind, String)
                 if token is tokens[0] and token.kind == "bare":

@@ -16,6 +16,7 @@ from nokv.cli.main import explained
 from nokv.cli.output import counted, fitted, note
 from nokv.cli.selection import Selection
 from nokv.cli.theme import THEMES, current_theme
+from nokv.cli.words import comment_start
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv.keyspace import PLAIN_NAME
 from nokv.keytext import owner_of
@@ -33,6 +34,7 @@ from nokv_shell.why import Failure, why_text
 __all__ = ["SETTINGS", "Session"]
 
 SCAN_LIMIT = 20
+CLEAR_SCREEN = "\x1b[H\x1b[2J"
 POINTS = {"get": 1, "put": 2, "del": 1}  # number of arguments
 SETTINGS = {
     "output": ("table", "json", "jsonl"),
@@ -82,7 +84,14 @@ class Session:
         began, command = time.perf_counter(), None
         self.just_failed = False
         try:
-            command = parse(line)
+            if line.strip().lower() in ("clear", "cls"):
+                if not self.interactive:  # A script may mean that keys should be deleted.
+                    raise UsageError("clear empties the screen, and only at the prompt", hint="help lists the commands")
+                self._write(CLEAR_SCREEN)
+                return True
+            if not self.interactive and "#" in line and line.lstrip()[0] != "#" and comment_start(line) is not None:
+                note("warning  in a script, # and the words after it are arguments; put a comment on a line of its own")
+            command = parse(line, prompt=self.interactive)
             if command is None or (command.name == "exit" and "--help" not in command.given):
                 return command is None
             self._run(self._expanded(command))

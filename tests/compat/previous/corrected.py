@@ -9,4 +9,6 @@ CASES: dict[str, str] = {
 
 TESTS: dict[str, str] = {
     # A test of the previous release that demands a wrong result.
+    "unit/cli/test_files.py::test_a_table": "a list that ended early gave no notice on standard error",
+    "unit/cli/test_files.py::test_a_value_file": "a list that ended early gave no notice on standard error",
 }

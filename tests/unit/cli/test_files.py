@@ -36,7 +36,7 @@ def workdir(tmp_path: Path) -> Path:
 def shown(capsys: pytest.CaptureFixture[str], *arguments: object, code: int = 0) -> str:
     assert run([str(a) for a in arguments]) == code
     found = capsys.readouterr()
-    assert "Traceback" not in found.err and (code == 0) == (found.err == "")
+    assert "Traceback" not in found.err and (code == 0 and "--limit" not in arguments) == (found.err == "")
     return found.out if code == 0 else found.err
 
 

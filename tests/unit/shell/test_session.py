@@ -123,6 +123,38 @@ def test_put_get_scan_count_delete(shell: Shell) -> None:
         shell("get user:03")
 
 
+def test_the_words_of_a_comment_are_no_keys_at_the_prompt(shell: Shell, capsys: pytest.CaptureFixture[str]) -> None:
+    shell("\\writemode on")
+    for key in ("user", "admin", "a#b", "#tag", "#other", "#"):
+        shell(f'put "{key}" 1')
+    shell.session.interactive = True
+    pasted = "del user  # the \"admin\nget admin > out.txt  ## it's | admin\nget a#b # --json"
+    assert [shell(line) for line in commands_of(pasted)] == ["ok\n", "", "1\n"]
+    with pytest.raises(UsageError, match="may begin a comment"):
+        shell("del user #the admin")
+    shell("del a#b #tag #other")
+    assert shell("count") == "2\n" and shell("clear").startswith("\x1b[")
+
+    shell.session.interactive = False
+    capsys.readouterr()
+    shell("del # admin")
+    assert "words after it are arguments" in capsys.readouterr().err and shell("count") == "0\n"
+    with pytest.raises(UsageError, match="empties the screen"):
+        shell("clear")
+
+
+@pytest.mark.parametrize("output", ["", "--json", "--output jsonl", "| cat"])
+def test_a_list_that_ends_early_says_so(shell: Shell, capsys: pytest.CaptureFixture[str], output: str) -> None:
+    shell("\\writemode on")
+    for key in "abc":
+        shell(f"put list:{key} 1")
+    for limit, command in [(2, "scan list:"), (3, "scan list:"), (2, "keys list:*")]:
+        shell(f"{command} --limit {limit} {output}")
+        assert ("more follow" in capsys.readouterr().err) == (limit == 2)
+        assert run([*f"{command} --limit {limit} --db data {output.removesuffix('| cat')}".split()]) == 0
+        assert ("more follow" in capsys.readouterr().err) == (limit == 2)
+
+
 @pytest.mark.parametrize("line", ["put a b", "watch put a b", "txn 'put a b'", "migrate init", "repair", "begin"])
 def test_writes_are_refused_until_allowed(shell: Shell, line: str) -> None:
     shell("\\writemode off")

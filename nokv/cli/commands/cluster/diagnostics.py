@@ -15,7 +15,18 @@ from typing import TYPE_CHECKING, TypeVar, cast
 import click
 
 from nokv.cli.confirm import dry_run_option
-from nokv.cli.output import counted, duration_text, emit, note, output_option, quoted, raw_key_text, table, time_text
+from nokv.cli.output import (
+    counted,
+    duration_text,
+    emit,
+    left_out,
+    note,
+    output_option,
+    quoted,
+    raw_key_text,
+    table,
+    time_text,
+)
 from nokv.cli.target import POSITIVE, Target, cluster_options, current_processes, current_tls, database_options
 from nokv.errors import NotSupported
 
@@ -148,7 +159,7 @@ def _slow_text(report: Slow) -> str:
         return "no request was slow since the stores were started"
     text = table(["time", "took", "kind", "region", "client", "key"], rows)
     if report["total"] > len(rows):
-        text += f"\n{len(rows):,} of {report['total']:,} slow requests since the stores were started"
+        text += "\n" + left_out(f"{len(rows):,} of {report['total']:,} slow requests since the stores were started")
     return text
 
 
@@ -214,7 +225,7 @@ def _blockers_text(report: Blockers, limit: int) -> str:
     lines = [_safe_point_text(report["safe_point"])]
     lines.append(table(["kind", "age", "client", "holds"], rows) if rows else "no locks, snapshots or watchers")
     if hidden := len(locks) + len(snapshots) + len(watchers) - len(shown):
-        lines.append(f"and {counted(hidden, 'younger one')}; --limit shows more")
+        lines.append(left_out(f"and {counted(hidden, 'younger one')}; --limit shows more"))
     for held in report["snapshots"][:1]:
         if held["age_ms"] > OLD_SNAPSHOT_MS:
             lines.append(f"if the oldest {held['kind']} was forgotten: release {quoted(held['client'])}")
@@ -300,7 +311,7 @@ def _elections_text(report: Elections, limit: int) -> str:
         return "no running server has seen such a change of leader"
     text = table(["time", "region", "from", "to", "because"], rows)
     if len(lines) > limit:
-        text += f"\nand {counted(len(lines) - limit, 'earlier line')}; --limit shows more"
+        text += "\n" + left_out(f"and {counted(len(lines) - limit, 'earlier line')}; --limit shows more")
     return text
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from nokv.cli.output import bound, emit, output_option, table
+from nokv.cli.output import bound, emit, note_more, output_option, table
 from nokv.cli.target import POSITIVE, cluster_options, current_tls_dir
 
 __all__ = ["locks"]
@@ -26,7 +26,10 @@ def locks(coordinators: list[str], limit: int, output: str) -> None:
     """
     import asyncio
 
-    emit("region-locks", {"locks": asyncio.run(_find(coordinators, limit))}, output, _text)
+    found = asyncio.run(_find(coordinators, limit + 1))
+    emit("region-locks", {"locks": found[:limit]}, output, _text)
+    if len(found) > limit:
+        note_more(limit, "--limit shows more")
 
 
 async def _find(coordinators: list[str], limit: int) -> list[dict[str, Any]]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from itertools import groupby, islice
+from itertools import groupby
 from typing import Any, TypeVar, cast
 
 import click
 
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import counted, emit, emit_rows, output_option, raw_key_text, table
+from nokv.cli.output import counted, emit, emit_rows, limited, output_option, raw_key_text, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.errors import InvariantError, PreconditionFailed, UsageError
 from nokv.operator.messages import message_values
@@ -122,7 +122,7 @@ def log(addresses: list[str], from_revision: int, limit: int, kind: str, unfolde
         details = " ".join(f"{name} {_compact(value)}" for name, value in rest.items())
         return f"{token.get('revision', 0):>6}  {row.get('kind', '?'):<26} {row.get('summary', details)}"
 
-    events = islice(rows, limit or None)
+    events = limited(rows, limit)
     fold = output == "table" and not unfolded and kind in ("", "lease")
     emit_rows("root-log", folded(events) if fold else events, output, human)
 

@@ -24,7 +24,7 @@ from nokv.cli.notation import (
     value_text,
     value_word,
 )
-from nokv.cli.output import counted, emit, emit_rows, note, output_option, size_text
+from nokv.cli.output import counted, emit, emit_rows, note, note_more, output_option, size_text
 from nokv.cli.selection import COUNTED_MAX, Selection, common_prefix, is_pattern, select
 from nokv.cli.target import Target, parse_duration_ms, target_options, timeout_option
 from nokv.cli.words import readable
@@ -415,8 +415,11 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
         shown = formatted(row["key"])
         return shown if keys_only else f"{shown}  {value_text(row['value'], 100)}"
 
-    if emit_rows("entries", rows(), output, human, tail) and tail["more"] and sys.stdout.isatty():
-        note(f"({limit:,} shown, more follow: --limit 0 shows all)")
+    printed = emit_rows("entries", rows(), output, human, tail)
+    if tail["more"] and (
+        printed or output != "table" or not sys.stdout.isatty()
+    ):  # The shell's table has its own line.
+        note_more(limit)
     return found
 
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import TYPE_CHECKING
 
 import click
 
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import emit, emit_rows, output_option, table
+from nokv.cli.output import emit, emit_rows, limited, output_option, table
 from nokv.cli.target import db_option
 from nokv.errors import UsageError
 from nokv.literal import format_literal
@@ -154,9 +153,7 @@ def sst_show(file: str, entries: bool, check: bool, limit: int, output: str) -> 
     from nokv.env.files import OsFiles
 
     if entries:
-        emit_rows(
-            "table-entries", islice(table_entries(OsFiles(), file, check=check), limit or None), output, _entry_line
-        )
+        emit_rows("table-entries", limited(table_entries(OsFiles(), file, check=check), limit), output, _entry_line)
     else:
         emit("table", table_properties(OsFiles(), file, check=check), output, _properties_text)
 
@@ -187,7 +184,7 @@ def blob_show(file: str, check: bool, limit: int, output: str) -> None:
     from nokv.engine.tools.inspect import value_records
     from nokv.env.files import OsFiles
 
-    rows = islice(value_records(OsFiles(), file, check=check), limit or None)
+    rows = limited(value_records(OsFiles(), file, check=check), limit)
     emit_rows("value-records", rows, output, _value_line)
 
 
