@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
 try:
@@ -68,6 +68,14 @@ class LazyGroup(click.Group):
         """Return the name and one line of help of each subcommand, without the aliases."""
         return {name: text for name, (_, text) in self.lazy.items() if name not in self.hidden_names}
 
+    def inner_paths(self) -> Iterator[tuple[str, str]]:
+        """Yield the path of each command in a subgroup. This imports all commands, but only once it is iterated."""
+        ctx = click.Context(self)
+        for name in self.summaries():
+            with suppress(ModuleNotFoundError):  # Its extra is not installed.
+                if isinstance(group := self.get_command(ctx, name), click.Group):
+                    yield from ((name, inner) for inner in group.list_commands(ctx))
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.lazy)
 
@@ -87,10 +95,9 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] not in self.lazy and not args[0].startswith("-") and not ctx.resilient_parsing:
             from nokv.cli.suggestions import nearest, suggested_command
-            from nokv.cli.tree import subcommand_paths
 
             word = args[0]
-            near = nearest(word, self.lazy) if ctx.parent else suggested_command(word, self.lazy, subcommand_paths())
+            near = nearest(word, self.lazy) if ctx.parent else suggested_command(word, self.lazy, self.inner_paths())
             hint = f" Did you mean `{near}`?" if near else ""
             raise click.UsageError(f"no such command `{args[0]}`.{hint}", ctx)
         return super().resolve_command(ctx, args)

@@ -8,7 +8,7 @@ import click
 
 from nokv.cli.main import LazyGroup, cli
 
-__all__ = ["context_of", "every_command", "subcommand", "subcommand_paths", "summaries"]
+__all__ = ["context_of", "every_command", "subcommand", "summaries"]
 
 
 def subcommand(command: click.Command, name: str) -> click.Command | None:
@@ -45,8 +45,3 @@ def every_command(path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...],
             continue
         yield (*path, name), summary
         yield from every_command((*path, name))
-
-
-def subcommand_paths() -> Iterator[tuple[str, ...]]:
-    """Yield the path of each command inside a group. This imports all commands, but only once it is iterated."""
-    yield from (path for path, _ in every_command() if len(path) > 1)

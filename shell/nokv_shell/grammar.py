@@ -15,7 +15,7 @@ import click
 
 from nokv.cli.main import cli
 from nokv.cli.suggestions import nearest, suggested_command
-from nokv.cli.tree import subcommand, subcommand_paths, summaries
+from nokv.cli.tree import subcommand, summaries
 from nokv.cli.words import Token, comment_start, require_closed, tokenize
 from nokv.errors import UsageError
 from nokv_shell.commands import ALIASES, DATA, OWN, all_commands
@@ -128,7 +128,7 @@ def _take_name(command: Command, name: str, *, is_final: bool) -> None:
         name = ALIASES.get(name, name)
         found = OWN.get(name) or subcommand(cli, name)
         if found is None:
-            suggestion = suggested_command(name, all_commands(), subcommand_paths() if is_final else ())
+            suggestion = suggested_command(name, all_commands(), cli.inner_paths() if is_final else ())
             hint = _hint(suggestion, "help lists the commands")
             raise UsageError(
                 f"unknown command '{name[:80]}'", hint="| needs a space on each side" if "|" in name else hint
