@@ -89,9 +89,16 @@ class Hint(str):
 
     def at(self, target: Target) -> Hint:
         """Return the same hint for `target`."""
+        return self._with(self.words, target)
+
+    def followed_by(self, words: Iterable[object]) -> Hint:
+        """Return the hint with further words, such as an option that is repeated for each of several values."""
+        return self._with((*self.words, *words), self.target)
+
+    def _with(self, words: tuple[object, ...], target: Target) -> Hint:
         return Hint(
-            "{} " * len(self.words),
-            *self.words,
+            "{} " * len(words),
+            *words,
             needs=self.needs,
             target=target,
             condition=self.condition,

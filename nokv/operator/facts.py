@@ -18,7 +18,7 @@ from nokv.errors import DeadlineExceeded, NoKVError, Unavailable
 from nokv.metaroot.client import RootCalls
 from nokv.operator.connections import TIMEOUT_S, Connections, connected
 from nokv.operator.probes import LedRegion, Probes, run_probes
-from nokv.pb.admin_pb2 import ExecutionStatusResponse
+from nokv.pb.admin_pb2 import CatchUp, ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, Route, StoreView
 from nokv.pb.root_pb2 import RootStatusResponse
 from nokv.region import PeerRole, Region
@@ -121,6 +121,8 @@ class StoreFacts:
     still_beats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
     timed_out: bool = False  # True if `error` is only a timeout, which a slow store causes too
     overloaded: bool = False
+    unserved: tuple[Region, ...] = ()  # the ranges whose data it keeps without serving them
+    catch_up: CatchUp | None = None  # set while it is behind and gets snapshots
     slow_disk: str = ""  # the evidence, if its disk is far slower than those of the other stores
 
     def update(self, answer: ExecutionStatusResponse) -> None:
@@ -129,6 +131,8 @@ class StoreFacts:
         self.leads = tuple(answer.leader_region_ids)
         self.waiting = frozenset(region.region_id for region in answer.waiting)
         self.problems, self.overloaded = tuple(answer.problems), answer.overloaded
+        self.unserved = tuple(map(region_from_pb, answer.unserved))
+        self.catch_up = answer.catch_up if answer.HasField("catch_up") else None
 
     def candidate(self, *, live: bool) -> Candidate:
         """Return the store as the planner sees it, without its load."""

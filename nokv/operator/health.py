@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from nokv.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.hints import NO_TARGET, Hint, Needs, Target, aimed
 from nokv.operator.facts import Facts, OperationFacts, RootFacts, StoreFacts, lease_witness
+from nokv.pb.admin_pb2 import CatchUp
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
@@ -76,6 +77,13 @@ RECOVER_REGIONS = Hint(
     condition="if the missing replicas never come back",
     loses_data=True,
 )
+RECREATE_REGIONS = Hint(
+    "region recover --all --recreate-empty --workdir STOPPED_STORE",
+    needs=Needs.CERTIFICATE,
+    condition="if no disk with those regions is left",
+    note="their keys are empty afterwards",
+    loses_data=True,
+)
 RECOVER_ROOT = Hint(
     "root recover --workdir STOPPED_META_ROOT",
     needs=Needs.NOTHING,
@@ -105,7 +113,7 @@ class Finding:
     text: str
     commands: Sequence[Hint]
     is_cause: bool = False
-    """True if a process is missing, which explains the problems of regions and reads."""
+    """True if a process is missing or behind, which explains the problems of regions and reads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,6 +337,9 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
     for store in filter(_is_silent, members):
         yield _judge_silence(store, facts.now_ms)
     for store in members:
+        if store.catch_up is not None:
+            text = f"store {store.store_id} is catching up: {_progress(store.catch_up)}"
+            yield Finding(Severity.WEAKENS, text, [Hint("regions")], is_cause=True)
         for text in store.problems:
             yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(store)])
         if store.slow_disk and not store.error:
@@ -343,6 +354,15 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
             text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
             move = Hint("store replace {} --with NEW_ID", store.store_id, condition="if its disk cannot grow")
             yield Finding(Severity.WARNS, text, [NEW_STORE, move])
+
+
+def _progress(catch_up: CatchUp) -> str:
+    total_bytes = catch_up.done_bytes + catch_up.left_bytes
+    share = f"{100 * catch_up.done_bytes // max(total_bytes, 1)} % of about {total_bytes / 1e6:,.0f} MB"
+    if not catch_up.left_s:
+        return share
+    minutes = round(catch_up.left_s / 60)
+    return f"{share}, and about {f'{minutes:,} min' if minutes >= 2 else f'{catch_up.left_s} s'} to go"
 
 
 def _may_be_slow(store: StoreFacts | None, now_ms: int) -> bool:
@@ -549,6 +569,11 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     elif not has_majority and region.has_majority(present | coming):
         several = f"cannot be written yet: the replicas on {_stores(missing)} are not there"
         found.append(_RegionFinding(Severity.STOPS, f"{name} {several}", several, "cannot be written yet"))
+    elif not present and _is_nowhere(region, facts):
+        lost = "no majority, and no copy on any store that runs"
+        text = f"{name} has {lost}: {_peers(missing)} {_is_or_are(missing)} not there"
+        several = f"have {lost}: their replicas on {_stores(missing)} are not there"
+        found.append(_RegionFinding(Severity.STOPS, text, several, f"have {lost}", (RECOVER_REGIONS, RECREATE_REGIONS)))
     elif not has_majority:
         lost = "no majority and cannot be written"
         advice = "if they never come back: nokv region recover"
@@ -606,6 +631,13 @@ def _count_regions(found: list[_RegionFinding]) -> list[Finding]:
             text = texts[0] if len(texts) == 1 else f"{len(texts):,} regions {of_several}"
             findings.append(Finding(severity, text, commands))
     return findings
+
+
+def _is_nowhere(region: Region, facts: Facts) -> bool:
+    """Return True if some stores run, and none of them has any data of the region."""
+    running = [store for store in facts.stores.values() if not store.error]
+    stored = (one for store in running for one in (*store.regions.values(), *store.unserved))
+    return bool(running) and not any(map(region.overlaps, stored))
 
 
 def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:

@@ -148,14 +148,12 @@ class Recovery:
         stores = sorted({peer.store_id for region in regions for peer in region.peers} - {self._store_id})
         others = ", ".join(map(str, stores))
         hint = Hint(
-            "region recover --db {} --recreate-empty" + " --region {}" * len(regions) + " {}" * len(self._options),
+            "region recover --db {} --recreate-empty",
             self._db.path,
-            *(region.region_id for region in regions),
-            *self._options,
             needs=Needs.NOTHING,
             condition=f"if the disks of the stores {others} are lost too; otherwise recover on one of them",
             loses_data=True,
-        )
+        ).followed_by([*(word for region in regions for word in ("--region", region.region_id)), *self._options])
         return PreconditionFailed(
             f"{self._db.path} has {' and '.join(lacks)}, and no running store has more", hint=hint
         )

@@ -68,6 +68,9 @@ def test_outdated_keys_are_recovered_and_lost_ones_are_filled_from_a_backup(clus
         assert dict(db.scan(b"m")) == UPPER
         assert db.family("users").get(b"ada") == b"old"
         db.put(b"y", b"new")
+    status = json.loads(call("cluster", "status", "--db", cluster.coordinator_addresses[0], "--json").stdout)
+    assert any("region 1 has no majority, and no copy on any store" in problem for problem in status["problems"])
+    assert any("--recreate-empty" in step for step in status["next"])
     cluster.stop("store-3")
     again = call(*recover, "--confirm", "recover all")
     assert again.returncode == 4 and "has no replica of region 1" in again.stderr

@@ -25,6 +25,7 @@ from nokv.operator.facts import (
 )
 from nokv.operator.health import disruptions, duration
 from nokv.operator.probes import Probes
+from nokv.pb.admin_pb2 import CatchUp
 from nokv.region import Peer, PeerRole, Region
 
 REGION = Region(1, peers=(Peer(101, 1), Peer(201, 2), Peer(301, 3)))
@@ -71,6 +72,31 @@ def test_a_silent_store_is_named_with_its_time(facts: Facts) -> None:
         "region 1 works without peer 301 on store 3: one more loss stops its writes",
     ]
     assert found["stores"][2]["state"] == "silent" and found["stores"][2]["silent_s"] == 62
+
+
+@pytest.mark.parametrize(
+    ("done_mb", "left_s", "said"),
+    [
+        (0, 0, "0 % of about 6,000 MB"),
+        (2000, 50, "25 % of about 8,000 MB, and about 50 s to go"),
+        (2000, 900, "25 % of about 8,000 MB, and about 15 min to go"),
+    ],
+)
+def test_a_store_that_catches_up_is_named_before_its_regions(facts: Facts, done_mb, left_s, said) -> None:
+    facts.stores[3].regions = {}
+    facts.stores[3].catch_up = CatchUp(done_bytes=done_mb * 10**6, left_bytes=6 * 10**9, left_s=left_s)
+    found = judge(facts)
+    assert found["problems"][0] == f"store 3 is catching up: {said}"
+    assert not any(step.loses_data for step in found["next"])
+
+
+@pytest.mark.parametrize("unserved", [(), (Region(7, b"m"),)])
+def test_an_empty_region_is_offered_only_if_no_running_store_has_its_data(facts: Facts, unserved) -> None:
+    facts.stores[4] = StoreFacts(4, "h:4", heard_ms=990_000, unserved=unserved)
+    for store_id in (1, 2, 3):
+        silence(facts, store_id, 400_000)
+    facts.leaders.clear()
+    assert any("--recreate-empty" in step for step in judge(facts)["next"]) == (not unserved)
 
 
 def test_a_lost_majority_follows_its_causes_and_its_old_leader_is_none(facts: Facts) -> None:

@@ -212,7 +212,7 @@ def _fill_steps(emptied: list[KeyRange], cluster: Target) -> list[Hint]:
             word for option, key in (("--start", low), ("--end", high)) if key for word in (option, format_key(key))
         ]
         file = f"lost-{number}.jsonl"
-        steps.append(Hint("export {} --db restored" + " {}" * len(bounds), file, *bounds, needs=Needs.NOTHING))
+        steps.append(Hint("export {} --db restored", file, needs=Needs.NOTHING).followed_by(bounds))
         steps.append(Hint("import {}", file, target=cluster))
     if any(intersection(*keys, AREA_START, AREA_END) for keys in emptied):
         condition = "for each family whose keys are lost"
