@@ -222,6 +222,48 @@ COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in sect
 COMMANDS |= {alias: COMMANDS[name] for alias, name in ALIASES.items()}
 
 
+COMMON = {
+    "Read and write": {
+        "shell": "Open an interactive prompt.",
+        "get, put, del": "Read, store and delete keys.",
+        "scan, count": "List or count the keys of a range.",
+        "import, export, copy": "Move data between files and databases.",
+    },
+    "Operate": {
+        "backup": "Create, verify and restore backups.",
+        "status, top": "Show the health, once or live.",
+        "du, compact": "Show or free disk space.",
+        "check, repair": "Verify or salvage a directory.",
+        "migrate": "Turn a directory into a cluster: `migrate run`.",
+        "cluster": "Start and stop a cluster.",
+        "redis, grpc": "Serve the data to programs in other languages.",
+    },
+}
+"""The commands that `nokv --help` lists, which has to fit one screen. A new command needs no entry here."""
+
+
+class MainGroup(LazyGroup):
+    """The `nokv` command itself. Its help has the common commands, and `nokv help all` has the rest."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(len(names) for rows in COMMON.values() for names in rows)
+        for heading, rows in COMMON.items():
+            with formatter.section(heading):
+                formatter.write_dl([(names.ljust(width), text) for names, text in rows.items()])
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        formatter.write_paragraph()
+        formatter.write_text(f"`nokv help all` lists all {len(self.summaries())} commands, --debug and --version.")
+        formatter.write_text("`nokv help COMMAND` explains one. Example: nokv get user:1 --db data")
+
+    def whole_help(self, ctx: click.Context) -> str:
+        """Return the help with all options and commands."""
+        formatter = ctx.make_formatter()
+        for write in (self.format_usage, self.format_help_text, super().format_options, super().format_epilog):
+            write(ctx, formatter)
+        return formatter.getvalue().rstrip()
+
+
 def _print_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
         from nokv import __version__
@@ -231,7 +273,7 @@ def _print_version(ctx: click.Context, _param: click.Parameter, value: bool) -> 
 
 
 @click.group(
-    cls=LazyGroup,
+    cls=MainGroup,
     lazy=COMMANDS,
     hidden=tuple(ALIASES),
     sections=SECTIONS,
@@ -248,10 +290,8 @@ def _print_version(ctx: click.Context, _param: click.Parameter, value: bool) -> 
     help="Print the version and exit.",
 )
 def cli(debug: bool) -> None:
-    """NoKV is an ordered key-value store that starts as a Python library and grows into a replicated cluster.
-
-    Commands take their target as --db TARGET, or from NOKV_DB: a database directory, the directory of a local cluster,
-    or a coordinator's HOST:PORT.
+    """NoKV is an ordered key-value store that starts as a Python library and grows into a replicated cluster. Commands
+    take their target as --db TARGET, or from NOKV_DB: a database directory, a cluster's folder, or HOST:PORT.
     """
     if debug:
         os.environ["NOKV_DEBUG"] = "1"

@@ -37,8 +37,11 @@ EXIT_CODES = {
 @click.command("help")
 @click.argument("words", metavar="[COMMAND]...", nargs=-1)
 def help_(words: tuple[str, ...]) -> None:
-    """Show the options and examples of COMMAND, or list all commands."""
+    """Show the options and examples of COMMAND. `help all` lists all commands."""
     context = context_of(())
+    if words == ("all",):
+        click.echo(cli.whole_help(context))
+        return
     for word in words:
         if not isinstance(context.command, click.Group):
             raise click.UsageError(f"`{context.command_path}` has no subcommands.", context)

@@ -97,7 +97,7 @@ def resume_hint(workdir: str, mode: str, checkpoint: Checkpoint, ids: tuple[int,
     init = f"nokv migrate init --db {quote(workdir)} --store {store or 1}"
     init += f" --region {region or 1} --peer {peer or 101}"
     if mode == "standalone":
-        return f"check it: nokv migrate plan --db {quote(workdir)}"
+        return f"promote it: nokv migrate run --db {quote(workdir)} --keep"
     if mode == "preparing" and checkpoint.milestone == ROLLBACK_STARTED:
         return f"the rollback was interrupted: run `nokv migrate rollback --db {quote(workdir)}` again"
     if mode == "preparing":

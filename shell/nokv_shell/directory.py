@@ -92,7 +92,7 @@ class DirectoryTarget:
         return []
 
     def _no_cluster(self, command: Command) -> NotSupported:
-        hint = "`migrate` turns it into one, and \\connect switches to another target"
+        hint = "`migrate run --keep` turns it into one, and \\connect switches to another target"
         return NotSupported(f"{command.name} needs a cluster, and {self.name} is a directory", hint=hint)
 
     def certificate(self, command: Command) -> list[str]:

@@ -46,7 +46,7 @@ export function regionPanel({ picture, regions }) {
         h("select", { "aria-label": "Order of regions", onchange: (event) => change(view, { order: event.target.value, page: 0 }) },
           Object.keys(ORDERS).map((name) => h("option", { selected: name === view.order }, name))))),
     regions.length === 0 ? h("p.empty", {}, routesMs
-      ? "No region yet. Promote a directory with nokv migrate init, and serve it."
+      ? "No region yet. Promote a directory with nokv migrate run."
       : "The regions are not known until a coordinator answers.") : [
       h("canvas", { id: "map", role: "img", "aria-label": "A map of all regions. The table has the same facts.",
         onclick: (event) => choose(regions, event), onmousemove: (event) => describe(regions, event) }),

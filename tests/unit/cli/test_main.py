@@ -17,7 +17,7 @@ import click
 import pytest
 
 import nokv
-from nokv.cli.main import LazyGroup, cli, run, run_command
+from nokv.cli.main import COMMON, LazyGroup, cli, run, run_command
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 
@@ -265,3 +265,20 @@ def test_an_interrupted_change_says_how_to_go_on(
 def test_a_server_that_is_not_there_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["execution", "--addr", "127.0.0.1:1"]) == 5
     assert capsys.readouterr().err.splitlines()[0] == "nokv: error: no store answers at 127.0.0.1:1: connection refused"
+
+
+def test_the_help_fits_one_screen_and_leads_to_every_command(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["--help"]) == 0
+    short = capsys.readouterr().out
+    assert len(short.splitlines()) < 24 and max(map(len, short.splitlines())) <= 80 and "`nokv help all`" in short
+    common = [name for rows in COMMON.values() for names in rows for name in names.split(", ")]
+    assert len(common) == 20 and set(common) <= cli.summaries().keys()
+    assert run(["help", "all"]) == 0
+    whole = capsys.readouterr().out
+    assert all(re.search(rf"^  {name} ", whole, re.MULTILINE) for name in [*cli.summaries(), "--debug", "--version"])
+
+
+@pytest.mark.parametrize("command", ["migrate", "migrate guide", "migrate init", "cluster up"])
+def test_each_route_of_a_promotion_recommends_the_usual_one(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run([*command.split(), "--help"]) == 0
+    assert "`nokv migrate run`" in " ".join(capsys.readouterr().out.split())

@@ -73,7 +73,11 @@ def cluster() -> None:
     type=click.Choice(["1", "3", "5"]),
     help="Start this many members of `nokv etcd` instead of a NoKV cluster, or next to it if --stores is given.",
 )
-@click.option("--seed", type=click.Path(), help="Serve this promoted directory as store-1.")
+@click.option(
+    "--seed",
+    type=click.Path(),
+    help="Serve this promoted directory as store-1. Prefer `nokv migrate run`, which also promotes it.",
+)
 @click.option(
     "--replicas",
     type=int,

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 __all__ = ["migrate"]
 
 COMMANDS = {
+    "run": (".directory.migrate_run:run", "Promote a directory, here or into a running cluster."),
     "plan": (".directory.migrate:plan", "Check whether a directory can be promoted."),
     "rename-family": (".directory.migrate:rename_family", "Rename a family whose name a store needs."),
     "guide": (".directory.migrate_guide:guide", "Promote it to a local cluster, interactively."),
@@ -52,7 +53,6 @@ COMMANDS = {
         ".directory.migrate_back:collapse",
         "Copy a cluster, or a stopped store, into a standalone directory.",
     ),
-    "run": (".directory.migrate_run:run", "Run all steps, here or into a running cluster."),
 }
 _F = TypeVar("_F", bound=Callable[..., Any])
 leave_option = click.option(
@@ -64,11 +64,12 @@ leave_option = click.option(
 )
 
 
-@click.group(cls=LazyGroup, lazy=COMMANDS)
+@click.group(cls=LazyGroup, lazy=COMMANDS, sections={"Start with this": ["run"]})
 def migrate() -> None:
-    """Turn a standalone directory into a replicated cluster in place: plan, init, serve, expand.
+    """Turn a standalone directory into a replicated cluster in place.
 
-    Stop all writes to the directory before `init`. There is no online cut-over.
+    `nokv migrate run` does everything, and is the usual way. The other commands ask questions first, do single steps,
+    or go back. Stop all writes to the directory before you begin. There is no online cut-over.
     """
 
 
@@ -108,6 +109,10 @@ def _plan_text(payload: Plan) -> str:
     text += "".join(f"\nblocker   {b.name}: {b.detail}" for b in payload.blockers)
     text += "".join(f"\n  next    {b.hint}" for b in payload.blockers[1:] if b.hint)
     text += "".join(f"\nwarning   {w}" for w in payload.warnings)
+    if payload.eligible:
+        behind = "".join(f" --leave-behind {shlex.quote(name)}" for name in payload.families_left_behind)
+        whole = f"nokv migrate run --db {shlex.quote(payload.workdir)} --keep{behind}"
+        return text + f"\nnext      {whole}\nby steps  {payload.next}"
     return text + f"\nnext      {payload.next}"
 
 
@@ -169,7 +174,8 @@ def init(
 ) -> int:
     """Promote a standalone directory in place, so that `nokv serve` can run it as a cluster's first store.
 
-    No data is rewritten. If the command is interrupted, run it again.
+    Prefer `nokv migrate run`, which does this step and all others. No data is rewritten. If the command is interrupted,
+    run it again.
     """
     from nokv.migrate.init import init as promote
     from nokv.migrate.plan import plan as make_plan

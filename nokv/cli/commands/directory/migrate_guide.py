@@ -62,7 +62,8 @@ def guide(
 ) -> None:
     """Promote a directory to a local cluster interactively: plan, back up, promote, replicate and verify.
 
-    The cluster keeps running afterwards. If the command is interrupted, run it again to resume.
+    Prefer `nokv migrate run` unless you want to be asked before each step. The cluster keeps running afterwards.
+    If the command is interrupted, run it again to resume.
     """
     from nokv.promotion.goal import MigrationGoal, begun_cluster, replicas_of
     from nokv.promotion.run import MigrationRun

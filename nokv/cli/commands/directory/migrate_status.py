@@ -77,7 +77,8 @@ def report(output: str, **target: Any) -> None:
     found = make_report(_runnable_status(**target))
     names = ("mode", "stage", "summary", "ready_for_init", "ready_for_serve")
     text = lines(found.as_dict(), *["workdir"] * bool(found.workdir), *names) + _view_text(found.cluster)
-    text += "".join(f"\nnext          {step}" for step in found.next_steps)
+    steps = [found.resume_hint, *found.next_steps] if found.stage == "standalone-ready" else found.next_steps
+    text += "".join(f"\nnext          {step}" for step in steps)
     emit("migrate-report", found.as_dict(), output, lambda _: text)
 
 
