@@ -97,7 +97,8 @@ def resume_hint(workdir: str, mode: str, checkpoint: Checkpoint, ids: tuple[int,
     init = f"nokv migrate init --db {quote(workdir)} --store {store or 1}"
     init += f" --region {region or 1} --peer {peer or 101}"
     if mode == "standalone":
-        return f"promote it: nokv migrate run --db {quote(workdir)} --keep"
+        path = quote(workdir)
+        return f"`nokv migrate run --db {path} --keep` promotes it; to check it first: nokv migrate plan --db {path}"
     if mode == "preparing" and checkpoint.milestone == ROLLBACK_STARTED:
         return f"the rollback was interrupted: run `nokv migrate rollback --db {quote(workdir)}` again"
     if mode == "preparing":

@@ -263,8 +263,8 @@ class StoreNode:
                 raise ModeError(
                     f"{config.workdir} is a standalone directory with data",
                     mode=record.mode,
-                    hint=f"promote it: nokv migrate run --db {shlex.quote(config.workdir)} --keep"
-                    "  # to serve it yourself, use migrate init instead",
+                    hint=f"`nokv migrate run --db {shlex.quote(config.workdir)} --keep` promotes and serves it; "
+                    f"to serve it yourself, first run: nokv migrate init --db {shlex.quote(config.workdir)}",
                 )
             if not config.allow_empty:
                 raise PreconditionFailed(f"{config.workdir} is empty")
