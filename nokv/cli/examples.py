@@ -63,7 +63,7 @@ EXAMPLES = {
     "locks:locks": ["region locks --db c"],
     "files:manifest": ["manifest show data"],
     "region:check": ["region check 1 --db c"],
-    "region:recover": ["region recover --db store-1 --region 1 --dry-run"],
+    "region_recover:recover": ["region recover --db store-1 --region 1 --dry-run"],
     "coordinator:status": ["lease --db c", "lease --db 10.0.0.1:2379"],
     "execution:execution": ["execution --db c", "execution --addr 10.0.0.1:20160"],
     "root:log": ["root log --db c --kind lease --limit 20"],
