@@ -45,7 +45,7 @@ _NEXT_COMMAND = {
     PREPARING: "nokv migrate init --db {path}  # it was interrupted, and the same command finishes it",
     SEEDED: "nokv serve --workdir {path}",
     CLUSTER: "nokv serve --workdir {path}",
-    STANDALONE: "`nokv migrate run --db {path} --keep` does every step; for the first one: nokv migrate init --db {path}",
+    STANDALONE: "`nokv migrate run --db {path} --keep` does every step; the first is: nokv migrate init --db {path}",
 }
 _ACCEPTS = {STANDALONE: (STANDALONE,), PREPARING: (PREPARING,), SEEDED: (SEEDED,), CLUSTER: (SEEDED, CLUSTER)}
 
