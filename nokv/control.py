@@ -20,6 +20,7 @@ __all__ = [
     "FORMAT_V4",
     "FORMAT_V5",
     "STORE_SILENT_MS",
+    "CatchUpProgress",
     "Horizon",
     "LeaderReport",
     "OperationOutcome",
@@ -104,6 +105,16 @@ class OperationOutcome:
     operation_id: int
     outcome: str
     detail: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class CatchUpProgress:
+    """The sizes of the snapshots with which a store catches up. All fields are 0 while it needs none."""
+
+    done_bytes: int = 0
+    left_bytes: int = 0
+    left_s: int = 0
+    """The time that the rest takes at the rate so far, or 0 while nothing has arrived."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from nokv.admin.store import RegionStatus, StoreCalls
-from nokv.control import Reach
+from nokv.control import CatchUpProgress, Reach
 from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import Candidate, host_of
 from nokv.coordinator.wire import reach_from_pb
@@ -18,7 +18,7 @@ from nokv.errors import DeadlineExceeded, NoKVError, Unavailable
 from nokv.metaroot.client import RootCalls
 from nokv.operator.connections import TIMEOUT_S, Connections, connected
 from nokv.operator.probes import LedRegion, Probes, run_probes
-from nokv.pb.admin_pb2 import CatchUp, ExecutionStatusResponse
+from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, Route, StoreView
 from nokv.pb.root_pb2 import RootStatusResponse
 from nokv.region import PeerRole, Region
@@ -122,7 +122,7 @@ class StoreFacts:
     timed_out: bool = False  # True if `error` is only a timeout, which a slow store causes too
     overloaded: bool = False
     unserved: tuple[Region, ...] = ()  # the ranges whose data it keeps without serving them
-    catch_up: CatchUp | None = None  # set while it is behind and gets snapshots
+    catch_up: CatchUpProgress = field(default_factory=CatchUpProgress)
     slow_disk: str = ""  # the evidence, if its disk is far slower than those of the other stores
 
     def update(self, answer: ExecutionStatusResponse) -> None:
@@ -132,7 +132,7 @@ class StoreFacts:
         self.waiting = frozenset(region.region_id for region in answer.waiting)
         self.problems, self.overloaded = tuple(answer.problems), answer.overloaded
         self.unserved = tuple(map(region_from_pb, answer.unserved))
-        self.catch_up = answer.catch_up if answer.HasField("catch_up") else None
+        self.catch_up = CatchUpProgress(answer.catch_up.done_bytes, answer.catch_up.left_bytes, answer.catch_up.left_s)
 
     def candidate(self, *, live: bool) -> Candidate:
         """Return the store as the planner sees it, without its load."""

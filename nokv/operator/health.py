@@ -17,12 +17,11 @@ from typing import TYPE_CHECKING
 from nokv.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.hints import NO_TARGET, Hint, Needs, Target, aimed
 from nokv.operator.facts import Facts, OperationFacts, RootFacts, StoreFacts, lease_witness
-from nokv.pb.admin_pb2 import CatchUp
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
     from nokv.admin.store import RegionStatus
-    from nokv.control import Reach
+    from nokv.control import CatchUpProgress, Reach
     from nokv.operator.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict
 
 __all__ = [
@@ -337,7 +336,7 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
     for store in filter(_is_silent, members):
         yield _judge_silence(store, facts.now_ms)
     for store in members:
-        if store.catch_up is not None:
+        if store.catch_up.left_bytes:
             text = f"store {store.store_id} is catching up: {_progress(store.catch_up)}"
             yield Finding(Severity.WEAKENS, text, [Hint("regions")], is_cause=True)
         for text in store.problems:
@@ -356,9 +355,9 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
             yield Finding(Severity.WARNS, text, [NEW_STORE, move])
 
 
-def _progress(catch_up: CatchUp) -> str:
+def _progress(catch_up: CatchUpProgress) -> str:
     total_bytes = catch_up.done_bytes + catch_up.left_bytes
-    share = f"{100 * catch_up.done_bytes // max(total_bytes, 1)} % of about {total_bytes / 1e6:,.0f} MB"
+    share = f"{100 * catch_up.done_bytes // total_bytes} % of about {total_bytes / 1e6:,.0f} MB"
     if not catch_up.left_s:
         return share
     minutes = round(catch_up.left_s / 60)

@@ -11,6 +11,7 @@ import logging
 import math
 from dataclasses import dataclass
 
+from nokv.control import CatchUpProgress
 from nokv.errors import NoKVError
 from nokv.raftstore.data.outdated import key_ranges, without
 from nokv.raftstore.data.sizes import region_size
@@ -18,21 +19,11 @@ from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.store import RegionStore
 from nokv.region import Region
 
-__all__ = ["CatchUpMonitor", "CatchUpProgress"]
+__all__ = ["CatchUpMonitor"]
 
 logger = logging.getLogger("nokv.raftstore")
 
 CHECK_S = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class CatchUpProgress:
-    """The sizes of the snapshots of one catch-up. All fields are 0 while there is none."""
-
-    done_bytes: int = 0
-    left_bytes: int = 0
-    left_s: int = 0
-    """The time that the rest takes at the rate so far, or 0 while nothing has arrived."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from nokv.admin.store import Progress, RegionStatus
-from nokv.control import Reach
+from nokv.control import CatchUpProgress, Reach
 from nokv.coordinator.disks import Disk
 from nokv.operator import health, views
 from nokv.operator.facts import (
@@ -25,7 +25,6 @@ from nokv.operator.facts import (
 )
 from nokv.operator.health import disruptions, duration
 from nokv.operator.probes import Probes
-from nokv.pb.admin_pb2 import CatchUp
 from nokv.region import Peer, PeerRole, Region
 
 REGION = Region(1, peers=(Peer(101, 1), Peer(201, 2), Peer(301, 3)))
@@ -84,7 +83,7 @@ def test_a_silent_store_is_named_with_its_time(facts: Facts) -> None:
 )
 def test_a_store_that_catches_up_is_named_before_its_regions(facts: Facts, done_mb, left_s, said) -> None:
     facts.stores[3].regions = {}
-    facts.stores[3].catch_up = CatchUp(done_bytes=done_mb * 10**6, left_bytes=6 * 10**9, left_s=left_s)
+    facts.stores[3].catch_up = CatchUpProgress(done_bytes=done_mb * 10**6, left_bytes=6 * 10**9, left_s=left_s)
     found = judge(facts)
     assert found["problems"][0] == f"store 3 is catching up: {said}"
     assert not any(step.loses_data for step in found["next"])
