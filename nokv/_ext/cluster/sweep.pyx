@@ -36,7 +36,7 @@ from nokv.errors import Corruption
 
 cdef enum:
     STEPS_MAX = 4                       # after this many versions of a key, seek instead of stepping
-    LOOKUP_ENTRIES = 20                 # looking for a promoted record takes as long as reading this many entries
+    LOOKUP_ENTRIES = 32                 # looking for a promoted record takes as long as reading this many entries
     DROP_ENTRIES = 2                    # and so does deleting the garbage of a key
     BAD_RECORD = -1
     BAD_CURSOR = -2
@@ -72,7 +72,8 @@ cdef struct Sweep:
     const uint8_t* high                 # encoded; size 0: to the end of the family
     size_t high_size
     uint64_t seen
-    uint64_t other_work                 # besides reading, as a number of entries
+    uint64_t lookups                    # of promoted records
+    uint64_t dropped_keys
     uint64_t swept_ts                   # the puts up to it hide no promoted record any more
     # Family || versioned key of the last entry examined; later entries with this key are older.
     Buffer last
@@ -229,7 +230,7 @@ cdef int _look(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
     s.last.size = 0                     # the cursor may be on a record that has not been examined
     # A delete is always checked: once it is removed, a promoted record that was overlooked would be visible again.
     if plain != NULL and (s.kind == WRITE_DELETE or (s.kind == WRITE_PUT and s.decided.commit_ts > s.swept_ts)):
-        s.other_work += LOOKUP_ENTRIES
+        s.lookups += 1
         return _look_plain(plain, s)
     return 1
 
@@ -265,13 +266,18 @@ cdef int _look_plain(Cursor* c, Sweep* s) noexcept nogil:
     return 1 if c.status == CURSOR_OK else BAD_CURSOR
 
 
+cdef inline uint64_t _work(const Sweep* s) noexcept nogil:
+    """Return the work so far, as the number of entries that could be read in the same time."""
+    return s.seen + LOOKUP_ENTRIES * s.lookups + DROP_ENTRIES * s.dropped_keys
+
+
 cdef int _read_ahead(Cursor* c, Cursor* plain, Sweep* s, uint64_t entries) noexcept nogil:
-    """Bring about this many entries into memory. Keep `seen` and `next_ms` unchanged, and return the last result of `_look`."""
-    cdef uint64_t seen = s.seen, next_ms = s.next_ms, end = s.seen + s.other_work + entries
+    """Bring about this many entries into memory. Keep the counts and `next_ms` unchanged, and return the last result of `_look`."""
+    cdef uint64_t seen = s.seen, next_ms = s.next_ms, lookups = s.lookups, end = _work(s) + entries
     cdef int found = 1
-    while found == 1 and s.seen + s.other_work < end:
+    while found == 1 and _work(s) < end:
         found = _look(c, plain, s)
-    s.seen, s.next_ms = seen, next_ms
+    s.seen, s.next_ms, s.lookups = seen, next_ms, lookups
     return found
 
 
@@ -391,7 +397,8 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     uncommitted values here, so no range delete may span several keys.
 
     Returns (the key to continue at, or None at the end; the timestamp below which readers would miss something, or 0; the number
-    of entries seen; the time at which the next value expires, or 0; the number of entries seen that were deleted).
+    of entries seen; the time at which the next value expires, or 0; the number of entries seen that were deleted; the number
+    of promoted records looked for).
     """
     cdef Sweep s
     cdef Cursor* c
@@ -423,7 +430,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
                     if found != 1:
                         break
                     drops = s.older_count > 0 or s.plain or s.kind == WRITE_DELETE or s.mark_count > 0
-                    if drops or s.seen + s.other_work >= limit:
+                    if drops or _work(&s) >= limit:
                         break
                     broken = True
             if found != 1:
@@ -440,9 +447,9 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
                 _drop(run, &s, locks)
                 floor = max(floor, _floor(&s))
                 dropped += s.older_count + s.mark_count + (s.kind == WRITE_DELETE)
-                s.other_work += DROP_ENTRIES
+                s.dropped_keys += 1
             broken = False
-            if s.seen + s.other_work >= limit:
+            if _work(&s) >= limit:
                 go_on = _versioned(&s, 0) + b"\0"
                 break
         if found == BAD_RECORD:
@@ -460,7 +467,7 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
         free(s.last.data)
         free(s.key.data)
         free(s.target.data)
-    return go_on, floor, s.seen, 0 if s.next_ms == NEVER else s.next_ms, dropped
+    return go_on, floor, s.seen, 0 if s.next_ms == NEVER else s.next_ms, dropped, s.lookups
 
 
 def sample_keys(WriteBatch batch not None, int write_family, size_t count, uint64_t seed, size_t key_bytes_max):

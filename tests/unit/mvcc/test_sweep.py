@@ -161,7 +161,7 @@ def test_consumed_items_go_as_one_range(versions: Versions) -> None:
         versions.mark(b"%05d" % number, 2 * number + 2, DELETE)
     batch = WriteBatch()
     db, write, default = versions.db, versions.write, versions.default
-    _, floor, _, _, removed = sweep(
+    _, floor, _, _, removed, _ = sweep(
         db, db.sequence, b"", b"", 9999, write.id, default.id, promoted=False, limit=1 << 40, batch=batch
     )
     assert (len(batch), floor, removed) == (2, 4000, 4000)  # one range in each family
