@@ -146,6 +146,7 @@ def catch_up(cluster: LocalCluster, writers: Writers, options: argparse.Namespac
         while time.monotonic() < began + level_s + options.later:  # Compactions after the copy take room too.
             peak_bytes = max(peak_bytes, disk_bytes(workdir))
             time.sleep(POLL_S)
+        regions = len(gather(cluster.coordinator_addresses).regions)
         later = writers.rate(window_s)
 
     if not (snapshots := metric(cluster.get(RETURNING), "nokv_store_snapshots_installed_total")):
@@ -160,6 +161,7 @@ def catch_up(cluster: LocalCluster, writers: Writers, options: argparse.Namespac
         Figure("snapshots installed", round(snapshots)),
         Figure("puts meanwhile, over the usual rate", meanwhile / usual, least=0.3),
         Figure(f"puts {options.later:g} s later, over the usual rate", later / usual, least=0.9),
+        Figure("regions by then", regions),
         Figure("longest put, s", writers.longest_s.value),
         Figure("failed puts", writers.failed.value, most=0),
         Figure("the returning store's peak disk over its data", peak_bytes / data_bytes, most=1.3),
