@@ -73,10 +73,11 @@ class SnapshotOffer:
 class SnapshotStaging(Protocol):
     """Temporary storage for an incoming snapshot. Its data stays invisible until the group installs it."""
 
-    def write(self, file: str, data: Buffer, /) -> None:
+    def write(self, file: str, data: Buffer, /) -> bool | None:
         """Append `data`, which is valid only during the call, to `file`. The caller has validated the base name.
 
-        The calls may come from another thread, one at a time.
+        The calls may come from another thread, one at a time. Return True if a log on the same disk has been synced
+        since the previous call. The transfer may then leave the disk to it for a while.
         """
         ...
 

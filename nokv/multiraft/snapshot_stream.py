@@ -14,6 +14,7 @@ import asyncio
 import mmap
 import socket
 import threading
+import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -41,7 +42,10 @@ FILE_NAME_BYTES_MAX = 255
 CHUNK_BYTES = 60 << 10
 """A chunk fits into one HTTP/2 frame. Chunks of 1 MiB cost twice as much, because each copy gets fresh pages."""
 UNFRAMED_SEND_BYTES = 16 << 20
-UNFRAMED_WRITE_BYTES = 4 << 20
+UNFRAMED_WRITE_BYTES = 1 << 20
+"""A sync of the log waits for the write that the disk has begun, so larger writes make it slower."""
+DISK_REST, DISK_REST_MAX_S = 1.0, 0.1
+"""Beside a log that is in use, a write is followed by a rest of this many times its length, up to the maximum."""
 
 
 class SnapshotStreams:
@@ -274,7 +278,9 @@ def _receive(
                     raise ConnectionResetError(f"the sender went away in {piece.file}")
                 rest = rest[received:]
                 count(received)
-            staging.write(piece.file, data)
+            began = time.monotonic()
+            if staging.write(piece.file, data):
+                time.sleep(min(DISK_REST * (time.monotonic() - began), DISK_REST_MAX_S))
 
 
 def _check_pieces(header: raft_pb2.SnapshotHeader) -> None:

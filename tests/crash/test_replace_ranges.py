@@ -9,6 +9,7 @@ import random
 import pytest
 
 import nokv
+from nokv.engine.sst.external import open_linked
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
 
@@ -29,12 +30,18 @@ def contents(db) -> dict[tuple[str, bytes], bytes]:
     return found
 
 
-def prepared():
+def prepared(*, linked: bool = False):
     """Return a disk with a directory and the tables of a snapshot, the snapshot's rows, and the other rows."""
     files = CrashFiles()
     with nokv.open("leader", files=files, executor=StepExecutor(), **OPTIONS) as db:
-        fill(db, 1, 7)
-        tables = [f"out/{file.name}" for file in db.export_sst("out", RANGES)]
+        fill(db, 1, 2 if linked else 7)
+        if linked:
+            db.compact()
+            with db.snapshot() as view:
+                tables = db._export_linked("out", RANGES, view)
+            assert any(file.linked for file in tables)
+        else:
+            tables = [f"out/{file.name}" for file in db.export_sst("out", RANGES)]
         new = {(name, key): value for name, *bounds in RANGES for key, value in db.family(name).scan(*bounds)}
     with nokv.open("db", files=files, executor=StepExecutor(), **OPTIONS) as db:
         fill(db, 2, 1)
@@ -43,6 +50,12 @@ def prepared():
         others = {place: value for place, value in contents(db).items() if place not in inside}
     files.sync_dir(".")
     return files, tables, new, others
+
+
+def renumbered(files, exported):
+    """Return the groups for the ingest of a linking export."""
+    linked = [open_linked(files, f"out/{file.name}", file.crc32c, renumber=True) for file in exported if file.linked]
+    return [linked, [f"out/{file.name}" for file in exported if not file.linked]]
 
 
 def test_the_covered_tables_go_unread_when_no_snapshot_needs_them() -> None:
@@ -70,9 +83,9 @@ def test_many_snapshots_in_a_row_stall_no_writer() -> None:
 
 
 @pytest.mark.long(ci=True)
-@pytest.mark.parametrize("steps", [("clear", "replace"), ("replace",), ("clear",)], ids="-".join)
+@pytest.mark.parametrize("steps", [("clear", "replace"), ("replace",), ("replace", "linked"), ("clear",)], ids="-".join)
 def test_a_crash_leaves_the_state_before_or_after_a_step(steps: tuple[str, ...]) -> None:
-    disk, tables, new, others = prepared()
+    disk, tables, new, others = prepared(linked="linked" in steps)
     for operation in itertools.count(1):
         files, executor = disk.crash_clone(), StepExecutor()
         db = nokv.open("db", files=files, executor=executor, **OPTIONS)
@@ -84,7 +97,7 @@ def test_a_crash_leaves_the_state_before_or_after_a_step(steps: tuple[str, ...])
                 db._clear_ranges(RANGES)
             if "replace" in steps:
                 allowed.append(others | new)
-                db._replace_ranges(RANGES, [tables])
+                db._replace_ranges(RANGES, renumbered(files, tables) if "linked" in steps else [tables])
                 del allowed[:-1]
             executor.drain()
             del allowed[:-1]

@@ -482,7 +482,8 @@ NAMES = [*CONTENT, "../out.sst", "000009.sst"]
 def parse_stream(data: memoryview) -> bool:
     files, ends = CrashFiles(), []
     files.makedirs("s")
-    staging = Staging(MANIFEST, "s", SimpleNamespace(db=None, files=files), None, ends.append)  # type: ignore[arg-type]
+    storage = SimpleNamespace(db=None, files=files, raftlog=SimpleNamespace(syncs=0))
+    staging = Staging(MANIFEST, "s", storage, None, ends.append)  # type: ignore[arg-type]
     at = 0
     try:
         while at + 2 <= len(data):

@@ -202,18 +202,29 @@ class Compactor:
         return more
 
     def _drop_deleted(self, store: WritableStore) -> bool:
-        """Remove the tables that flushed range deletes cover wholly, unread. Return True if there were any.
+        """Remove the tables that flushed range deletes cover wholly, unread, or else the rest of what an ingest has
+        replaced. Return True if there was any.
 
         Only a replicated store looks for them before each step, because its range deletes are few and large."""
         if len(self._wal.retainers) == 1 or not self._versions.current.ranges():
             return False
-        covered = covered_tables(self._versions.current, (), min([store.sequence, *store._snapshot_sequences()]))
-        if not covered:
+        snapshots = sorted({store.sequence, *store._snapshot_sequences()})
+        if covered := covered_tables(self._versions.current, (), snapshots[0]):
+            self._versions.drop_tables(covered)
+        elif not self._remove_replaced(store, snapshots):
             return False
-        self._versions.drop_tables(covered)
         del covered
         self._free_inputs(store)
         return True
+
+    def _remove_replaced(self, store: WritableStore, snapshots: list[int]) -> bool:
+        from nokv.engine.tree.replaced import remove_replaced
+
+        try:
+            return remove_replaced(self._versions, snapshots, partial(self._free_inputs, store))
+        except Corruption as error:  # The ordinary compactions go around a damaged table.
+            self._access.warnings.warn("replaced data cannot be removed from a table", error)
+            return False
 
     def _pick_cleanup(self, store: WritableStore) -> Compaction | None:
         step = self.cleaner.pick(store)

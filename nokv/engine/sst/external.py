@@ -6,7 +6,8 @@ rewritten. Exports use table format 2, because the receiver may run an older rel
 
 An export may also *link* tables of the directory, which then travel as they are, with their own sequences. These mean
 nothing beside the receiver's, so it takes such a table only where it has no entry at all. A linked table that was
-ingested as an external one has no sequences, and gets a new one from each receiver.
+ingested as an external one has no sequences, and gets a new one from each receiver. So can any linked table that
+has only one version of each key. It is then *renumbered*, and may replace entries of the receiver.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class ExportedFile:
     smallest: bytes
     largest: bytes
     linked: bool = False
-    ingested: bool = False  # it is linked, and has come to the exporting directory as an external table
+    ingested: bool = False  # it is linked, and the exporting directory has given it one sequence as a whole
 
     @classmethod
     def of(cls, name: str, meta: FileMeta, *, linked: bool = False) -> ExportedFile:
@@ -85,6 +86,8 @@ class CheckedTable:
     linked: bool = False
     synced: bool = False
     """True if the file's content is durable already."""
+    renumbered: bool = False
+    """True if the table is linked, but gets one sequence as a whole, as an external table does."""
 
 
 def encode_families(families: Mapping[str, int]) -> bytes:
@@ -142,7 +145,7 @@ def _linkable(version: Version, bounds: Sequence[tuple[bytes, bytes | None]], se
         meta, end = table.meta, table.meta.largest + b"\0"
         return (
             any(first <= meta.smallest and (last is None or meta.largest < last) for first, last in bounds)
-            and table.properties["external"] == (meta.global_sequence is not None)
+            and (not table.properties["external"] or meta.global_sequence is not None)
             and meta.max_sequence <= sequence
             and not table.properties["value_files"]
             and not any(ranges.cut(meta.smallest, end) for ranges in deleted)
@@ -200,7 +203,7 @@ def export(
     placed: list[str] = []
     try:
         for name, table in linked.items():
-            place(files, table.path, join(directory, name))
+            place(files, table.path, join(directory, name), synced=True)
             placed.append(join(directory, name))
         for first, last in bounds:
             source.seek(first + LOWEST_TRAILER)
@@ -220,7 +223,8 @@ def export(
                     number,
                     join(directory, table_name(number)),
                     options,
-                    compression=options.compression,
+                    # Beside linked tables, the receiver may keep these as they are, so they must be quick to read.
+                    compression=options.upper_compression if linked else options.compression,
                     created_ms=created_ms,
                     external=True,
                     families=encode_families(named),
@@ -270,14 +274,21 @@ def check_table(files: Files, path: str) -> CheckedTable:
     return CheckedTable(Table(_content(files, path), path, BlockCache(0)), memoryview(data).nbytes, crc32c(data))
 
 
-def open_linked(files: Files, path: str, checksum: int) -> CheckedTable:
-    """Open a table that an export has linked. The caller has verified that the file has its writer's `checksum`."""
+def open_linked(files: Files, path: str, checksum: int, *, renumber: bool = False) -> CheckedTable:
+    """Open a table that an export has linked. The caller has verified that the file has its writer's `checksum`.
+
+    With `renumber`, this reads the table, and raises PreconditionFailed if it has several versions of a key."""
     data = _content(files, path)
     table = Table(data, path, BlockCache(0))
     p = table.properties
     if p["value_files"] or p["range_deletes"] or p["max_sequence"] > (0 if p["external"] else LINKED_SEQUENCE_MAX):
         raise Corruption("a table that no export would link", path=path)
-    return CheckedTable(table, memoryview(data).nbytes, checksum, linked=True)
+    if renumber and not p["external"]:
+        try:  # With one sequence for all entries, two versions of a key are out of order.
+            Table(_content(files, path), path, BlockCache(0), global_sequence=1).verify()
+        except Corruption as error:
+            raise PreconditionFailed(f"a linked table cannot get a single sequence: {error}") from error
+    return CheckedTable(table, memoryview(data).nbytes, checksum, linked=True, renumbered=renumber)
 
 
 def check_group(files: Files, group: Sequence[str | CheckedTable]) -> list[CheckedTable]:
@@ -345,6 +356,7 @@ def _removed_after_error(files: Files, path: str) -> Iterator[None]:
 
 def ingested_meta(checked: CheckedTable, number: int, sequence: int) -> FileMeta:
     p = checked.table.properties
+    is_numbered = p["external"] or checked.renumbered
     return FileMeta(
         number=number,
         level=0,
@@ -353,7 +365,7 @@ def ingested_meta(checked: CheckedTable, number: int, sequence: int) -> FileMeta
         entries=p["entries"],
         smallest=p["smallest"],
         largest=p["largest"],
-        min_sequence=sequence if p["external"] else p["min_sequence"],
-        max_sequence=sequence if p["external"] else p["max_sequence"],
-        global_sequence=sequence if p["external"] else None,
+        min_sequence=sequence if is_numbered else p["min_sequence"],
+        max_sequence=sequence if is_numbered else p["max_sequence"],
+        global_sequence=sequence if is_numbered else None,
     )

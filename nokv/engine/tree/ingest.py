@@ -122,7 +122,8 @@ def ingest_tables(
 
     This is one manifest edit, so it is atomic, and durable on return. The caller has flushed all older data, and passes
     sequences above all existing ones. The source files stay in place. They are hard-linked, or copied if they are on
-    another file system. Linked tables keep their sequences, and are refused where the directory has any entry.
+    another file system. Linked tables keep their sequences, and are refused where the directory has any entry, unless
+    they are renumbered.
 
     The same edit deletes the older contents of the (family, start, end) ranges `cleared`. That takes the first
     sequence, so the first group must then be empty.
@@ -144,16 +145,19 @@ def ingest_tables(
             if external.touches(versions.current, first, last)
         ]
     )
+    replacing: set[str] = set()  # the paths of the linked tables that have older entries in their range
     for one, _ in checked:
         path, p = one.table.path, one.table.properties
         span = p["smallest"], p["largest"] + b"\0"
         families.update(_new_families(versions, path, external.decode_families(one.table)))
         if one.linked and (external.touches(versions.current, *span) or deletes.cut(*span)):
-            raise PreconditionFailed(f"{path} is a linked table, and this directory has entries in its range")
+            if not one.renumbered:
+                raise PreconditionFailed(f"{path} is a linked table, and this directory has entries in its range")
+            replacing.add(path)
     placed: list[str] = []
     any_linked = any(one.linked for one, _ in checked)
     try:
-        added = []
+        added, waiting = [], []
         if deletes:
             added.append(_write_deletes(versions, deletes))
             placed.append(join(versions.path, table_name(added[0].number)))
@@ -163,10 +167,14 @@ def ingest_tables(
             placed.append(target)
             added.append(external.ingested_meta(one, number, sequence))
             if one.linked or (any_linked and one.size >= versions.options.table_bytes // SINKING_SHARE):
-                versions.sinking[number] = one.linked
+                versions.sinking[number] = one.linked and path not in replacing
+            if path in replacing:
+                waiting.append(number)
         if added:
             edit = VersionEdit(added=added, families=families, last_sequence=max(sequences))
             versions.apply(edit, removes_files=False)
+        if deletes and waiting:
+            versions.replacements.append((added[0].number, waiting))
     except Exception:
         if not versions.failure:  # otherwise the edit may be on disk, and would need these tables
             for target in placed:

@@ -121,6 +121,7 @@ class VersionSet:
         self._leftovers: list[str] = []  # files that an earlier process has left
         self.remove_error = ""
         self.sinking: dict[int, bool] = {}  # see `pick_sinking`
+        self.replacements: list[tuple[int, list[int]]] = []  # the deletes and the linked tables; see replaced.py
         self.avoids_damage = False  # background compactions go around a damaged table, instead of failing
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
         self.lock = lock if lock is not None else interrupt_safe(threading.RLock())
@@ -616,7 +617,7 @@ class VersionSet:
 
     def purge(self, table: FileMeta, hidden: Ranges, snapshots: Iterable[int], expired_ms: int) -> None:
         """Rewrite one table without the entries that have expired or that `hidden` hides. No values are moved."""
-        compaction = Compaction((table,), table.level, False, False, table.level >= 2, "the disk is full")
+        compaction = Compaction((table,), table.level, False, False, table.level >= 2, "it has hidden entries")
         self.run(compaction, snapshots, expired_ms, frugal=True, hidden=hidden)
 
     def compact_range(

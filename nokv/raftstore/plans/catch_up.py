@@ -210,7 +210,7 @@ class CatchUps:
         if copy is None or copy.export is None or copy.export.snapshot.data != snapshot.data:
             return None
         if copy.export.has_links and peer_id in copy.offered_to:
-            # The peer has not taken the linked tables. It may have entries in their range, or run an earlier release.
+            # The peer has not taken the linked tables. It may be unable to renumber them, or run an earlier release.
             self._start_over(copy).may_link = False
             return None
         copy.offered_to.add(peer_id)

@@ -22,7 +22,6 @@ from nokv.raftstore.plans.catch_up import CatchUps, Copy, CopyState, Export, Sna
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.runtime import Lane, Runtime
 from nokv.raftstore.storage import Storage
-from nokv.region import PeerRole
 
 __all__ = ["RegionExports"]
 
@@ -77,7 +76,7 @@ class RegionExports:
         db, files = self._storage.db, self._storage.files
         region, applied, merged = peer.region, peer.applied, self._storage.merged.into(peer.region_id)
         directory = self.folder.new_path(region.region_id, applied.index)
-        link = copy.may_link and any(member.role is PeerRole.LEARNER for member in region.peers)
+        link = copy.may_link
         view = db.snapshot()  # This is at exactly the applied index, because entries are applied on this thread.
 
         def work() -> SnapshotManifest:

@@ -46,7 +46,8 @@ __all__ = ["RegionSnapshots", "Staging"]
 class Staging:
     """Receives one snapshot into its own directory. A mistake of the sender raises Corruption.
 
-    `on_end(tables)` is called with the verified tables, or with None if the transfer was aborted.
+    `on_end(tables)` is called with the verified tables, or with None if the transfer was aborted. With `renumber`,
+    linked tables can replace entries of this store.
     """
 
     def __init__(
@@ -56,7 +57,12 @@ class Staging:
         storage: Storage,
         background: Background,
         on_end: Callable[[list[CheckedTable] | None], None],
+        *,
+        renumber: bool = False,
     ) -> None:
+        self._renumber = renumber
+        self._raftlog = storage.raftlog
+        self._log_syncs = storage.raftlog.syncs
         self._db = storage.db
         self._background = background
         self._on_end = on_end
@@ -71,10 +77,12 @@ class Staging:
     def arrived_bytes(self) -> int:
         return sum(size for size, _checksum in list(self._incoming.written.values()))
 
-    def write(self, file: str, data: Buffer, /) -> None:
+    def write(self, file: str, data: Buffer, /) -> bool:
         if file not in self._expected:
             raise Corruption(f"{file[:80]!r} is not a file of this snapshot")
         self._incoming.write(file, data)
+        before, self._log_syncs = self._log_syncs, self._raftlog.syncs
+        return self._log_syncs > before
 
     def verify(self, done: Callable[[BaseException | None], None], /) -> None:
         """Check the files and make room for their tables in the background, so that little is left for `publish`."""
@@ -100,7 +108,10 @@ class Staging:
                     raise Corruption("wrong size or checksum of a file", path=path, expected=expected, found=found)
                 files.sync_file(path)
                 if file.entries:
-                    table = open_linked(files, path, file.crc32c) if file.linked else check_table(files, path)
+                    if file.linked:
+                        table = open_linked(files, path, file.crc32c, renumber=self._renumber)
+                    else:
+                        table = check_table(files, path)
                     tables.append(replace(table, synced=True))
             files.sync_dir(self._directory)
             self._tables = tables
@@ -160,13 +171,13 @@ class RegionSnapshots:
             raise Busy(f"{len(self._staged)} snapshots wait to be installed")
         self.check(manifest, offer.message.to)
         self._replicas.make_way(manifest.region)
-        self._check_blank(manifest)
         self._check_room(manifest)
         directory = self.folder.new_path(offer.group_id, 0)
         self._files.makedirs(directory)
         on_end = partial(self._arrived, directory, manifest)
+        renumber = bool(manifest.linked) and not self._is_blank(manifest.region)
         staging = self._arriving[directory] = Staging(
-            manifest, directory, self._storage, self._runtime.background, on_end
+            manifest, directory, self._storage, self._runtime.background, on_end, renumber=renumber
         )
         return staging
 
@@ -196,12 +207,10 @@ class RegionSnapshots:
             f"{(needed + disk.working_bytes) / 1e6:,.0f} MB, and its disk has {disk.free_bytes / 1e6:,.0f} MB free"
         )
 
-    def _check_blank(self, manifest: SnapshotManifest) -> None:
-        """Raise PreconditionFailed if the snapshot has linked tables, and this store has entries in their range."""
-        region, db = manifest.region, self._db
+    def _is_blank(self, region: Region) -> bool:
+        """Return True if this store has no entries in the region's range, so that linked tables need no renumbering."""
         peer = self._router.find(region.region_id)
-        if manifest.linked and ((peer is not None and peer.hosted) or db._has_entries(region_ranges(db, region))):
-            raise PreconditionFailed(f"this store has had data of region {region.region_id}: it takes no linked tables")
+        return (peer is None or not peer.hosted) and not self._db._has_entries(region_ranges(self._db, region))
 
     def _arrived(self, directory: str, manifest: SnapshotManifest, tables: list[CheckedTable] | None) -> None:
         """Register the verified snapshot in `directory`, so that Raft may be told about it, or drop an aborted one."""
@@ -209,8 +218,9 @@ class RegionSnapshots:
         if tables is None:
             self.folder.remove(directory)
             return
-        if manifest.linked:
-            self._check_blank(manifest)
+        keeps_sequences = manifest.linked and not any(table.renumbered for table in tables)
+        if keeps_sequences and not self._is_blank(manifest.region):
+            raise PreconditionFailed(f"this store has got data of region {manifest.region.region_id} meanwhile")
         key = (manifest.region.region_id, manifest.applied_index, manifest.applied_term)
         old = self._staged.pop(key, None)
         if old is not None:

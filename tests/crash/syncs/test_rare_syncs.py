@@ -102,9 +102,8 @@ def test_a_received_table_is_synced_before_its_ingest(monkeypatch):
         db.put(b"key", b"value")
         (table,) = db.export_sst("export", [("plain", None, None)])
     files.makedirs("staging")
-    staging = snapshot.Staging(
-        SimpleNamespace(files=[table]), "staging", SimpleNamespace(db=None, files=files), None, None
-    )
+    storage = SimpleNamespace(db=None, files=files, raftlog=SimpleNamespace(syncs=0))
+    staging = snapshot.Staging(SimpleNamespace(files=[table]), "staging", storage, None, None)
     staging.write(table.name, files.read_file(f"export/{table.name}"))
     staging._incoming.close()
     tables = staging._open_tables()

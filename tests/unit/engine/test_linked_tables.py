@@ -34,12 +34,12 @@ def change(db, rng: random.Random, count: int) -> None:
             db.flush()
 
 
-def export(folder: Path, rng: random.Random):
+def export(folder: Path, rng: random.Random, *, renumber: bool = False):
     """Return the groups of a linking export from a directory with history, and the pairs that they should hold."""
     with nokv.open(folder / "source", **SMALL) as db:
         db.put_many((key(number), rng.randbytes(40)) for number in range(2000))
         with db.snapshot() as pinned:  # it makes the bottom tables keep several versions of a key
-            if rng.random() < 0.5:
+            if rng.random() < 0.5 or renumber:
                 pinned.close()
             change(db, rng, 100)
             db.compact()
@@ -48,13 +48,13 @@ def export(folder: Path, rng: random.Random):
             change(db, rng, 100)
             files = db._export_linked(str(folder / "out"), RANGE, view)
             expected = dict(view.scan(*RANGE[0][1:]))
-    linked, rest = opened(folder / "out", files)
+    linked, rest = opened(folder / "out", files, renumber=renumber)
     assert linked and rest
     return [linked, rest], expected
 
 
-def opened(folder: Path, files):
-    linked = [open_linked(OsFiles(), f"{folder}/{f.name}", f.crc32c) for f in files if f.linked]
+def opened(folder: Path, files, *, renumber: bool = False):
+    linked = [open_linked(OsFiles(), f"{folder}/{f.name}", f.crc32c, renumber=renumber) for f in files if f.linked]
     return linked, [check_table(OsFiles(), f"{folder}/{f.name}") for f in files if not f.linked]
 
 
@@ -151,3 +151,77 @@ def test_linked_tables_are_refused_beside_any_entry(tmp_path: Path, history: str
             db.ingest_sst(groups)
         assert db._has_entries(RANGE)
         assert dict(db.scan()) == before
+
+
+def assert_holds(reader, expected: dict[bytes, bytes]) -> None:
+    assert dict(reader.scan()) == expected == dict(reader.scan(reverse=True))
+    assert [reader.get(key(number)) for number in range(2000)] == [expected.get(key(number)) for number in range(2000)]
+    for number in range(0, 2000, 37):
+        below = max((one for one in expected if one < key(number)), default=None)
+        assert [one for one, _ in reader.scan(None, key(number), reverse=True, limit=1)] == [below][: below is not None]
+
+
+def store_in(folder: Path, executor: StepExecutor):
+    return nokv.open(folder, executor=executor, wal_retainers=("raft",), table_garbage_percent=100, **SMALL)
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("seed", range(12))
+def test_renumbered_tables_replace_what_the_receiver_had(tmp_path: Path, seed: int) -> None:
+    rng, executor = random.Random(seed), StepExecutor()
+    groups, arrived = export(tmp_path, rng, renumber=True)
+    with store_in(tmp_path / "target", executor) as db:
+        db.put_many((key(number), rng.randbytes(40)) for number in range(0, 2000, rng.choice([1, 50])))
+        db.compact()
+        change(db, rng, 300)
+        for _ in range(2):  # The second time, renumbered tables are replaced.
+            before, earlier = dict(db.scan()), db.snapshot()
+            db._replace_ranges(RANGE, groups)
+            expected = {one: value for one, value in before.items() if not b"0200" <= one < b"1800"} | arrived
+            if rng.random() < 0.4:
+                executor.drain()
+            assert_holds(earlier, before)
+            earlier.close()
+            assert_holds(db, expected)
+            change(db, rng, 30)
+            expected = dict(db.scan())
+            db.flush()
+            executor.drain()
+            assert_holds(db, expected)
+    with nokv.open(tmp_path / "target", wal_retainers=("raft",), **SMALL) as db:
+        assert_holds(db, expected)
+        assert not db.verify().damaged
+        db.compact()
+        assert_holds(db, expected)
+
+
+def test_replacing_tables_sink_without_being_rewritten_and_travel_on(tmp_path: Path) -> None:
+    rng, executor = random.Random(1), StepExecutor()
+    (linked, rest), expected = export(tmp_path, rng, renumber=True)
+    with store_in(tmp_path / "target", executor) as db:
+        db.put_many((key(number), rng.randbytes(40)) for number in range(2000))
+        db.compact()
+        db.put_many((key(number), b"in an upper level") for number in range(0, 2000, 100))
+        size, written = db.table_bytes(), db._versions.compacted_bytes_written
+        db._replace_ranges(RANGE, [linked, rest])
+        executor.drain()
+        assert {meta.crc32c for meta in db.view.version.files()[-1]} >= {one.crc32c for one in linked}
+        assert db._versions.compacted_bytes_written - written < size / 10 and db.table_bytes() < 1.1 * size
+        with db.snapshot() as view:
+            files = db._export_linked(str(tmp_path / "again"), RANGE, view)
+    assert {file.crc32c for file in files if file.linked} >= {one.crc32c for one in linked}
+    with nokv.open(tmp_path / "third", **SMALL) as db:
+        db.ingest_sst(opened(tmp_path / "again", files))
+        assert_holds(db, expected)
+
+
+def test_a_table_with_two_versions_of_a_key_is_not_renumbered(tmp_path: Path) -> None:
+    with nokv.open(tmp_path / "source") as db:
+        db.put(key(500), b"old")
+        with db.snapshot():
+            db.put(key(500), b"new")
+            db.compact()
+        with db.snapshot() as view:
+            files = db._export_linked(str(tmp_path / "out"), RANGE, view)
+    with pytest.raises(PreconditionFailed, match="single sequence"):
+        opened(tmp_path / "out", files, renumber=True)

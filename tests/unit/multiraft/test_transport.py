@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import errno
+import itertools
 import json
 import os
 import threading
@@ -12,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -521,6 +523,19 @@ async def proxy(address: str) -> AsyncIterator[str]:
 
     async with await asyncio.start_server(relay, "127.0.0.1", 0) as server:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+@pytest.mark.parametrize("log_is_busy", [False, True])
+async def test_unframed_files_leave_the_disk_to_a_busy_log(tmp_path: Path, monkeypatch, log_is_busy: bool) -> None:
+    rests: list[float] = []
+    clock = SimpleNamespace(monotonic=itertools.count(0, 1 / 64).__next__, sleep=rests.append)
+    monkeypatch.setattr("nokv.multiraft.snapshot_stream.time", clock)
+    async with processes() as (one, two):
+        staging, sizes = Staging(), []
+        staging.write = lambda _file, data: sizes.append(len(data)) or log_is_busy
+        two.transport.attach(two.sink, staging)
+        assert await ship(one, snap(), on_disk(tmp_path))
+    assert max(sizes) == 1 << 20 and rests == [1 / 64] * len(sizes) * log_is_busy
 
 
 @pytest.mark.parametrize("way", ["direct", "limited", "proxy"])

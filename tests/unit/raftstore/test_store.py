@@ -386,7 +386,7 @@ def test_one_export_serves_two_learners_that_are_added_in_turn(sim: Sim, monkeyp
     assert [target.digest() for target in targets] == [source.digest()] * 2
 
 
-def test_a_new_replica_gets_tables_as_they_are_unless_its_store_has_had_the_range(sim: Sim) -> None:
+def test_a_new_replica_gets_tables_as_they_are_even_if_its_store_has_had_the_range(sim: Sim) -> None:
     with nokv.open(sim.directory / "store-1", table_bytes=1024) as db:
         db.put_many((b"old-%04d" % number, b"%d" % number) for number in range(2000))
         db.compact()
@@ -403,9 +403,9 @@ def test_a_new_replica_gets_tables_as_they_are_unless_its_store_has_had_the_rang
     assert not list(Path(source.workdir, "raft", "export").iterdir())
 
     sim.remove(201)
-    sim.loop.run_until(lambda: target.db.get(b"old-1999") is None)  # the deletes would hide linked tables
+    sim.loop.run_until(lambda: target.db.get(b"old-1999") is None)  # the deletes are newer than the linked tables
     sim.expand(2, 202)
-    assert target.digest() == source.digest()
+    assert target.digest() == source.digest() and source.store.exports.count == 2
     target.restart()
     sim.settle()
     assert target.digest() == source.digest()
