@@ -18,6 +18,7 @@ __all__ = ["LAZY_MODULES", "notice_fork", "register"]
 LAZY_MODULES = (
     "encodings.idna",
     "nokv.api.async_typed",
+    "nokv.client.counters",
     "nokv.client.sync",
     "nokv.client.txn.commit",
     "nokv.client.txn.listings",
@@ -25,6 +26,7 @@ LAZY_MODULES = (
     "nokv.client.txn.transaction",
     "nokv.client.txn.versions",
     "nokv.client.watch",
+    "numbers",
 )
 """The modules that calls import on first use. A child would wait forever for one that another thread was importing."""
 

@@ -1,9 +1,9 @@
 """The options of the write path, which `nokv.open` accepts in addition to its named arguments and `LsmOptions`."""
 
 from collections.abc import Mapping
-from operator import index
 from typing import Any, Literal, NamedTuple, TypedDict
 
+from nokv.api.numeric import python_scalar
 from nokv.api.ttl import milliseconds
 from nokv.api.types import timedelta
 from nokv.engine.sst.options import LsmOptions
@@ -116,4 +116,4 @@ def _plain(name: str, value: Any) -> Any:
         return byte_count(value, name)
     if isinstance(value, timedelta) and name.endswith("_ms"):
         return milliseconds(value, None)
-    return index(value) if hasattr(value, "dtype") and value.dtype.kind in "iu" else value
+    return python_scalar(value)

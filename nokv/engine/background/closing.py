@@ -23,14 +23,14 @@ from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
 from nokv._ext.sst.sample import referenced_size
 from nokv._ext.wal.segment import TYPE_BATCH, SegmentReader
-from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN, is_due_at_close
+from nokv.engine.compaction.cleanup import is_due_at_close
 from nokv.engine.tree.versions import VersionSet
 from nokv.errors import Corruption
 
 __all__ = ["FEW_ENTRIES_MAX", "Written", "earns_survey", "written_in", "written_to"]
 
 STEPS = 32  # hiding one part in this many of the stored bytes earns a survey
-STEP_BYTES_MIN = WASTE_BYTES_MIN // 4
+STEP_BYTES_MIN = 256 << 10  # a quarter of the least garbage that is ever cleaned up
 EXPIRY_WRITES = 32  # this many writes earn a survey while expired values seem to be due
 FEW_ENTRIES_MAX = 1024  # reading more entries than this one by one costs as much as a survey
 FEW_KEYS_MAX = 8192  # and so does looking for more keys than this

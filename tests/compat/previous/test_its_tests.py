@@ -50,6 +50,8 @@ PUBLIC = {
 # Tests in those files whose subject is not a public interface, and what they depend on instead.
 NOT_PUBLIC: dict[str, str] = {
     "e2e/redis_gateway/test_server.py::test_the_manual_and_the_printed_list_name_every_command": "the manual's text",
+    "unit/aio/test_cancellation.py::test_every_coroutine_method_has_a_case": "that no method is added",
+    "unit/cli/test_keys.py::test_help_lists_each_command_once_under_a_heading": "the layout of the help",
 }
 
 # Private modules, constants and files that those tests name, and their present names. A documented one never moves.

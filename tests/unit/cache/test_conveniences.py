@@ -69,7 +69,8 @@ def test_mistakes_in_ignore_are_refused(cache):
     assert cache.memoize(ignore=[3, "any"])(lambda *args, **kwargs: len(args))(1, any=object()) == 1
 
 
-def test_cache_clear_removes_the_results_of_one_function(cache):
+def test_cache_clear_removes_the_results_of_one_function(cache, monkeypatch):
+    monkeypatch.setattr("nokv.cache.memoize._received", {})
     first, longer = cache.memoize(name="f")(len), cache.memoize(name="f2")(len)
     keyed = cache.memoize(name="f", key=str)(len)
     cache["f"] = 1

@@ -26,10 +26,10 @@ def data(tmp_path, monkeypatch):
 
 
 def test_help_lists_each_command_once_under_a_heading():
-    shown = ok("--help")
+    shown = ok("help", "all")
     listed = re.findall(r"(?m)^  ([a-z][a-z-]+)  +[A-Z]", shown)
     assert sorted(listed) == sorted(COMMANDS.keys() - ALIASES.keys()) and "\nCommands:" not in shown
-    assert ok("help") == shown and ok("help", "region", "split") == ok("region", "split", "--help")
+    assert ok("help") == ok("--help") and ok("help", "region", "split") == ok("region", "split", "--help")
     assert "Did you mean `region`" in call("help", "regoin").stderr
     assert not re.search(r"(?m)^  list ", ok("region", "--help")) and ok("region", "list", *AT) == ok("regions", *AT)
 
