@@ -13,6 +13,7 @@ or zero.
 
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBUF_WRITABLE, PyObject_GetBuffer, PyBuffer_Release
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.errno cimport ENOSPC
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
@@ -29,6 +30,7 @@ from nokv._ext.wal.pagewise cimport clear_pagewise, copy_pagewise
 from mmap import PAGESIZE
 
 from nokv._ext.base.disk import LogMap
+from nokv.errors import Corruption
 
 HEADER_SIZE = RECORD_HEADER_SIZE
 DATA_START = SEGMENT_DATA_START
@@ -39,6 +41,9 @@ TYPE_LINK = RECORD_LINK
 TYPE_FILLER = RECORD_FILLER
 TYPE_WITNESS = RECORD_WITNESS
 PAYLOAD_BYTES_MAX = 0x7FFFFFFF
+
+cdef enum:
+    BATCH_HEADER_SIZE = 12          # first sequence u64, count u32
 
 cdef extern from "pages.h":
     void nokv_populate(void* p, size_t size) noexcept nogil
@@ -549,3 +554,37 @@ cdef class LiveSegmentReader(SegmentReader):
         payload[0] = self.copy
         self.offset = _align(at + RECORD_HEADER_SIZE + n)
         return True
+
+    def take_batches(self, uint64_t stop, uint64_t sequence, uint64_t skip_to, bytearray operations not None, Py_ssize_t size_max):
+        """Append to `operations` those of the batches before `stop` that follow `sequence` without a hole.
+
+        Batches that end at or below `skip_to` are passed over. A batch is left unread if it does not follow, or if `operations`
+        is not empty and would exceed `size_max`. Return the new sequence, the offset of the last batch that was read or 0, the
+        first sequence of the batch that was left or 0, and the offset that was reached. `offset` is then just after the last batch
+        that was read, because recovery may cut off the marks that follow it."""
+        cdef const uint8_t* payload = NULL
+        cdef uint32_t length = 0, count
+        cdef int record_type = 0
+        cdef uint64_t at = self.offset, after = self.offset, last_at = 0, first, unread = 0
+        cdef Py_ssize_t used = len(operations), size
+        while self.next(stop, &record_type, &payload, &length):
+            if record_type == RECORD_BATCH:
+                if length < BATCH_HEADER_SIZE or _get64(payload) == 0:
+                    raise Corruption("write batch has no header", offset=at)
+                first, count, size = _get64(payload), _get32(payload + 8), length - BATCH_HEADER_SIZE
+                if first + count - 1 > skip_to:
+                    if first != sequence + 1 or (used and used + size > size_max):
+                        unread = first
+                        break
+                    PyByteArray_Resize(operations, used + size)
+                    memcpy(PyByteArray_AS_STRING(operations) + used, payload + BATCH_HEADER_SIZE, size)
+                    used += size
+                    sequence += count
+                last_at, after = at, self.offset
+            at = self.offset
+        if self.no_memory:
+            raise MemoryError()
+        if self.data.shape[0]:      # the segment may seem to end only because the disk cannot read the rest
+            check_read(&self.data[0], <size_t>self.data.shape[0])
+        reached, self.offset = at, after
+        return sequence, last_at, unread, reached
