@@ -8,16 +8,30 @@ from typing import Any, NamedTuple
 from nokv._ext.cluster.command import PackedPairs, pack_results, unpack_results
 from nokv.errors import Corruption, KeyLocked, UsageError
 
-__all__ = ["INDEXING", "SCAN_CHANGES", "ChangePage", "RawChange", "decode_page", "encode_page"]
+__all__ = [
+    "EXPIRY",
+    "INDEXING",
+    "SCAN_CHANGES",
+    "WITH_EXPIRIES",
+    "ChangePage",
+    "RawChange",
+    "decode_page",
+    "encode_page",
+]
 
 SCAN_CHANGES = 32
 """The flag of a scan that asks for changes. Its limit is the timestamp after which they are wanted."""
+
+WITH_EXPIRIES = 4
+"""Beside SCAN_CHANGES, this flag asks for the expiry time of each put. Stores up to release 0.8.0 ignore it."""
+EXPIRY = struct.Struct(">Q")
+"""The Unix time in milliseconds at which a value expires, or 0 if it never does."""
 
 INDEXING = 0
 """The `resolved_ts` of an empty page that says that the store is still indexing the changes of the range."""
 
 _HEAD = struct.Struct(">BQ")  # kind, commit_ts
-_PUT, _DELETE, _DELETE_RANGE = 1, 2, 3
+_PUT, _DELETE, _DELETE_RANGE, _PUT_WITH_EXPIRY = 1, 2, 3, 4
 
 
 class RawChange(NamedTuple):
@@ -41,13 +55,16 @@ class ChangePage(NamedTuple):
     resolved_ts: int
     lock: KeyLocked | None = None
     """A lock whose transaction keeps `resolved_ts` below the timestamp that the watcher asked for."""
+    has_expiries: bool = False
+    """True if the value of each put begins with its EXPIRY. A page without puts arrives with False."""
 
 
 def encode_page(page: ChangePage) -> bytes:
+    put = _PUT_WITH_EXPIRY if page.has_expiries else _PUT
     pairs = [
         (key, _HEAD.pack(_DELETE_RANGE, commit_ts) + end)
         if end is not None
-        else (key, _HEAD.pack(_DELETE if value is None else _PUT, commit_ts) + (value or b""))
+        else (key, _HEAD.pack(_DELETE if value is None else put, commit_ts) + (value or b""))
         for commit_ts, key, value, end in page.changes
     ]
     return pack_results([(PackedPairs(pairs), False), page.end, page.resolved_ts, page.lock])
@@ -61,13 +78,16 @@ def decode_page(packed: bytes) -> ChangePage:
         raise Corruption(f"a store's answer is malformed: {error}") from error
     match results:
         case [(list(pairs), _), bytes(end), int(resolved_ts), None | KeyLocked() as lock]:
-            return ChangePage([_decode_change(*pair) for pair in pairs], end, resolved_ts, lock)
+            changes, kinds = [_decode_change(*pair) for pair in pairs], {data[0] for _, data in pairs}
+            if not kinds >= {_PUT, _PUT_WITH_EXPIRY}:
+                return ChangePage(changes, end, resolved_ts, lock, _PUT_WITH_EXPIRY in kinds)
     raise Corruption("a request for changes was answered with something else")
 
 
 def _decode_change(key: bytes, data: bytes) -> RawChange:
-    if len(data) < _HEAD.size or not _PUT <= data[0] <= _DELETE_RANGE:
+    kind = data[0] if data else 0
+    if not _PUT <= kind <= _PUT_WITH_EXPIRY or len(data) < _HEAD.size + EXPIRY.size * (kind == _PUT_WITH_EXPIRY):
         raise Corruption(f"a store has sent a malformed change: {data[: _HEAD.size].hex()}")
-    kind, commit_ts = _HEAD.unpack_from(data)
-    rest = data[_HEAD.size :]
-    return RawChange(commit_ts, key, rest if kind == _PUT else None, rest if kind == _DELETE_RANGE else None)
+    commit_ts, rest = _HEAD.unpack_from(data)[1], data[_HEAD.size :]
+    value = rest if kind in (_PUT, _PUT_WITH_EXPIRY) else None
+    return RawChange(commit_ts, key, value, rest if kind == _DELETE_RANGE else None)

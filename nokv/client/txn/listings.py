@@ -12,7 +12,7 @@ from nokv.client.routing.attempt import Again, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.errors import NoKVError, NotSupported, RetryError, Unavailable, UsageError
-from nokv.mvcc.changes import SCAN_CHANGES, ChangePage, decode_page
+from nokv.mvcc.changes import SCAN_CHANGES, WITH_EXPIRIES, ChangePage, decode_page
 from nokv.pb import admin_pb2
 
 __all__ = ["ChangeLister", "expiries_of", "first_expiries", "read_expiries"]
@@ -99,8 +99,9 @@ class _SharedRequest:
 class ChangeLister:
     """Sends the requests of a client's watchers (nokv/raftstore/watch/watchers.py). Equal ones share a request."""
 
-    def __init__(self, sender: Sender) -> None:
+    def __init__(self, sender: Sender, *, with_expiries: bool = False) -> None:
         self._sender = sender
+        self._flags = SCAN_CHANGES | (WITH_EXPIRIES if with_expiries else 0)
         self._requests: dict[_Arguments, _SharedRequest] = {}
 
     async def page(self, low: bytes, high: bytes, after_ts: int, until_ts: int, bytes_max: int) -> ChangePage:
@@ -128,7 +129,7 @@ class ChangeLister:
             end = route.region.end_key
             if end and (not high or end < high):
                 return ChangePage([], end, 0)
-            commands = pack_reads([(low, high, after_ts, SCAN_CHANGES)])
+            commands = pack_reads([(low, high, after_ts, self._flags)])
             try:
                 _, results = await sender.attempt(
                     route,

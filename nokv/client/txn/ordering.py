@@ -151,14 +151,15 @@ def _one_commit(changes: list[RawChange]) -> Iterator[RawChange]:
         yield changes[0]
         return
     changes.sort(key=attrgetter("key"))
+    parts = disjoint([(change.key, change.end) for change in changes if change.end is not None])
     ranges: list[KeyRange] = []
-    for low, high in disjoint([(change.key, change.end) for change in changes if change.end is not None]):
+    for low, high in parts:
         if ranges and (ranges[-1][1], low) == (AREA_START, AREA_END):  # the named families lie between plain keys
             low = ranges.pop()[0]
         ranges.append((low, high))
     for low, high in ranges:
         yield RawChange(changes[0].commit_ts, low, None, high)
     for change in changes:
-        is_repeated = change.value is None and any(a <= change.key and (not b or change.key < b) for a, b in ranges)
+        is_repeated = change.value is None and any(a <= change.key and (not b or change.key < b) for a, b in parts)
         if change.end is None and not is_repeated:
             yield change

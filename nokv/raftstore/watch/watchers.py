@@ -17,12 +17,12 @@ from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple, cast
 
-from nokv._ext.cluster.mvcc import decode_key, encode_key, versioned_key
+from nokv._ext.cluster.mvcc import decode_key, encode_key, versioned_key, write_extras
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import Busy, Corruption, EpochNotMatch, KeyLocked, NoKVError, NotLeader, PreconditionFailed
 from nokv.keyspace import intersection
 from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
-from nokv.mvcc.changes import INDEXING, ChangePage, RawChange, encode_page
+from nokv.mvcc.changes import EXPIRY, INDEXING, WITH_EXPIRIES, ChangePage, RawChange, encode_page
 from nokv.mvcc.locks import decode_lock, is_lock
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.activity.clients import WatchClients
@@ -69,6 +69,7 @@ class _Waiter:
     high: bytes
     after_ts: int
     since_ns: int
+    with_expiries: bool
     needs: IndexedRange | None = None
     """Set while it waits for a fill of this range."""
     has_nothing_in: CommitIndex | None = None
@@ -103,14 +104,14 @@ class Watchers:
         """Answer a checked request now or later. Raises Busy if too many wait."""
         if len(self._waiters.get(peer, ())) >= WAITING_MAX:
             raise Busy(f"region {peer.region_id}: {WAITING_MAX} watchers are waiting")
-        low, high, after_ts, _ = cast("Scan", request.reads[0])
+        low, high, after_ts, flags = cast("Scan", request.reads[0])
         if request.read_ts > peer.applied.max_ts:
             peer.pass_time(request.read_ts)
         now_ns = self._runtime.now_ns()
         if request.outlet is not None:
             request.outlet.watching += 1
             self.clients.note(request.outlet.client, low, high, now_ns)
-        self._serve_or_keep(peer, _Waiter(request, low, high, after_ts, now_ns))
+        self._serve_or_keep(peer, _Waiter(request, low, high, after_ts, now_ns, bool(flags & WITH_EXPIRIES)))
 
     def applied(self, peer: StorePeer) -> None:
         """Serve the waiters whose range the last entries have touched."""
@@ -292,6 +293,8 @@ def _find(view: RegionView, index: CommitIndex, waiter: _Waiter, rows_max: int) 
             if record is None:
                 raise Corruption(f"the commit record of {key[:64]!r} at {commit_ts} is missing")
             value = value_of(view, key, record)
+            if waiter.with_expiries and value is not None:
+                value = EXPIRY.pack(write_extras(record)[0]) + value
             changes.append(RawChange(commit_ts, key, value, None))
             room -= CHANGE_BYTES + len(key) + len(value or b"")
     return _Found(changes, None)
@@ -338,7 +341,7 @@ def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_t
             lock = None  # it does not affect this page
         resolved_ts = min(resolved_ts, until_ts)
     deletes = range_deletes(view.ranges, waiter.low, end, waiter.after_ts, until_ts)
-    return ChangePage(changes + deletes, end, resolved_ts, lock)
+    return ChangePage(changes + deletes, end, resolved_ts, lock, waiter.with_expiries)
 
 
 def _any_in(keys: list[bytes], low: bytes, high: bytes) -> bool:

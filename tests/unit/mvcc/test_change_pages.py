@@ -28,6 +28,15 @@ def test_changes_have_the_documented_layout(data, value, end):
     assert (encode_page(page), decode_page(packed)) == (packed, page)
 
 
+@pytest.mark.parametrize("value", [bytes(8), TS + b"value"])
+def test_puts_with_expiry_times_have_a_kind_of_their_own(value):
+    page = ChangePage([RawChange(7, b"key", value, None)], b"z", 9, has_expiries=True)
+    packed = page_of((b"key", b"\4" + TS + value))
+    assert (encode_page(page), decode_page(packed)) == (packed, page)
+    with pytest.raises(Corruption):
+        decode_page(page_of((b"key", b"\4" + TS + value), (b"other", b"\1" + TS)))
+
+
 @pytest.mark.parametrize("data", [b"", b"\1" + TS[1:], b"\0" + TS, b"\4" + TS])
 def test_a_change_that_is_short_or_of_an_unknown_kind_is_corruption(data):
     with pytest.raises(Corruption, match="malformed change"):
