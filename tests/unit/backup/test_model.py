@@ -204,7 +204,8 @@ def test_reported_backups_restore_or_are_named(tmp_path: Path, monkeypatch, seed
             try:
                 found = verify(place)
             except nokv.NotFound:  # a shared file was damaged, and a prune was told to remove all that needed it
-                assert flipped and max(moments.values(), key=lambda backup: backup.sequence).id in given_up
+                newest = max(backup.sequence for backup in moments.values())  # overlapping backups may share it
+                assert flipped and any(backup.sequence == newest for backup in map(moments.get, given_up) if backup)
                 continue
             newest = max((backup.sequence for backup in moments.values()), default=0)
             if not flipped and not found.damaged and rng.random() < 0.3:
