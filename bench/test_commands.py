@@ -27,6 +27,7 @@ LEFT_OUT = {
 }
 # A command that is not listed here runs with its defaults.
 ARGUMENTS = {
+    "backup_follow": "--seconds 0.5 --rounds 1 --replay-seconds 20",
     "beyond_memory": "--records 20000 --seconds 0.2 --rounds 1 --settle 1",
     "cache": "--seconds 0.1 --processes 2",
     "cold_reads": "--rounds 1 --directory {scratch}",

@@ -75,6 +75,7 @@ NETWORK_FILES = frozenset(
         "nokv/aio/threads.py",
         "nokv/aio/watch.py",
         "nokv/backup/cluster.py",
+        "nokv/backup/cluster_tail.py",
         "nokv/cache/memoize.py",
         "nokv/cli/commands/cluster/locks.py",
         "nokv/cli/commands/data/bench_cluster.py",

@@ -106,3 +106,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The newest backup of {{ $labels.source }} is more than 36 hours old. Run nokv backup list."
+      # nokv backup follow serves this metric on its --metrics-addr. The lag also grows while it makes its first base.
+      - alert: NoKVBackupLagging
+        expr: nokv_backup_lag_seconds > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup follower {{ $labels.instance }} is more than a minute behind. Its log has the cause."
+      - alert: NoKVBackupFollowerGone
+        expr: count by (job) (max_over_time(nokv_backup_lag_seconds[1d])) unless count by (job) (nokv_backup_lag_seconds)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "No backup follower of the job {{ $labels.job }} is running."
+      # nokv backup metrics writes this one. An idle follower stores a heartbeat every 12 minutes.
+      - alert: NoKVBackupFollowerSilent
+        expr: time() - max by (source) (max_over_time(nokv_backup_followed_timestamp_seconds[7d])) > 20 * 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No changes of {{ $labels.source }} have been backed up for 20 minutes. Check nokv backup follow."

@@ -5,15 +5,20 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import TypeVar
 
-__all__ = ["has_ended", "in_background", "result_of"]
+__all__ = ["has_ended", "in_background", "in_parallel", "result_of"]
 
 _T = TypeVar("_T")
+_Item = TypeVar("_Item")
 
 SIGNAL_CHECK_S = 0.2
+PARALLEL_MAX = 16
+PARALLEL_BYTES_MAX = 32 << 20
 
 
 def in_background(work: Callable[[], _T]) -> Future[_T]:
@@ -42,3 +47,16 @@ def has_ended(future: Future[_T], timeout_s: float = math.inf) -> bool:
 def result_of(future: Future[_T]) -> _T:
     has_ended(future)
     return future.result()
+
+
+def in_parallel(
+    work: Callable[[_Item], _T], items: Iterable[_Item], size: Callable[[_Item], int] = lambda _item: 0
+) -> Iterator[_T]:
+    """Yield the result for each item, in order, while the next ones are under way. This hides a bucket's latency."""
+    running: deque[tuple[Future[_T], int]] = deque()
+    for item in items:
+        while len(running) >= PARALLEL_MAX or sum(size for _, size in running) > PARALLEL_BYTES_MAX:
+            yield result_of(running.popleft()[0])
+        running.append((in_background(partial(work, item)), size(item)))
+    while running:
+        yield result_of(running.popleft()[0])

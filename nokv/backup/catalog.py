@@ -4,25 +4,32 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
-from nokv.backup.listing import BACKUP_FILE, ID, RUN_FILE, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
+from nokv.backup.chain import SILENCE_S_MAX, Chain, Ending, read_chain
+from nokv.backup.listing import BACKUP_FILE, RUN_FILE, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
 from nokv.backup.repository import Repository, open_storage
-from nokv.backup.storage import Archived, Storage, Stored
+from nokv.backup.storage import Archived, Storage, Stored, list_backups
 from nokv.errors import Corruption, NotFound, UsageError
-from nokv.timestamps import compose
+from nokv.timestamps import compose, physical_ms
 
 __all__ = [
     "ABANDONED",
     "COMMITTED",
+    "FOLLOWED",
     "MARKERS",
     "PRUNED",
     "RUNNING",
     "STARTED",
     "Catalog",
+    "Freshness",
     "choose",
+    "freshness",
+    "is_marker",
     "newest",
     "next_id_ms",
     "read_catalog",
@@ -35,6 +42,9 @@ RUNNING = "RUNNING"  # release 0.3.0 wrote it first, and committed by deleting i
 ABANDONED = "ABANDONED"  # the backup has failed, or a prune believes that its process has died
 PRUNED = "PRUNED"  # the backup is removed, but its files stay as long as other backups use them
 MARKERS = frozenset({STARTED, COMMITTED, RUNNING, ABANDONED, PRUNED})
+FOLLOWED = "FOLLOWED-"  # a chain follows this backup. The name ends with the seconds that its follower keeps, or 0
+_FOLLOWED = re.compile(rf"{FOLLOWED}([0-9]{{1,12}})", re.ASCII)
+CHAINS_WATCHED = 3  # the newest chains of a source, among which `freshness` looks for the one that reaches furthest
 
 
 @dataclass(slots=True)
@@ -69,6 +79,14 @@ class Catalog:
         folders = self.folders.keys() - self.unfinished.keys() - self.pruned
         return [backup for folder, backup in self.known.items() if folder in folders]
 
+    def keep_s(self, backup_id: str) -> int | None:
+        """Return the time for which the follower of this backup keeps changes, or 0. Return None without a follower."""
+        matches = map(_FOLLOWED.fullmatch, self.folders.get(backup_id, ()))
+        return next((int(match[1]) for match in matches if match), None)
+
+    def followed(self, backups: Iterable[Backup]) -> list[Backup]:
+        return [backup for backup in backups if self.keep_s(backup.id) is not None]
+
     def chain(self, backup: Backup) -> list[Backup]:
         """Return the backups that wrote the runs of this one, oldest first."""
         return [*(self.known[link.path.partition("/")[0]] for link in backup.links), backup][: backup.runs]
@@ -95,6 +113,10 @@ class Catalog:
         raise NotFound(f"there is no backup of {text}", hint=f"the sources are: {', '.join(names) or 'none'}")
 
 
+def is_marker(name: str) -> bool:
+    return name in MARKERS or bool(_FOLLOWED.fullmatch(name))
+
+
 def source_tag(name: str) -> str:
     """Return the part of an id that identifies the source, even if the backup's list is lost."""
     return hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest()[:4]
@@ -109,11 +131,11 @@ def next_id_ms(storage: Storage, name: str, now_ms: int) -> int:
 
     The ids of a source therefore record the order of its backups, even of those whose lists cannot be read."""
     try:
-        folders = {stored.path.partition("/")[0] for stored in storage.list()}
+        folders = {stored.path.partition("/")[0] for stored in list_backups(storage)}
     except NotFound:  # the first backup creates the repository
         return now_ms
     tags = ("", source_tag(name))
-    return max([now_ms, *(id_ms(folder) + 1 for folder in folders if ID.fullmatch(folder) and _tag_of(folder) in tags)])
+    return max([now_ms, *(id_ms(folder) + 1 for folder in folders if _tag_of(folder) in tags)])
 
 
 def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
@@ -121,10 +143,9 @@ def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
     catalog = Catalog()
     if earlier is not None:  # a list never changes
         catalog.known, catalog.lists = dict(earlier.known), dict(earlier.lists)
-    for stored in storage.list():
+    for stored in list_backups(storage):
         folder, _, name = stored.path.partition("/")
-        if name and ID.fullmatch(folder):
-            catalog.folders.setdefault(folder, {})[name] = stored
+        catalog.folders.setdefault(folder, {})[name] = stored
     for folder in sorted(catalog.folders):
         try:
             try:
@@ -148,7 +169,41 @@ def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
 
 def newest(place: Repository) -> dict[str, int]:
     """Return the Unix time in milliseconds of the newest backed-up data of each source."""
-    return {name: found[-1].data_ms for name, found in read_catalog(open_storage(place)).sources().items()}
+    return freshness(place).newest_ms
+
+
+class Freshness(NamedTuple):
+    """How recent the backups are, by the name of their source."""
+
+    newest_ms: dict[str, int]
+    chains: dict[str, Chain]
+    """For each source that a follower keeps, the chain that it has written last."""
+
+    def followers(self, now_s: float) -> dict[str, dict[str, Any]]:
+        """Return the lag and the state of each source's follower. An idle one reports only with its heartbeat."""
+        found = {}
+        for name, chain in self.chains.items():
+            lag_s = max(int(now_s - physical_ms(chain.until) / 1000), 0)
+            if chain.ending is not None and chain.ending is not Ending.CONTINUED:
+                found[name] = {"lag_s": lag_s, "state": "ended", "why": chain.ending.value}
+            elif lag_s > SILENCE_S_MAX:
+                found[name] = {"lag_s": lag_s, "state": "stalled", "why": "the follower has stalled or died"}
+            else:
+                found[name] = {"lag_s": lag_s, "state": "following", "why": ""}
+        return found
+
+
+def freshness(place: Repository) -> Freshness:
+    storage, found = open_storage(place), Freshness({}, {})
+    catalog = read_catalog(storage)
+    for name, backups in catalog.sources().items():
+        found.newest_ms[name] = backups[-1].data_ms
+        if chains := [read_chain(storage, base) for base in catalog.followed(backups)[-CHAINS_WATCHED:]]:
+            # An older chain counts only while it is open, as that of a second follower is.
+            chain = max([chains[-1], *(one for one in chains if one.ending is None)], key=lambda one: one.until)
+            found.newest_ms[name] = max(found.newest_ms[name], physical_ms(chain.until))
+            found.chains[name] = chain
+    return found
 
 
 class _Missing(Corruption):

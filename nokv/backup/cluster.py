@@ -7,7 +7,7 @@ import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from nokv.admin.blocking import RootAdmin, ask_coordinators, first_answer
 from nokv.backup.bulk import directory_ids
@@ -23,7 +23,7 @@ from nokv.transfer.digest import ContentDigest
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["ClusterReader"]
+__all__ = ["ClusterReader", "name_of_cluster"]
 
 REGIONS_AT_ONCE = 2  # the one that is being read, and the next
 PAGES_AHEAD_MAX = 4  # per region, of at most about 2 MiB each; at this limit the region's scan waits
@@ -31,6 +31,12 @@ EARLIEST_MS = 1_577_836_800_000  # 2020: no cluster is older
 
 _Page = tuple[str, "Sequence[Row]"]
 """The name of a family, and some of its rows."""
+
+
+def name_of_cluster(client: Any) -> str:
+    """Return the default name of the source. The client must have reached its cluster, to know the id."""
+    known = getattr(getattr(client, "cluster", None), "value", "")
+    return f"cluster:{known or ','.join(sorted(client.coordinators))}"
 
 
 class ClusterReader:
@@ -50,13 +56,12 @@ class ClusterReader:
             if at:
                 self._check_issued(at, self.timestamp)
                 self.timestamp = self._run(store.pin(at, renew_ms=HOLD_MS))
-            self._catalog = self._run(store.catalog())
+            self.catalog = self._run(store.catalog())
         except BaseException:
             self.close()
             raise
-        self.families = directory_ids(self._catalog.ids)
-        known = getattr(getattr(store.client, "cluster", None), "value", "")
-        self.name = f"cluster:{known or ','.join(sorted(store.client.coordinators))}"
+        self.families = directory_ids(self.catalog.ids)
+        self.name = name_of_cluster(store.client)
 
     def now(self) -> int:
         """Return a new timestamp of the cluster."""
@@ -135,7 +140,7 @@ class ClusterReader:
         self._run(finish())
 
     async def _read(self) -> AsyncGenerator[_Page, None]:
-        ranges = deque((name, *bounds) for name in self.families for bounds in self._divided(self._catalog.find(name)))
+        ranges = deque((name, *bounds) for name in self.families for bounds in self._divided(self.catalog.find(name)))
         scans: deque[tuple[str, asyncio.Task[None], asyncio.Queue[Sequence[Row] | Exception]]] = deque()
         try:
             while ranges or scans:

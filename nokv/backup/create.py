@@ -16,13 +16,13 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
+from typing import TYPE_CHECKING
 
 import nokv
 from nokv.backup.changes import Page, Source
-from nokv.backup.listing import ID
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.runs import Row
-from nokv.backup.storage import Storage
+from nokv.backup.storage import Storage, list_backups
 from nokv.backup.upload import Created, Progress, Say, Upload
 from nokv.engine.directory.checks import directory_name
 from nokv.engine.directory.contents import require_directory
@@ -34,7 +34,20 @@ from nokv.env.ports import Files
 from nokv.errors import Corruption, ModeError, NotFound, NotSupported
 from nokv.transfer.directory import DirectoryRows, is_private
 
-__all__ = ["Created", "create_from_cluster", "create_from_database", "create_from_open_directory"]
+if TYPE_CHECKING:
+    from nokv.backup.cluster import ClusterReader
+
+__all__ = [
+    "Created",
+    "create_from_cluster",
+    "create_from_database",
+    "create_from_open_directory",
+    "has_holes",
+    "name_of",
+    "open_repository",
+    "upload_cluster",
+    "upload_snapshot",
+]
 
 CLUSTER_LOOKUPS = 48  # fewer than in a directory, because each takes several requests
 
@@ -55,9 +68,9 @@ def create_from_database(
         raise NotSupported(f"{db.path} is {db.mode}: a store's data is not a database without its cluster")
     if _has_unlogged_writes(db):
         db.flush()
-    name, private = source or _name_of(db._absolute_path), is_private(db._absolute_path)
+    name, private = source or name_of(db._absolute_path), is_private(db._absolute_path)
     with Upload(
-        _open(place, must_exist=must_exist), name, private=private, full=full, say=say, progress=progress
+        open_repository(place, must_exist=must_exist), name, private=private, full=full, say=say, progress=progress
     ) as upload:
         return _upload_directory(upload, db.path, db._files, STANDALONE)
 
@@ -77,7 +90,7 @@ def create_from_open_directory(
 
     Only a directory of `nokv etcd` needs `scratch`, a local folder with room for two copies of it.
     """
-    storage, files, workdir = _open(place, must_exist=must_exist), OsFiles(), directory_name(workdir)
+    storage, files, workdir = open_repository(place, must_exist=must_exist), OsFiles(), directory_name(workdir)
     require_directory(files, workdir)
     record = read_mode(workdir, files)
     if record.mode == PREPARING:
@@ -87,7 +100,7 @@ def create_from_open_directory(
         hint = f"back up its cluster: nokv backup create {shlex.quote(storage.name)} --db HOST:PORT"
         hint += f". If that is lost: {collapse_command(workdir)}" * (record.role == "store")
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
-    name, private = source or _name_of(workdir), is_private(workdir)
+    name, private = source or name_of(workdir), is_private(workdir)
     with Upload(storage, name, private=private, full=full, say=say, progress=progress) as upload:
         if record.role != "etcd":
             return _upload_directory(upload, workdir, files, record.mode)
@@ -119,50 +132,63 @@ def create_from_cluster(
     """Back up a snapshot of all regions, now or at the timestamp `at`. The data is streamed, so `scratch` is unused."""
     from nokv.backup.cluster import ClusterReader  # a backup of a directory needs no client
 
-    storage = _open(place, must_exist=must_exist)
+    storage = open_repository(place, must_exist=must_exist)
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
         with Upload(storage, source or cluster.name, private=True, full=full, say=say, progress=progress) as upload:
-            now = cluster.now()
-            rows = Source(cluster.pages, cluster.row, CLUSTER_LOOKUPS)
-            upload.add_rows(cluster.families, rows, cluster.estimate_bytes)
-            for sentence in cluster.left_out():
-                say(sentence)
-            digest, keys = cluster.seen.digest, cluster.seen.keys
-            return upload.commit(
-                "cluster", _now_ms(), cluster_now=now, timestamp=cluster.timestamp, digest=digest, keys=keys
-            )
+            return upload_cluster(upload, cluster, say)
+
+
+def upload_cluster(upload: Upload, cluster: ClusterReader, say: Say) -> Created:
+    now = cluster.now()
+    upload.add_rows(cluster.families, Source(cluster.pages, cluster.row, CLUSTER_LOOKUPS), cluster.estimate_bytes)
+    for sentence in cluster.left_out():
+        say(sentence)
+    digest, keys = cluster.seen.digest, cluster.seen.keys
+    return upload.commit("cluster", _now_ms(), cluster_now=now, timestamp=cluster.timestamp, digest=digest, keys=keys)
 
 
 def _has_unlogged_writes(db: nokv.DB) -> bool:
-    """Return True if `db` has writes that a reader of its files would miss.
-
-    A write with log=False is only in the writer's memory. It shows as a gap in the sequences of the log.
-    """
+    """Return True if `db` has writes that a reader of its files would miss."""
     sequence = db.sequence
     with nokv.open(db.path, read_only=True, files=db._files) as reader:
-        assert isinstance(reader._parts, Reader)
-        layers = reader._parts._layers
-        late = bool(layers) and layers[-1].first > reader._stored_sequence + 1
-        return reader.sequence < sequence or late or any(layer.gap for layer in layers)
+        return reader.sequence < sequence or has_holes(reader)
+
+
+def has_holes(reader: nokv.DB) -> bool:
+    """Return True if a read-only database lacks writes that are older than its newest one.
+
+    A write with log=False is only in the writer's memory. It shows as a hole in the sequences of the log.
+    """
+    assert isinstance(reader._parts, Reader)
+    reached = reader._stored_sequence
+    for layer in reversed(reader._parts._layers):
+        if layer.gap or layer.first > reached + 1:
+            return True
+        reached = layer.mem.largest_sequence
+    return False
 
 
 def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Created:
     with nokv.open(path, read_only=True, mode=mode, files=files, block_cache_bytes=0) as reader:
-        created_ms = _now_ms()
         if reader.mode != mode:
             raise ModeError(f"{path} has just become {reader.mode}", mode=reader.mode, hint="run the command again")
-        families = dict(reader._versions.families)  # including the hidden ones
-        if mode == SEEDED:  # the backup is the directory before its promotion, without the records of the store
-            families = {name: number for name, number in families.items() if number not in range(1, FIRST_FREE_FAMILY)}
-        try:
-            counts = _upload_rows(upload, reader, families)
-        except Corruption as error:
-            if error.path.startswith(f"{reader.path}/"):
-                error.hint = "no backup was made: restore an earlier one, or see nokv check and nokv repair"
-            raise
-        keys = sum(counts[number] for number in reader.families().values())
-        return upload.commit("directory", created_ms, sequence=reader.sequence, keys=keys)
+        return upload_snapshot(upload, reader, _now_ms())
+
+
+def upload_snapshot(upload: Upload, reader: nokv.DB, created_ms: int) -> Created:
+    """Store and commit a read-only database, which was opened at `created_ms`."""
+    families = dict(reader._versions.families)  # including the hidden ones
+    if reader.mode == SEEDED:  # the backup is the directory before its promotion, without the records of the store
+        families = {name: number for name, number in families.items() if number not in range(1, FIRST_FREE_FAMILY)}
+    try:
+        counts = _upload_rows(upload, reader, families)
+    except Corruption as error:
+        if error.path.startswith(f"{reader.path}/"):
+            error.hint = "no backup was made: restore an earlier one, or see nokv check and nokv repair"
+        raise
+    keys = sum(counts[number] for number in reader.families().values())
+    return upload.commit("directory", created_ms, sequence=reader.sequence, keys=keys)
 
 
 def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Counter[int]:
@@ -184,15 +210,15 @@ def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Co
     return upload.add_rows(families, Source(pages, row), estimate)
 
 
-def _open(place: Repository, *, must_exist: bool) -> Storage:
+def open_repository(place: Repository, *, must_exist: bool) -> Storage:
     storage = open_storage(place)
-    if must_exist and not any(ID.fullmatch(stored.path.partition("/")[0]) for stored in storage.list()):
+    if must_exist and not list(list_backups(storage)):
         hint = "is it mounted? Make the first backup of a new repository without --must-exist"
         raise NotFound(f"{storage.name} holds no backup", hint=hint)
     return storage
 
 
-def _name_of(path: str) -> str:
+def name_of(path: str) -> str:
     name = f"{socket.gethostname()}:{os.path.realpath(path)}"
     return name if name.isprintable() else ascii(name)[1:-1]
 

@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from nokv.backup.aws import Settings, s3_settings
 from nokv.backup.azure import azure_settings
 from nokv.backup.background import has_ended, in_background
-from nokv.backup.storage import PIECE_BYTES, Archived, Stored, identity_of
+from nokv.backup.storage import CHANGES, PIECE_BYTES, Archived, Stored, identity_of
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, Forked, NoKVError, NotAllowed, NotFound, NotTrusted, Unavailable, UsageError
 
@@ -30,6 +30,7 @@ TIMEOUTS_S = (20.0, 60.0, 300.0)  # a request that times out is repeated with th
 PAUSES_S = (1.0, 2.0, 4.0, 8.0)  # between the attempts after other failures
 QUICK_RETRIES = 2  # obstore's own, within one of our attempts
 START_TIMEOUT_S = 2 * TIMEOUTS_S[0]  # obstore is stuck if the first request of a process has not ended by then
+PAGE_OBJECTS = 1000  # in one answer to a listing
 LARGE_BYTES = 1 << 20
 CHUNK_BYTES = 64 << 10
 TIMEOUT_BYTES = 32 << 20  # a larger request gets a multiple of the timeout
@@ -100,10 +101,16 @@ class ObjectStorage:
 
     def list(self, folder: str = "") -> Iterator[Stored]:
         def pages(store: Any) -> Iterator[Stored]:
-            for page in store.list(folder or None, chunk_size=1000):
+            previous, is_sorted = "", True
+            for page in store.list(folder or None, chunk_size=PAGE_OBJECTS):
                 _runtime_works.set()
                 for one in page:
-                    yield Stored(one["path"], one["size"], int(one["last_modified"].timestamp() * 1000))
+                    if folder or not one["path"].startswith(f"{CHANGES}/"):
+                        yield Stored(one["path"], one["size"], int(one["last_modified"].timestamp() * 1000))
+                    previous, is_sorted = one["path"], is_sorted and previous <= one["path"]
+                # A follower's objects come last, unless the bucket lists in no order, as S3's directory buckets do.
+                if not folder and is_sorted and previous.startswith(f"{CHANGES}/") and len(page) == PAGE_OBJECTS:
+                    return
 
         try:
             return iter(self._call(folder, lambda store: [*pages(store)]))

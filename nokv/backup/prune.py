@@ -15,20 +15,22 @@ from typing import Any
 
 from nokv.backup.catalog import (
     ABANDONED,
-    MARKERS,
     PRUNED,
     RUNNING,
     STARTED,
     Catalog,
+    is_marker,
     read_catalog,
 )
+from nokv.backup.chain import SILENCE_S_MAX, delete_chain, read_chain
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, Backup
 from nokv.backup.repository import Repository, open_storage
-from nokv.backup.storage import Archived, Storage, holds
+from nokv.backup.storage import CHANGES, Archived, Storage, holds
 from nokv.backup.upload import process_space
 from nokv.errors import Corruption, NotFound, UsageError
+from nokv.timestamps import physical_ms
 
-__all__ = ["Pruned", "prune", "retained"]
+__all__ = ["Pruned", "expire", "prune", "retained"]
 
 IDLE_MS_MAX = 6 * 3600 * 1000  # an unfinished backup that stored nothing for this long is abandoned
 _DATABASE_FILE = re.compile(r"[0-9]{6,}\.(sst|val)|MANIFEST-[0-9]+|CURRENT|MODE\.json|ORIGIN-[0-9]+|wal/[0-9]+\.wal")
@@ -72,7 +74,8 @@ def prune(
     dry_run: bool = False,
 ) -> Pruned:
     """Remove the backups in `remove`, those that no rule keeps, and those whose process has died. The rules apply to
-    each source separately. Raises Corruption, and changes nothing, if a list or the newest kept backup is damaged."""
+    each source separately, and never to what a follower keeps. Raises Corruption, and changes nothing, if a list or the
+    newest kept backup is damaged."""
     policy = (keep_last, keep_daily, keep_weekly, keep_monthly)
     if min(policy) < 0 or not (any(policy) or remove):
         hint = "--keep-last N, --keep-daily N, --keep-weekly N or --keep-monthly N"
@@ -94,15 +97,53 @@ def prune(
         if any(policy) and only in (None, name):
             # A backup that lacks a file, or that another prune may be removing, never takes the place of a good one.
             good = [b for b in backups if b.id in complete and ABANDONED not in catalog.folders[b.id]]
-            if surplus := {backup.id for backup in backups} - keep(backups) - keep(good):
+            surplus = {backup.id for backup in backups} - keep(backups) - keep(good)
+            if surplus := surplus - _kept_by_followers(storage, catalog, good, surplus, int(time.time() * 1000)):
                 _check_intact(storage, backups[-1] if backups[-1].id in catalog.damaged or not good else good[-1])
             removed |= surplus
+    return _remove(storage, catalog, removed, dry_run=dry_run)
+
+
+def expire(storage: Storage, source: str, now_ms: int) -> Pruned:
+    """Remove the bases and changes of a source that are older than its follower keeps. Other backups stay."""
+    catalog = read_catalog(storage)
+    backups = catalog.sources().get(source, [])
+    older = {backup.id for backup in catalog.followed(backups[:-1])}
+    return _remove(storage, catalog, older - _kept_by_followers(storage, catalog, backups, older, now_ms))
+
+
+def _kept_by_followers(
+    storage: Storage, catalog: Catalog, backups: list[Backup], ids: set[str], now_ms: int
+) -> set[str]:
+    """Return those of `ids` that must stay for the sake of a follower. `backups` are one source's, oldest first.
+
+    The period is that of the newest follower. The last backup from before the period stays too, because after a long
+    pause it is the only copy of the data as it was."""
+    followed = catalog.followed(backups)
+    if not ids & {base.id for base in followed}:
+        return set()
+    keep_s = catalog.keep_s(followed[-1].id)
+    horizon_ms = now_ms - (keep_s or 0) * 1000
+    first = max((at for at, backup in enumerate(backups) if backup.data_ms <= horizon_ms), default=0)
+    kept = {base.id for base in catalog.followed(backups[first:] if keep_s else ())}
+    newest_ms = physical_ms(read_chain(storage, backups[-1]).until)
+    for chain in (read_chain(storage, base) for base in followed if base.id in ids - kept):
+        until_ms = physical_ms(chain.until)
+        may_run = chain.ending is None and until_ms > now_ms - SILENCE_S_MAX * 1000
+        if may_run or until_ms > min(horizon_ms, newest_ms):
+            kept.add(chain.base.id)
+    return kept
+
+
+def _remove(storage: Storage, catalog: Catalog, removed: set[str], *, dry_run: bool = False) -> Pruned:
     dead = {folder for folder in catalog.unfinished if _is_dead(storage, catalog, folder)} - removed
     dead, removed = dead | (removed & catalog.running), removed - catalog.running
     kept_ids = [backup.id for backup in catalog.backups if backup.id not in removed]
     if dry_run:
         gone = catalog.pruned | removed | dead
-        return Pruned(kept_ids, sorted(removed | dead), sum(_garbage(catalog, gone).values()), _is_busy(catalog, gone))
+        chains = (storage.list(f"{CHANGES}/{folder}") for folder in gone if catalog.keep_s(folder) is not None)
+        size = sum(_garbage(catalog, gone).values()) + sum(stored.size for chain in chains for stored in chain)
+        return Pruned(kept_ids, sorted(removed | dead), size, _is_busy(catalog, gone))
     removed |= _abandon(storage, catalog, dead)
     for folder in sorted(removed):
         _mark(storage, folder, PRUNED)
@@ -129,7 +170,7 @@ def _is_idle(catalog: Catalog, folder: str) -> bool:
 
 def _is_marked(catalog: Catalog, folder: str) -> bool:
     """Return True if a folder has a file that only a backup can have made. Release 0.2.0 wrote none until its end."""
-    return any(name in MARKERS or name == BACKUP_FILE or RUN_FILE.fullmatch(name) for name in catalog.folders[folder])
+    return any(is_marker(name) or name == BACKUP_FILE or RUN_FILE.fullmatch(name) for name in catalog.folders[folder])
 
 
 def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
@@ -160,7 +201,7 @@ def _read_owner(storage: Storage, folder: str, marker: str) -> dict[str, Any]:
     """Return what the first marker of a backup says about its process, or nothing if it is missing or torn."""
     try:
         owner = json.loads(b"".join(storage.read(f"{folder}/{marker}")))
-    except (OSError, ValueError, Archived):
+    except (OSError, ValueError, Archived, Corruption):
         return {}
     return owner if isinstance(owner, dict) else {}
 
@@ -187,7 +228,7 @@ def _is_busy(catalog: Catalog, pruned: set[str]) -> bool:
 
 
 def _is_ours(name: str) -> bool:
-    return name in MARKERS or name == BACKUP_FILE or bool(RUN_FILE.fullmatch(name) or _DATABASE_FILE.fullmatch(name))
+    return is_marker(name) or name == BACKUP_FILE or bool(RUN_FILE.fullmatch(name) or _DATABASE_FILE.fullmatch(name))
 
 
 def _garbage(catalog: Catalog, pruned: set[str]) -> dict[str, int]:
@@ -218,11 +259,13 @@ def _sweep(storage: Storage, earlier: Catalog) -> tuple[int, bool]:
     same = catalog.committed() == again.committed() and catalog.pruned == again.pruned
     if not same or _is_busy(again, set()) or catalog.archived.keys() != again.archived.keys():
         return 0, True
+    # A chain goes before the marker of its base, because nothing else leads to it.
+    freed = sum(delete_chain(storage, folder) for folder in catalog.pruned if catalog.keep_s(folder) is not None)
     for path in garbage:
         storage.delete(path)
     for folder in _emptied(catalog, garbage):
         storage.delete(f"{folder}/{PRUNED}")
-    return sum(garbage.values()), False
+    return freed + sum(garbage.values()), False
 
 
 def _emptied(catalog: Catalog, garbage: Collection[str]) -> list[str]:

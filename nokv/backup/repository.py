@@ -14,14 +14,26 @@ __all__ = ["Repository", "open_storage"]
 Repository = str | os.PathLike[str] | Storage
 """A repository: its path, its URL, or its open storage."""
 
+KEY_VARIABLE = "NOKV_BACKUP_KEY_FILE"
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:(/|.*://)|(s3a?|gs|gcs|az|azure|sftp|rclone|b2):", re.IGNORECASE)
 
 
-def open_storage(place: Repository) -> Storage:
-    """Return the storage of a path or a URL, without touching it. Raises UsageError for an unsupported URL."""
-    if not isinstance(place, (str, os.PathLike)):
+def open_storage(place: Repository, *, key_file: str | os.PathLike[str] | None = None) -> Storage:
+    """Return the storage of a path or a URL, without touching it. Raises UsageError for an unsupported URL.
+
+    `key_file` unlocks an encrypted repository, and encrypts a new one. For a path or a URL, its default is the variable
+    NOKV_BACKUP_KEY_FILE."""
+    if isinstance(place, (str, os.PathLike)):
+        key_file = (os.environ.get(KEY_VARIABLE) or None) if key_file is None else key_file
+        place = _open_plain(os.fspath(place))
+    if key_file is None:
         return place
-    text = os.fspath(place)
+    from nokv.backup.encryption import EncryptedStorage, read_key_file
+
+    return EncryptedStorage(place, read_key_file(key_file))
+
+
+def _open_plain(text: str) -> Storage:
     if not text:
         raise UsageError("the path of the backup repository is empty")
     if not _URL.match(text):

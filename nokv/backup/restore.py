@@ -18,6 +18,7 @@ from nokv.backup.building import building
 from nokv.backup.bulk import level_for, new_history_sequence
 from nokv.backup.catalog import choose, read_catalog
 from nokv.backup.listing import Backup, BackupFile
+from nokv.backup.replay import Point, check_chain, locate, replay
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, read_checked, write_new
 from nokv.backup.upload import Progress, Say
@@ -37,7 +38,7 @@ from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, UsageError
 from nokv.transfer.bulk import StageProgress
 
-__all__ = ["Verified", "check_backup", "restore", "verify"]
+__all__ = ["Verified", "check_backup", "restore", "restore_point", "verify"]
 
 _Download = Callable[[BackupFile, str], None]
 
@@ -57,7 +58,8 @@ class Verified:
 
 
 def verify(place: Repository, backup_id: str | None = None, *, progress: Progress | None = None) -> Verified:
-    """Check all backups, or one. A shared file is read once. Raises NotFound if there is no backup at all."""
+    """Check all backups, or one, with the changes that follow them. A shared file is read once. Raises NotFound if
+    there is no backup at all."""
     storage = open_storage(place)
     catalog = read_catalog(storage)
     backups, verified = catalog.backups, Verified([], catalog.damaged, catalog.unfinished, catalog.archived)
@@ -77,6 +79,8 @@ def verify(place: Repository, backup_id: str | None = None, *, progress: Progres
     for backup in backups:
         try:
             check_backup(storage, backup, intact, checked)
+            if catalog.keep_s(backup.id) is not None:
+                check_chain(storage, backup)
             verified.whole.append(backup.id)
         except Archived as error:
             verified.archived[backup.id] = str(error)
@@ -157,19 +161,36 @@ def restore(
 ) -> Backup:
     """Restore into `workdir` the backup with this id, or the one with the newest data up to the timestamp `at`.
 
+    If a follower has stored changes, the result is the state at `at`, or else the newest one. With `backup_id`, changes
+    are replayed only if `at` is given too. The base is returned. A time in a gap raises NotFound.
+
     The directory must be missing or empty. For a backup of `nokv etcd`, `bump_revision` raises the revision by this
     amount, and marks all earlier ones as compacted. Raises NotFound, Corruption, PreconditionFailed, and UsageError if
     `source` is needed. `progress` follows the download, and `stages` the work after it."""
-    storage, files, done = open_storage(place), OsFiles(), 0
-    catalog = read_catalog(storage)
-    backup = choose(catalog, storage.name, backup_id, source, at)
+    storage = open_storage(place)
+    point = locate(storage, read_catalog(storage), backup_id, source, at)
+    restore_point(storage, point, workdir, say=say, progress=progress, bump_revision=bump_revision, stages=stages)
+    return point.backup
+
+
+def restore_point(
+    storage: Storage,
+    point: Point,
+    workdir: str | os.PathLike[str],
+    *,
+    say: Say,
+    progress: Progress | None = None,
+    bump_revision: int,
+    stages: StageProgress,
+) -> None:
+    """Like `restore`, for a state that `locate` has found."""
+    backup, files, done = point.backup, OsFiles(), 0
     if bump_revision and backup.source != "etcd":
         raise UsageError(f"--bump-revision is for a backup of nokv etcd, and this one is of a {backup.source}")
     if not 0 <= bump_revision < (1 << 63) - backup.sequence:
         raise UsageError(f"the revision cannot be raised by {bump_revision}")
-    for other, why in catalog.not_whole().items():
-        if other != backup.id:
-            say(f"skipped {other}: {why}")
+    for sentence in point.notes:
+        say(sentence)
     total = sum(file.size for file in backup.files if file.run is None or file.name.endswith(".sst"))
 
     def download(file: BackupFile, path: str) -> None:
@@ -186,7 +207,7 @@ def restore(
         if not any(file.name.startswith(f"{WAL_DIRECTORY}/") for file in backup.files):  # only format 1 has a log
             new_log(files, f"{first}/{WAL_DIRECTORY}")
         if backup.format >= 3:
-            _merge_runs(backup, first, download, stages)
+            _merge_runs(storage, point, first, download, stages)
         for file in backup.files:
             if file.run is None:
                 download(file, f"{first}/{file.name}")
@@ -203,12 +224,12 @@ def restore(
         ):
             if damaged := verify_tables(db._versions, partial(stages, "checking")).damaged:
                 raise damaged[0]
-    return backup
 
 
-def _merge_runs(backup: Backup, target: str, download: _Download, stages: StageProgress) -> None:
+def _merge_runs(storage: Storage, point: Point, target: str, download: _Download, stages: StageProgress) -> None:
     """Make a database with the base in a deep level and the later runs in level 0, and let the engine compact it. That
     gives it the table format and the value files of any other database."""
+    backup = point.backup
     files, level = OsFiles(), level_for(backup.table_bytes)
     metas: list[FileMeta] = []
     for number, file in enumerate((file for file in backup.files if file.name.endswith(".sst")), 1):
@@ -219,7 +240,8 @@ def _merge_runs(backup: Backup, target: str, download: _Download, stages: StageP
     sequence = new_history_sequence(max(backup.runs, backup.sequence if backup.source == "directory" else 0))
     write_manifest(files, target, len(metas) + 1, metas, backup.families, sequence, FIRST_LOG_NUMBER)
     with nokv.open(target, create=False) as db:
-        if VERSIONS_FAMILY in backup.families:  # versions count from the marker, and must not include the jump
+        replay(storage, point, db, partial(stages, "replaying"))
+        if VERSIONS_FAMILY in db._versions.families:  # versions count from the marker, and must not include the jump
             db.family(VERSIONS_FAMILY).put(MARKER, b"")
         db._compact_reporting(partial(stages, "compacting"))
 

@@ -6,28 +6,40 @@ import contextlib
 import errno
 import hashlib
 import os
+import re
 from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
 from nokv._ext.base.disk import sync_data
-from nokv.backup.listing import BackupFile
+from nokv.backup.listing import ID, BackupFile
 from nokv.env.ports import Buffer
-from nokv.errors import Corruption, NotFound, PreconditionFailed
+from nokv.errors import Corruption, NotAllowed, NotFound, PreconditionFailed
 
 __all__ = [
+    "CHANGES",
+    "ENCRYPTED",
+    "KEY_OBJECT",
     "PIECE_BYTES",
+    "UNFINISHED_SUFFIX",
     "Archived",
     "FolderStorage",
     "Storage",
     "Stored",
     "holds",
     "identity_of",
+    "list_backups",
     "read_checked",
     "write_new",
 ]
 
 PIECE_BYTES = 8 << 20
+CHANGES = "changes"
+"""The folder of a follower's objects (chain.py). It sorts after all other names of a repository."""
+ENCRYPTED = ".encrypted"  # ends the name of a backup's folder in an encrypted repository (encryption.py)
+KEY_OBJECT = re.compile(r"KEY-[0-9a-f]{16}", re.ASCII)
+UNFINISHED_SUFFIX = ".part"
+_CANNOT_RENAME = (errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EXDEV)
 _CANNOT_SYNC = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 
 
@@ -44,15 +56,15 @@ class Stored(NamedTuple):
 class Storage(Protocol):
     """The files of a repository. Any thread may call the methods.
 
-    A read or a listing sees every write and delete that has returned. Nothing else is atomic: a killed
-    writer may leave a part of a file. Files are never renamed, linked or locked."""
+    A read or a listing sees every write and delete that has returned. A killed writer may leave a part of a
+    file, except in CHANGES, where a file appears whole and may be written again. Files are never linked or locked."""
 
     name: str
     identity: str
     """A hash of the location. It only tells a prune whether the process of an unfinished backup wrote to this place."""
 
     def list(self, folder: str = "") -> Iterator[Stored]:
-        """Yield the files in one folder or in all folders. Paths are relative to the repository."""
+        """Yield the files in one folder, or in all folders except CHANGES. Paths are relative to the repository."""
         ...
 
     def read(self, path: str) -> Iterator[Buffer]:
@@ -72,6 +84,21 @@ class Storage(Protocol):
     def delete(self, path: str) -> None:
         """Remove a file durably. It need not exist."""
         ...
+
+
+def list_backups(storage: Storage) -> Iterator[Stored]:
+    """Yield the files in the folders of all backups. Raises NotAllowed if they are encrypted and no key was given.
+
+    Every command begins with this listing, so none can change such a repository."""
+    for stored in storage.list():
+        folder, _, name = stored.path.partition("/")
+        if KEY_OBJECT.fullmatch(stored.path) or (
+            folder.endswith(ENCRYPTED) and ID.fullmatch(folder[: -len(ENCRYPTED)])
+        ):
+            hint = "give its key with --key-file FILE, or in NOKV_BACKUP_KEY_FILE"
+            raise NotAllowed(f"{storage.name} is encrypted", hint=hint)
+        if name and ID.fullmatch(folder):
+            yield stored
 
 
 def read_checked(storage: Storage, file: BackupFile) -> Iterator[Buffer]:
@@ -144,10 +171,14 @@ class FolderStorage:
         return None
 
     def write(self, path: str, data: Buffer, *, private: bool) -> None:
-        target = f"{self._root}/{path}"
+        target, is_change = f"{self._root}/{path}", path.startswith(f"{CHANGES}/")
+        # An object that went into the empty mount point would be missing from its chain when the disk is back.
+        if is_change and not any(os.path.isdir(f"{self._root}/{path.split('/')[1]}{end}") for end in ("", ENCRYPTED)):
+            raise NotFound(f"{self.name} has lost the base of {path}", hint="is it mounted?")
         _make_folder(self._root, 0o777)
         _make_folder(os.path.dirname(target), 0o700 if private else 0o777)
-        write_new(target, iter([data]), private=private)
+        if not (is_change and _write_whole(target, data, private=private)):
+            write_new(target, iter([data]), private=private)
 
     def delete(self, path: str) -> None:
         if os.path.islink(f"{self._root}/{path}"):  # a backup makes no links
@@ -170,8 +201,25 @@ def _make_folder(path: str, mode: int) -> None:
         _sync_folder(os.path.dirname(path))
 
 
-def write_new(path: str, data: Iterator[Buffer], *, private: bool) -> None:
-    """Write a file durably. Raises FileExistsError if the name is taken."""
+def _write_whole(path: str, data: Buffer, *, private: bool) -> bool:
+    """Write a file under another name first. Return False for a mounted bucket that cannot rename, which needs no such
+    step because it stores a file when that is closed."""
+    unfinished = path + UNFINISHED_SUFFIX
+    with contextlib.suppress(FileNotFoundError):  # an attempt on a full disk may have left it
+        os.remove(unfinished)
+    try:
+        write_new(unfinished, iter([data]), private=private, rename_to=path)
+    except OSError as error:
+        if error.errno not in _CANNOT_RENAME:
+            raise
+        with contextlib.suppress(OSError):  # a prune removes it with the chain
+            os.remove(unfinished)
+        return False
+    return True
+
+
+def write_new(path: str, data: Iterator[Buffer], *, private: bool, rename_to: str | None = None) -> None:
+    """Write a file durably, and then perhaps rename it within its folder. Raises FileExistsError if `path` is taken."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600 if private else 0o666)
     try:
         for piece in data:
@@ -181,6 +229,8 @@ def write_new(path: str, data: Iterator[Buffer], *, private: bool) -> None:
         _sync(descriptor)
     finally:
         os.close(descriptor)
+    if rename_to is not None:
+        os.rename(path, rename_to)
     _sync_folder(os.path.dirname(path) or ".")
 
 

@@ -11,7 +11,7 @@ from email.utils import parsedate_to_datetime
 from nokv.errors import UsageError
 from nokv.timestamps import compose
 
-__all__ = ["parse_timestamp"]
+__all__ = ["format_time", "parse_seconds", "parse_timestamp"]
 
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 _AGO = re.compile(r"-?([0-9]{1,9}) ?(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?)( ago)?")
@@ -44,6 +44,20 @@ def parse_timestamp(text: str) -> int:
         hint = "a timestamp of nokv backup mark, Unix seconds, 2026-03-01T14:30, or '5m ago'"
         raise UsageError(f"{text!r} is not a time", hint=hint)
     return compose(ms + 1) - 1
+
+
+def parse_seconds(text: str) -> int:
+    """Return the seconds of a period such as "7d"."""
+    match = _AGO.fullmatch(text.strip())
+    if not match or match[3] or text.strip().startswith("-") or not 0 < int(match[1]) < 10**6:
+        raise UsageError(f"{text!r} is not a period", hint="write 90m, 36h, 7d or 4w")
+    return int(match[1]) * _UNITS_S[match[2][0]]
+
+
+def format_time(ms: int) -> str:
+    """Return a Unix time in milliseconds as local time, in a form that `--at` accepts."""
+    moment = datetime.fromtimestamp(ms // 1000).replace(microsecond=ms % 1000 * 1000)
+    return moment.astimezone().isoformat(timespec="milliseconds")
 
 
 def _ms(moment: datetime) -> int:

@@ -101,6 +101,10 @@ class Upload:
         if not has_ended(marking, CLEANUP_S) or marking.exception() is not None:
             error.add_note(f"a prune removes the unfinished backup {self.id} when this process has ended")
 
+    def mark(self, marker: str) -> None:
+        """Add an empty file to the backup's folder, which its list does not name."""
+        self._write(marker, b"")
+
     def add_rows(self, families: Mapping[str, int], source: Source, estimate: Callable[[], int]) -> Counter[int]:
         """Store the rows, as changes to an earlier backup if that pays, and return how many each family has.
         `estimate` returns their size, and is called only if the progress is reported."""

@@ -112,7 +112,7 @@ def test_an_api_server_accepts_the_manifests(nokv_etcd, tmp_path: Path) -> None:
     with api_server(tmp_path, f"--etcd-servers=http://{nokv_etcd.address}") as api:
         space = {"metadata": {"name": "n", "labels": {"pod-security.kubernetes.io/warn": "restricted"}}}
         assert api.ask("POST", "/api/v1/namespaces", space)[0] == 201
-        for manifest in manifests("seed") + manifests("cluster"):
+        for manifest in manifests("seed") + manifests("cluster") + manifests("sidecar"):
             group = "api/v1" if manifest["apiVersion"] == "v1" else f"apis/{manifest['apiVersion']}"
             kinds = re.sub("y$", "ie", manifest["kind"].lower()) + "s"
             path = f"/{group}/namespaces/n/{kinds}?dryRun=All&fieldValidation=Strict"

@@ -1,13 +1,18 @@
-"""The fuzz targets for BACKUP.json and for the frames of a run."""
+"""The fuzz targets for BACKUP.json, the frames of a run, a follower's objects, and encrypted repositories."""
 
 import json
 import zlib
 
+import zstandard
+
+from nokv._ext.base.batch import WriteBatch, decode_batch
 from nokv._ext.base.crc32c import crc32c
+from nokv.backup import encryption
+from nokv.backup.chain import Entry, decode_changes, encode_changes
 from nokv.backup.frames import decode_frame, encode_frame
 from nokv.backup.listing import Backup, BackupFile, decode_backup, encode_backup
 from nokv.env.whole import json_checksum
-from tests.fuzz.target import Target, put32
+from tests.fuzz.target import Target, put32, seal_tail
 
 ID = "20260301T143000000Z-abcd0123"
 FILES = tuple(BackupFile(name, f"{ID}/{name}", 7, "0" * 64) for name in ("CURRENT", "000004.sst"))
@@ -70,3 +75,53 @@ def frames():
     return Target(
         [encode_frame(keys, items), stored_frame(keys, items)], parse_frame, (3, 200, 6400), None, seal_stored_frame
     )
+
+
+CHANGES_PATH = f"changes/{ID}/00000001"
+BODY_AT = 39 + len(CHANGES_PATH)
+
+
+def parse_changes(data):
+    changes = decode_changes(bytes(data), CHANGES_PATH, "object")
+    again = encode_changes(CHANGES_PATH, *changes)
+    assert decode_changes(again, CHANGES_PATH, "object") == changes
+    return [content if isinstance(content, dict) else decode_batch(content) for _, content in changes.entries]
+
+
+def seal_changes(data):
+    if len(data) >= 12:
+        put32(data, 8, crc32c(data[12:]))
+
+
+def changes():
+    batch = WriteBatch()
+    batch.put(b"key", b"value", 16, expires_at_ms=5)
+    batch.delete_range(b"a", b"b")
+    packed = encode_changes(CHANGES_PATH, 1, 3, [Entry(0, {"plain": 0, "more": 16}), Entry(9, batch.payload(2))])
+    # The same with a frame that is not compressed, so that a changed byte reaches the entries.
+    body = zstandard.decompress(packed[BODY_AT:])
+    frame = zstandard.FRAME_HEADER + bytes([0x20, len(body)]) + (len(body) << 3 | 1).to_bytes(3, "little") + body
+    seal_changes(stored := bytearray(packed[:BODY_AT] + frame))
+    assert parse_changes(stored) == parse_changes(packed)
+    return Target([packed, bytes(stored)], parse_changes, (2, 200, 6400), None, seal_changes)
+
+
+USER_KEY, KEY = bytes(range(32)), bytes(range(32, 64))
+
+
+def key_objects():
+    def parse_key(data):
+        assert encryption.unwrap_key(USER_KEY, bytes(data), "KEY") in (KEY, None)
+
+    return Target([encryption.wrap_key(USER_KEY, KEY)], parse_key, (1, 100, 3200), None, seal_tail)
+
+
+def encrypted_files():
+    texts = [b"", b"short", bytes(16 << 10), bytes(20_000)]
+
+    def parse_file(data):
+        pieces = [bytes(data[:60]), bytes(data[60:])]
+        text = b"".join(encryption._decrypt(KEY, b"path", pieces, "file"))
+        assert text in texts and encryption._plain_size(len(data)) == len(text)
+
+    return Target([encryption._encrypt(KEY, b"path", text) for text in texts], parse_file, (1, 100, 3200))

@@ -581,6 +581,9 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "range_record": family_parsers.range_records,
     "backup_list": backup_lists.lists,
     "backup_frame": backup_lists.frames,
+    "backup_changes": backup_lists.changes,
+    "backup_key": backup_lists.key_objects,
+    "backup_encrypted": backup_lists.encrypted_files,
     "local_records": lambda: Target(local_records(), parse_local, (3, 600, 19200), None, seal_tail),
     "site": sites,
 }  # fmt: skip

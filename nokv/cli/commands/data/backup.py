@@ -1,12 +1,13 @@
-"""`nokv backup create | mark | list | verify | restore | prune | metrics`, and `nokv digest`."""
+"""`nokv backup create | mark | list | verify | restore | prune | metrics | keygen | rekey`, and `nokv digest`."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from dataclasses import asdict
 from datetime import datetime
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
@@ -22,24 +23,53 @@ from nokv.cli.target import (
     open_target,
     target_options,
 )
-from nokv.errors import UsageError
+from nokv.errors import NotFound, PreconditionFailed, UsageError
+from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
     from nokv.backup.listing import Backup
+    from nokv.backup.storage import Storage
 
-__all__ = ["backup", "create", "digest", "list_", "mark", "metrics", "prune", "restore", "verify"]
+__all__ = ["backup", "create", "digest", "keygen", "list_", "mark", "metrics", "prune", "rekey", "restore", "verify"]
+
+_F = TypeVar("_F", bound=Callable[..., Any])
 
 COMMANDS = {
     "create": (".data.backup:create", "Back up a directory or a running cluster."),
+    "follow": (".data.backup_follow:follow", "Back up every second of a directory or a cluster."),
     "mark": (".data.backup:mark", "Pin a cluster's current state for ten minutes, for --at."),
     "list": (".data.backup:list_", "List the backups in a repository."),
     "verify": (".data.backup:verify", "Read backups and verify their checksums."),
     "restore": (".data.backup:restore", "Restore a backup into a new directory or cluster."),
     "prune": (".data.backup:prune", "Remove old backups."),
     "metrics": (".data.backup:metrics", "Print the time of the newest backups for Prometheus."),
+    "keygen": (".data.backup:keygen", "Make a key for encrypted backups."),
+    "rekey": (".data.backup:rekey", "Change the key of an encrypted repository."),
 }
 
-repository_argument = click.argument("repository", type=click.Path())
+
+def repository_argument(function: _F) -> _F:
+    """Add REPOSITORY and --key-file. The command receives the open storage as `repository`."""
+
+    @wraps(function)
+    def unlock(repository: str, key_file: str | None, **given: Any) -> Any:
+        from nokv.backup.repository import open_storage
+
+        return function(repository=open_storage(repository, key_file=key_file), **given)
+
+    text = "The key of an encrypted repository. With it, a new repository is encrypted.  [env: NOKV_BACKUP_KEY_FILE]"
+    key_option = click.option("--key-file", type=click.Path(), metavar="FILE", help=text)
+    return cast(_F, click.argument("repository", type=click.Path())(key_option(unlock)))
+
+
+must_exist_option = click.option(
+    "--must-exist", is_flag=True, help="Refuse a repository that holds no backup yet, such as an unmounted disk."
+)
+name_option = click.option(
+    "--source",
+    metavar="NAME",
+    help="The name of this database in the repository.  [default: HOST:PATH, or the cluster's id]",
+)
 source_option = click.option(
     "--source", metavar="NAME", help="Select the backups of this database. `nokv backup list` shows the names."
 )
@@ -73,17 +103,11 @@ def _reporting(line: ProgressLine, label: str) -> dict[str, Any]:
     "--scratch", type=click.Path(), help="Directory for the temporary copy of an etcd member's data.  [default: TMPDIR]"
 )
 @click.option("--full", is_flag=True, help="Store all rows, and share nothing with earlier backups.")
-@click.option(
-    "--must-exist", is_flag=True, help="Refuse a repository that holds no backup yet, such as an unmounted disk."
-)
-@click.option(
-    "--source",
-    metavar="NAME",
-    help="The name of this database in the repository.  [default: HOST:PATH, or the cluster's id]",
-)
+@must_exist_option
+@name_option
 @output_option
 def create(
-    repository: str,
+    repository: Storage,
     full: bool,
     must_exist: bool,
     source: str | None,
@@ -148,13 +172,23 @@ def mark(coordinators: list[str], output: str) -> None:
 @click.command("list")
 @repository_argument
 @output_option
-def list_(repository: str, output: str) -> None:
-    """List the complete backups in REPOSITORY, oldest first, and then any that are damaged or unfinished."""
-    from nokv.backup.catalog import read_catalog
-    from nokv.backup.repository import open_storage
+def list_(repository: Storage, output: str) -> None:
+    """List the complete backups in REPOSITORY, oldest first, and then any that are damaged or unfinished.
 
-    catalog = read_catalog(open_storage(repository))
-    payload = {"backups": [_row(found) for found in catalog.backups], "not_whole": catalog.not_whole()}
+    If a follower has run, also list the spans of time that `restore --at` accepts, and why each one ends.
+    """
+    from nokv.backup.catalog import read_catalog
+    from nokv.backup.replay import joined_spans, summarise
+    from nokv.backup.times import format_time
+
+    catalog = read_catalog(repository)
+    spans = [
+        {"name": name, "from_ms": span.since_ms, "to_ms": span.until_ms, "ends_because": span.why}
+        for name, backups in catalog.sources().items()
+        for span in joined_spans(summarise(repository, catalog.followed(backups)))
+    ]
+    payload = {"backups": [_row(found) for found in catalog.backups], "not_whole": catalog.not_whole(), "spans": spans}
+    _warn_of_plain_backups(repository)
 
     def cells(b: dict[str, Any]) -> list[str]:
         when = datetime.fromtimestamp(b["data_ms"] // 1000).astimezone().isoformat()
@@ -165,16 +199,23 @@ def list_(repository: str, output: str) -> None:
     def human(p: dict[str, Any]) -> str:
         rows = [cells(b) for b in p["backups"]]
         text = table(["backup", "source", "time", "keys", "size", "new"], rows) if rows else "no whole backup"
-        return text + "".join(f"\nnot whole: {name}: {why}" for name, why in p["not_whole"].items())
+        text += "".join(f"\nnot whole: {name}: {why}" for name, why in p["not_whole"].items())
+        rows = [[s["name"], format_time(s["from_ms"]), format_time(s["to_ms"]), s["ends_because"]] for s in p["spans"]]
+        return f"{text}\n\n{table(['source', 'from', 'to', 'ends because'], rows)}" if rows else text
 
     emit("backup-list", payload, output, human)
+
+
+def _warn_of_plain_backups(repository: Storage) -> None:
+    for name in sorted(getattr(repository, "plain_backups", ())):
+        note(f"warning: an earlier release has stored {repository.name}/{name} without encryption; delete that folder")
 
 
 @click.command()
 @repository_argument
 @id_option
 @output_option
-def verify(repository: str, backup_id: str | None, output: str) -> int:
+def verify(repository: Storage, backup_id: str | None, output: str) -> int:
     """Read every byte of all backups in REPOSITORY, or of one, and verify the checksums.
 
     The exit code is 6 if a backup is damaged, 3 if there is none, and 4 if all are archived.
@@ -183,6 +224,7 @@ def verify(repository: str, backup_id: str | None, output: str) -> int:
 
     with ProgressLine() as line:
         payload = asdict(read_all(repository, backup_id, progress=partial(line.update, "verifying")))
+    _warn_of_plain_backups(repository)
 
     def human(p: dict[str, Any]) -> str:
         lines = [f"whole      {name}" for name in p["whole"]]
@@ -217,9 +259,12 @@ def verify(repository: str, backup_id: str | None, output: str) -> int:
     metavar="N",
     help="For a backup of nokv etcd: raise the revision by N, and mark all earlier ones as compacted.",
 )
+@click.option(
+    "--if-missing", is_flag=True, help="Do nothing if the destination has files, or if the repository holds no backup."
+)
 @output_option
 def restore(
-    repository: str,
+    repository: Storage,
     workdir: str | None,
     directory: str | None,
     stores: int | None,
@@ -228,17 +273,20 @@ def restore(
     source: str | None,
     timestamp: int | None,
     bump_revision: int,
+    if_missing: bool,
     output: str,
 ) -> None:
     """Restore the newest complete backup in REPOSITORY into a new directory or a new local cluster of any size.
 
-    With --at, restore the newest backup whose data is not later than that time. Existing files are never overwritten.
-    For a cluster on several machines, restore a directory and then promote it.
+    The changes that `nokv backup follow` has stored are included. With --at, restore the state at that time, or without
+    a follower the newest backup up to it. Existing files are never overwritten. For a cluster on several machines,
+    restore a directory and then promote it.
     """
     from nokv.backup.building import check_free
-    from nokv.backup.catalog import choose, read_catalog
-    from nokv.backup.repository import open_storage
-    from nokv.backup.restore import restore as read_back
+    from nokv.backup.catalog import read_catalog
+    from nokv.backup.replay import locate
+    from nokv.backup.restore import restore_point
+    from nokv.backup.times import format_time
     from nokv.env.files import OsFiles
 
     if bool(workdir) == bool(directory) or (workdir and (stores or meta_roots)):
@@ -247,27 +295,34 @@ def restore(
         )
     if directory and bump_revision:
         raise UsageError("--bump-revision is for a backup of nokv etcd", hint="restore that with --workdir")
-    if backup_id is not None and (timestamp or source):
-        raise UsageError("--backup excludes --at and --source")
+    if backup_id is not None and source:
+        raise UsageError("--backup excludes --source")
     first = workdir or os.path.join(str(directory), "store-1")
-    if directory and not (os.path.isdir(directory) and set(os.listdir(directory)) <= {"store-1.partial"}):
+    is_resumed = bool(directory) and os.path.isdir(str(directory)) and set(os.listdir(directory)) <= {"store-1.partial"}
+    if if_missing and (why := _reason_to_skip(repository, first if is_resumed else str(workdir or directory))):
+        emit("backup-restore", {"restored": False, "workdir": first}, output, lambda _: f"nothing was restored: {why}")
+        return
+    if directory and not is_resumed:
         check_free(directory, OsFiles())
-    storage = open_storage(repository)
+    catalog = read_catalog(repository)
+    if backup_id is not None and timestamp and catalog.keep_s(backup_id) is None:
+        raise UsageError("--backup excludes --at, unless a follower has made that backup")
+    point = locate(repository, catalog, backup_id, source, timestamp)
     if directory:
-        chosen = choose(read_catalog(storage), storage.name, backup_id, source, timestamp)
-        if chosen.source == "etcd":
+        if point.backup.source == "etcd":
             raise UsageError("this is a backup of nokv etcd", hint="restore it with --workdir, and run nokv etcd there")
-        if chosen.private and not os.path.lexists(directory):
+        if point.backup.private and not os.path.lexists(directory):
             from nokv.env.whole import make_private_directory
 
             make_private_directory(directory)
     with ProgressLine() as line:
         options = _reporting(line, "reading") | {"stages": line.update}
-        restored = read_back(
-            storage, first, backup_id, source=source, at=timestamp, bump_revision=bump_revision, **options
-        )
-    payload = {**_row(restored), "workdir": first}
+        restore_point(repository, point, first, bump_revision=bump_revision, **options)
+    payload = {**_row(point.backup), "workdir": first, "restored": True, "data_ms": point.data_ms}
     text = f"{workdir or directory} holds backup {payload['id']}"
+    if point.links:
+        payload["digest"] = ""  # that of the base says nothing about the result
+        text += f" and its changes up to {format_time(point.data_ms)}"
     if directory:
         from nokv.cli.commands.directory.migrate_guide import grow
 
@@ -275,6 +330,23 @@ def restore(
         payload |= {"directory": directory, "coordinators": grown.coordinator_addresses}
         text += f"\nstop it:  nokv cluster down --db {quoted(directory)}"
     emit("backup-restore", payload, output, lambda _: text)
+
+
+def _reason_to_skip(repository: Storage, destination: str) -> str | None:
+    """Return why --if-missing has nothing to do. A repository that is missing, locked or damaged is not empty."""
+    from nokv.backup.building import check_free
+    from nokv.backup.catalog import read_catalog
+    from nokv.env.files import OsFiles
+
+    try:
+        check_free(destination, OsFiles())  # an empty volume is filled, and so is one with an interrupted restore
+    except PreconditionFailed:
+        return f"{destination} exists"
+    try:
+        catalog = read_catalog(repository)
+    except NotFound as error:
+        raise NotFound(str(error), hint="check that it is mounted; create it if this is the first start") from None
+    return None if catalog.backups or catalog.damaged or catalog.archived else f"{repository.name} holds no backup"
 
 
 @click.command()
@@ -293,10 +365,11 @@ def restore(
 @source_option
 @click.option("--dry-run", is_flag=True, help="Print what would be removed without removing it.")
 @output_option
-def prune(repository: str, dry_run: bool, output: str, **options: Any) -> None:
+def prune(repository: Storage, dry_run: bool, output: str, **options: Any) -> None:
     """Remove the backups in REPOSITORY that no --keep option selects. The options apply to each source separately.
 
-    The command is safe while a backup is running, and may be interrupted at any time.
+    The command is safe while a backup is running, and may be interrupted at any time. It leaves what
+    `nokv backup follow --keep` has asked to keep.
     """
     from nokv.backup.prune import prune as remove_old
 
@@ -316,18 +389,57 @@ def prune(repository: str, dry_run: bool, output: str, **options: Any) -> None:
 
 @click.command()
 @repository_argument
-def metrics(repository: str) -> None:
+def metrics(repository: Storage) -> None:
     """Print the time of each source's newest backup in REPOSITORY, for the textfile collector of node_exporter."""
     from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
-    from nokv.backup.catalog import newest
+    from nokv.backup.catalog import freshness
 
     registry = CollectorRegistry()
     text = "Unix time of the data in the newest complete backup."
     gauge = Gauge("nokv_backup_newest_timestamp_seconds", text, ["source"], registry=registry)
-    for name, data_ms in newest(repository).items():
+    found = freshness(repository)
+    for name, data_ms in found.newest_ms.items():
         gauge.labels(name).set(data_ms / 1000)
+    if found.chains:
+        text = "Unix time up to which a follower has stored all changes."
+        gauge = Gauge("nokv_backup_followed_timestamp_seconds", text, ["source"], registry=registry)
+        for name, chain in found.chains.items():
+            gauge.labels(name).set(physical_ms(chain.until) / 1000)
     click.echo(generate_latest(registry).decode(), nl=False)
+
+
+@click.command()
+@click.argument("file", type=click.Path())
+@output_option
+def keygen(file: str, output: str) -> None:
+    """Write a new key for --key-file to FILE.
+
+    Nobody can recover a lost key, or restore the backups without it. Keep a copy away from this machine.
+    """
+    from nokv.backup.encryption import make_key_file
+
+    make_key_file(file)
+    warning = "Nobody can recover this key, or restore the backups without it. Keep a copy away from this machine."
+    emit("backup-keygen", {"key_file": file, "warning": warning}, output, lambda _: f"wrote {file}\n{warning}")
+
+
+@click.command()
+@repository_argument
+@click.option("--new-key-file", type=click.Path(), metavar="FILE", required=True, help="The key to use from now on.")
+@output_option
+def rekey(repository: Storage, new_key_file: str, output: str) -> None:
+    """Make another key unlock REPOSITORY, instead of the one in --key-file. This replaces one small object.
+
+    The data is not encrypted again. If the old key has leaked together with the repository, begin a new repository.
+    """
+    from nokv.backup.encryption import EncryptedStorage, read_key_file
+
+    if not isinstance(repository, EncryptedStorage):
+        raise UsageError("rekey needs the present key", hint="give it with --key-file")
+    repository.change_key(read_key_file(new_key_file))
+    text = f"only {new_key_file} unlocks {repository.name} now"
+    emit("backup-rekey", {"key_file": new_key_file}, output, lambda _: text)
 
 
 @click.command()

@@ -57,14 +57,19 @@ def _backup_ages(repository: str | None) -> tuple[dict[str, object], str]:
     """
     if not repository:
         return {}, ""
-    from nokv.backup.catalog import newest
+    from nokv.backup.catalog import freshness
 
     try:
-        ages = {name: int(time.time() - data_ms / 1000) for name, data_ms in newest(repository).items()}
+        found = freshness(repository)
     except (NoKVError, OSError) as error:
         return {"backup_error": str(error)}, f"\nbackup     unknown: {error}"
+    ages = {name: int(time.time() - data_ms / 1000) for name, data_ms in found.newest_ms.items()}
+    followers = found.followers(time.time())
     lines = [f"\nbackup     {timedelta(seconds=max(age, 0))} old, of {name}" for name, age in ages.items()]
-    return {"backup_age_s": ages}, "".join(lines) or "\nbackup     none"
+    for name, one in followers.items():
+        problem = f"; PROBLEM: {one['why']}" if one["why"] else ""
+        lines.append(f"\nfollower   lag of at most {timedelta(seconds=one['lag_s'])}, of {name}{problem}")
+    return {"backup_age_s": ages, "backup_followers": followers}, "".join(lines) or "\nbackup     none"
 
 
 def _of_directory(workdir: str) -> dict[str, Any]:

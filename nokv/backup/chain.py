@@ -1,0 +1,267 @@
+"""The objects of changes that follow a base: their names, their bytes, and the times that they can restore.
+
+A *chain* belongs to one base and has one writer, which stores its objects in order. The names alone say which times
+the chain covers, so that a listing answers `backup list`. Each object repeats its name under its checksum. All times
+are cluster timestamps (nokv/timestamps.py), also for a directory. docs/internals/formats/backup_changes.md has the
+format.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import re
+import struct
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from nokv._ext.base.crc32c import crc32c
+from nokv.backup.background import in_parallel
+from nokv.backup.listing import Backup
+from nokv.backup.storage import CHANGES, UNFINISHED_SUFFIX, Storage
+from nokv.errors import Corruption
+from nokv.timestamps import compose, physical_ms
+
+__all__ = [
+    "END",
+    "HEARTBEAT_S",
+    "SILENCE_S_MAX",
+    "Chain",
+    "Changes",
+    "Ending",
+    "Entry",
+    "Link",
+    "Span",
+    "decode_changes",
+    "delete_chain",
+    "encode_changes",
+    "end_of_ms",
+    "read_chain",
+]
+
+HEARTBEAT_S = 720.0
+"""An idle follower stores an empty object and checks its base this often, which makes ten requests an hour."""
+SILENCE_S_MAX = 900.0
+"""A follower that has stored nothing for this long has stalled or died."""
+
+VERSION = 1
+BODY_BYTES_MAX = (2 << 30) + (64 << 20)  # the largest write batch, and what was collected before it
+_MAGIC = b"NoKVCHG\0"
+_PREFIX = struct.Struct("<8sI")  # magic, checksum of the rest
+_HEADER = struct.Struct("<BQQQH")  # version, the positions before and after, size of the body, size of the path
+_ENTRY = struct.Struct("<BQI")  # kind, timestamp, size
+END = "END"  # an empty file that follows the last object of a chain, so that its loss can be noticed
+_FAMILIES, _BATCH = 1, 2
+_NAME = re.compile(r"([0-9]{8})-([0-9]{19})-([0-9]{19})(?:-([a-z]{1,20}))?", re.ASCII)
+
+
+class Ending(enum.Enum):
+    """The reason why a chain has ended. Its last object has the name in lower case, and users read the value."""
+
+    CONTINUED = "the follower began a new base"
+    STOPPED = "the follower was stopped"
+    UNLOGGED = "some writes were not logged"
+    INGESTED = "tables were ingested"
+    MISSED = "the source discarded changes before the follower had read them"
+    REPLACED = "the source was replaced, or lost writes"
+    PROMOTED = "the directory was promoted"
+    CLOCK = "the clock was set back"
+    FAILED = "the source could not be read"
+
+
+class Entry(NamedTuple):
+    """A write batch, or the id of each family by its name from now on."""
+
+    timestamp: int
+    content: bytes | dict[str, int]
+
+
+class Changes(NamedTuple):
+    """The content of an object. A position is a directory's sequence or a cluster's timestamp."""
+
+    before: int
+    after: int
+    entries: list[Entry]
+
+
+class Link(NamedTuple):
+    """The name of an object. With the earlier ones, it restores the times from `since` to `until`, if any."""
+
+    number: int
+    since: int
+    until: int
+    ending: Ending | None = None
+    size: int = 0
+
+    def path(self, base_id: str) -> str:
+        ending = "" if self.ending is None else f"-{self.ending.name.lower()}"
+        return f"{CHANGES}/{base_id}/{self.number:08d}-{self.since:019d}-{self.until:019d}{ending}"
+
+
+class Span(NamedTuple):
+    """The times from `since` to `until` can be restored. `why` says what ends them."""
+
+    since: int
+    until: int
+    why: str
+
+    @property
+    def since_ms(self) -> int:
+        """The first Unix millisecond that --at accepts. It stands for the last timestamp within it."""
+        return physical_ms(self.since)
+
+    @property
+    def until_ms(self) -> int:
+        return max(physical_ms(self.until + 1) - 1, self.since_ms)
+
+    def covers(self, timestamp: int) -> bool:
+        return self.since <= timestamp <= max(self.until, end_of_ms(self.until_ms))
+
+
+def end_of_ms(ms: int) -> int:
+    """Return the last timestamp of this Unix millisecond."""
+    return compose(ms + 1) - 1
+
+
+@dataclass(slots=True)
+class Chain:
+    """A base and the names of its objects, in order."""
+
+    base: Backup
+    links: list[Link]
+    has_end: bool = False
+
+    @property
+    def since(self) -> int:
+        return self.base.timestamp or end_of_ms(self.base.created_ms)
+
+    @property
+    def until(self) -> int:
+        """The last time that the chain covers. The last object may take back what earlier ones have claimed."""
+        return self.links[-1].until if self.links else self.since
+
+    @property
+    def ending(self) -> Ending | None:
+        return self.links[-1].ending if self.links else None
+
+    @property
+    def first_missing(self) -> int | None:
+        """The number of the first object that is known to be missing. Object 1 is stored before the base commits."""
+        is_cut_off = not self.links or (self.has_end and self.ending is None)
+        holes = (number for number, link in enumerate(self.links, 1) if link.number != number)
+        return next(holes, len(self.links) + 1 if is_cut_off else None)
+
+    def spans(self) -> list[Span]:
+        """Return the times that the chain was written to cover, even if an object is missing now."""
+        found, previous = [Span(self.since, self.since, "")], 0
+        for link in self.links:
+            if link.since <= found[-1].until or link.number != previous + 1:
+                found[-1] = Span(found[-1].since, max(link.until, found[-1].until), "")
+            elif link.since <= link.until:
+                found[-1] = found[-1]._replace(why="the follower was too far behind to tell the times of the writes")
+                found.append(Span(link.since, link.until, ""))
+            previous = link.number
+        *found, last = (span for span in found if span.since <= max(self.until, self.since))
+        why = "the follower has stored nothing later" if self.ending is None else self.ending.value
+        return [*found, Span(last.since, max(min(last.until, self.until), last.since), why)]
+
+
+def read_chain(storage: Storage, base: Backup) -> Chain:
+    """List the objects that follow a base."""
+    chain = _list_chain(storage, base)
+    if chain.first_missing is None:
+        return chain
+    # A listing is not atomic, and may show an object without the one before. The second one has those that the first
+    # should have shown, and may in turn have holes after them.
+    again = _list_chain(storage, base)
+    if chain.has_end or not chain.links:
+        return again
+    return Chain(base, [link for link in again.links if link.number <= chain.links[-1].number])
+
+
+def _list_chain(storage: Storage, base: Backup) -> Chain:
+    chain = Chain(base, [])
+    for stored in storage.list(f"{CHANGES}/{base.id}"):
+        name = stored.path.rpartition("/")[2]
+        chain.has_end |= name == END
+        if match := _NAME.fullmatch(name):
+            ending = None if match[4] is None else Ending.__members__.get(match[4].upper(), Ending.FAILED)
+            chain.links.append(Link(int(match[1]), int(match[2]), int(match[3]), ending, stored.size))
+    chain.links.sort(key=lambda link: link.number)
+    return chain
+
+
+def delete_chain(storage: Storage, base_id: str) -> int:
+    """Remove the objects that follow a base, and return their size."""
+    objects = [
+        stored
+        for stored in storage.list(f"{CHANGES}/{base_id}")
+        if (name := stored.path.rpartition("/")[2].removesuffix(UNFINISHED_SUFFIX)) == END or _NAME.fullmatch(name)
+    ]
+    deque(in_parallel(storage.delete, [stored.path for stored in objects]), 0)
+    return sum(stored.size for stored in objects)
+
+
+def encode_changes(path: str, before: int, after: int, entries: Sequence[Entry]) -> bytes:
+    import zstandard
+
+    parts = []
+    for timestamp, content in entries:
+        kind, data = (_FAMILIES, json.dumps(content).encode()) if isinstance(content, dict) else (_BATCH, content)
+        parts += [_ENTRY.pack(kind, timestamp, len(data)), data]
+    body = b"".join(parts)
+    rest = _HEADER.pack(VERSION, before, after, len(body), len(path)) + path.encode()
+    rest += zstandard.ZstdCompressor(level=1).compress(body)
+    return _PREFIX.pack(_MAGIC, crc32c(rest)) + rest
+
+
+def decode_changes(data: bytes, path: str, where: str) -> Changes:
+    """Decode the object that was found at `path`. Raises Corruption, which names `where`."""
+    path_at = _PREFIX.size + _HEADER.size
+    if len(data) < path_at or _PREFIX.unpack_from(data) != (_MAGIC, crc32c(memoryview(data)[_PREFIX.size :])):
+        raise Corruption("an object of changes is cut off or has changed", path=where)
+    version, before, after, size, path_size = _HEADER.unpack_from(data, _PREFIX.size)
+    if version != VERSION:
+        raise Corruption("unknown format of changes", path=where, expected=VERSION, found=version, hint="upgrade nokv")
+    if (own_path := data[path_at : path_at + path_size]) != path.encode():
+        raise Corruption(f"this object of changes was stored as {own_path[:200]!r}", path=where)
+    try:
+        return Changes(before, after, list(_entries(_decompress(memoryview(data)[path_at + path_size :], size))))
+    except (ValueError, struct.error, RecursionError) as error:
+        raise Corruption(f"an object of changes is malformed: {error}", path=where) from None
+
+
+def _decompress(data: memoryview, size: int) -> bytes:
+    """Decompress in pieces, so that a wrong `size` allocates nothing. Raises ValueError."""
+    import zstandard
+
+    pieces, left = [], min(size, BODY_BYTES_MAX) + 1
+    try:
+        with zstandard.ZstdDecompressor().stream_reader(data) as reader:
+            while left and (piece := reader.read(min(left, 8 << 20))):
+                pieces.append(piece)
+                left -= len(piece)
+    except zstandard.ZstdError as error:
+        raise ValueError(error) from None
+    if left != 1 or size > BODY_BYTES_MAX:
+        raise ValueError("its body has another size")
+    return b"".join(pieces)
+
+
+def _entries(body: bytes) -> Iterator[Entry]:
+    offset = 0
+    while offset < len(body):
+        kind, timestamp, size = _ENTRY.unpack_from(body, offset)
+        start, offset = offset + _ENTRY.size, offset + _ENTRY.size + size
+        if offset > len(body) or kind not in (_FAMILIES, _BATCH):
+            raise ValueError("an entry is cut off, or of an unknown kind")
+        yield Entry(timestamp, body[start:offset] if kind == _BATCH else _families(body[start:offset]))
+
+
+def _families(data: bytes) -> dict[str, int]:
+    families = json.loads(data)
+    if type(families) is not dict or not all(type(n) is int and 0 <= n < 256 for n in families.values()):
+        raise ValueError("its families are malformed")
+    return families

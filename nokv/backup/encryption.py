@@ -1,0 +1,248 @@
+"""Encrypted repositories (docs/internals/formats/backup_encryption.md).
+
+Every file is one message of Cobblestone-256, the chunked encryption of C2SP, as `cryptography` implements it. Its path
+is the message's context, so a file that was altered, cut or put in another's place does not decrypt. The files are
+encrypted with a random key of the repository, which a small object holds, encrypted in turn with the user's key.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import secrets
+import struct
+import threading
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from nokv._ext.base.crc32c import crc32c
+from nokv.backup.listing import BACKUP_FILE, ID
+from nokv.backup.storage import CHANGES, ENCRYPTED, KEY_OBJECT, FolderStorage, Storage, Stored, write_new
+from nokv.env.ports import Buffer
+from nokv.errors import Busy, Corruption, NotAllowed, NotFound, PreconditionFailed, UsageError
+
+__all__ = ["EncryptedStorage", "make_key_file", "read_key_file", "unwrap_key", "wrap_key"]
+
+KEY_BYTES = 32
+VERSION = 1
+CACHE_BYTES_MAX = 64 << 20  # of the files that are read in parts; beyond it, the least recently used one goes
+_HEADER_BYTES, _CHUNK_BYTES, _TAG_BYTES = 56, 16 << 10, 16  # the layout of a Cobblestone message
+_KEY_LINE = re.compile(r"^nokv-backup-key-1 ([0-9a-f]{64}) ([0-9a-f]{8})\s*$", re.ASCII | re.MULTILINE)
+_KEY_FILE_BYTES_MAX = 4096
+_MAGIC = b"NoKVKEY\0"
+_KEY_OBJECT = struct.Struct(f"<8sB{_HEADER_BYTES + KEY_BYTES + _TAG_BYTES}s")  # a CRC-32C follows
+_KEY_CONTEXT, _FILE_CONTEXT = b"nokv backup key 1", b"nokv backup file 1\0"
+_GUARD = "00000000T000000000Z-00000000"
+_GUARD_TEXT = b"This repository is encrypted. It needs a release of NoKV after 0.8.0, and --key-file.\n"
+
+
+# -- the user's key ---------------------------------------------------------------------------------------------------
+def make_key_file(path: str) -> None:
+    """Write a new key to a file that only its owner may read. An existing file is never replaced."""
+    key = _cobblestone().Cobblestone256Encryptor.generate_key()
+    text = "# The key of NoKV backups. Nobody can recover it, or restore them without it.\n"
+    text += f"nokv-backup-key-1 {key.hex()} {crc32c(key):08x}\n"
+    try:
+        write_new(path, iter([text.encode()]), private=True)
+    except FileExistsError:
+        raise PreconditionFailed(f"{path} exists, and backups may need it", hint="name a new file") from None
+
+
+def read_key_file(path: str | os.PathLike[str]) -> bytes:
+    """Return the key in a file. Errors never repeat its content."""
+    try:
+        with open(path, "rb") as file:
+            match = _KEY_LINE.search(file.read(_KEY_FILE_BYTES_MAX).decode("ascii", "replace"))
+    except OSError as error:
+        raise UsageError(f"the key file {path} cannot be read: {error.strerror}", hint="check --key-file") from None
+    if match is None or crc32c(bytes.fromhex(match[1])) != int(match[2], 16):
+        raise UsageError(f"{path} holds no backup key, or a mistyped one", hint="nokv backup keygen makes such files")
+    return bytes.fromhex(match[1])
+
+
+# -- the repository's key ---------------------------------------------------------------------------------------------
+def wrap_key(user_key: bytes, key: bytes) -> bytes:
+    fields = _KEY_OBJECT.pack(_MAGIC, VERSION, _encrypt(user_key, _KEY_CONTEXT, key))
+    return fields + crc32c(fields).to_bytes(4, "little")
+
+
+def unwrap_key(user_key: bytes, data: bytes, path: str) -> bytes | None:
+    """Return the repository's key, or None if the user's key is wrong. The checksum tells that from Corruption."""
+    if not data.startswith(_MAGIC) or crc32c(data[:-4]).to_bytes(4, "little") != data[-4:]:
+        hint = "restore it from a copy of the repository. If no backup was made yet, remove it"
+        raise Corruption("the key object of the repository is damaged", path=path, hint=hint)
+    if len(data) != _KEY_OBJECT.size + 4 or data[len(_MAGIC)] != VERSION:
+        raise Corruption("unknown format of a key object", path=path, hint="upgrade nokv")
+    try:
+        return b"".join(_decrypt(user_key, _KEY_CONTEXT, [_KEY_OBJECT.unpack_from(data)[2]], path))
+    except Corruption:
+        return None
+
+
+class EncryptedStorage:
+    """Implements `Storage` on top of another one. Paths and sizes are those of the plain files.
+
+    The first use checks the user's key, and raises NotAllowed if it is wrong, or UsageError if the repository has plain
+    backups only. The first write to an empty repository makes it an encrypted one."""
+
+    def __init__(self, inner: Storage, user_key: bytes) -> None:
+        _cobblestone()
+        self.name, self.identity = inner.name, inner.identity
+        self.plain_backups: set[str] = set()
+        """The backups that an earlier release has put beside the encrypted ones, as of the last listing."""
+        self._inner, self._user_key = inner, user_key
+        self._key: bytes | None = None
+        self._folders: set[str] = set()  # the top-level names of the last listing
+        self._lock = threading.RLock()
+        self._cache: dict[str, bytes] = {}  # the most recently used one is last
+
+    def list(self, folder: str = "") -> Iterator[Stored]:
+        found = [*self._inner.list(folder and _stored_path(folder))]
+        if not folder:
+            self._unlock(found)
+        for path, size, modified_ms in found:
+            first, _, rest = path.partition("/")
+            if first == CHANGES or first.endswith(ENCRYPTED):
+                yield Stored(f"{first.removesuffix(ENCRYPTED)}/{rest}", _plain_size(size), modified_ms)
+
+    def read(self, path: str) -> Iterator[Buffer]:
+        if (key := self._key or self._unlock(self._inner.list())) is None:
+            raise FileNotFoundError(f"{self.name}/{path}")
+        stored = _stored_path(path)
+        return _decrypt(key, _FILE_CONTEXT + path.encode(), self._inner.read(stored), f"{self.name}/{stored}")
+
+    def read_part(self, path: str, offset: int, size: int) -> bytes:
+        """Read the whole file, because the library decrypts only from the start, and keep it for the next call."""
+        with self._lock:
+            data = self._cache[path] = self._cache.pop(path, b"") or b"".join(self.read(path))
+            while sum(map(len, self._cache.values())) > CACHE_BYTES_MAX:
+                del self._cache[next(iter(self._cache))]
+        return data[offset : offset + size]
+
+    def etag(self, path: str) -> str | None:
+        return self._inner.etag(_stored_path(path))
+
+    def write(self, path: str, data: Buffer, *, private: bool) -> None:
+        encrypted = _encrypt(self._key or self._key_for(path), _FILE_CONTEXT + path.encode(), data)
+        self._inner.write(_stored_path(path), encrypted, private=private)
+
+    def delete(self, path: str) -> None:
+        self._inner.delete(_stored_path(path))
+
+    def change_key(self, new_user_key: bytes) -> None:
+        """Make another key unlock the repository. If this is interrupted, the old key or both keys work."""
+        found = [*self._inner.list()]
+        if (key := self._unlock(found)) is None:
+            raise NotFound(f"{self.name} holds no backup", hint="check the path; is it mounted?")
+        self._store_key(new_user_key, key)
+        for old in _key_objects(found):
+            self._inner.delete(old)
+
+    def _unlock(self, listing: Iterable[Stored]) -> bytes | None:
+        """Return the repository's key, or None if the repository is empty."""
+        found = [*listing]
+        folders = {stored.path.partition("/")[0] for stored in found}
+        self.plain_backups = {
+            s.path.partition("/")[0] for s in found if ID.fullmatch(s.path.removesuffix("/COMMITTED"))
+        }
+        if names := _key_objects(found):
+            # A follower keeps its key when the user's key is changed, but not when the repository is replaced.
+            is_same = any(name.endswith(ENCRYPTED) or name in names for name in folders & self._folders)
+            if self._key is None or not is_same:
+                self._key = self._open_any(names)
+        elif any(folder.endswith(ENCRYPTED) for folder in folders):
+            raise Corruption("the key object is missing", path=f"{self.name}/KEY-*", hint="restore it from a copy")
+        elif any(ID.fullmatch(folder) for folder in folders - {_GUARD}):
+            hint = "leave the key out, or name a new repository for encrypted backups"
+            raise UsageError(f"{self.name} is not encrypted, and a key was given", hint=hint)
+        else:
+            self._key = None
+        self._folders = folders
+        return self._key
+
+    def _open_any(self, names: Iterable[str]) -> bytes:
+        errors: list[NotAllowed | Corruption] = []
+        for name in names:
+            try:
+                if key := unwrap_key(self._user_key, b"".join(self._inner.read(name)), f"{self.name}/{name}"):
+                    return key
+                errors.insert(
+                    0, NotAllowed(f"this key does not unlock {self.name}", hint="give its own with --key-file")
+                )
+            except Corruption as error:
+                errors.append(error)
+        raise errors[0]
+
+    def _key_for(self, new_path: str) -> bytes:
+        """Return the repository's key. If there is none, the first file of a backup makes one."""
+        with self._lock:
+            with contextlib.suppress(NotFound):  # the first write creates a folder
+                if key := self._unlock(self._inner.list()):
+                    return key
+            if new_path.startswith(f"{CHANGES}/"):
+                raise NotFound(f"{self.name} has lost its key object", hint="is it mounted?")
+            if isinstance(self._inner, FolderStorage):
+                # Earlier releases fail when they read this as a backup's list, before they have stored any data.
+                for path in (f"{_GUARD}/ENCRYPTED", f"{_GUARD}/{BACKUP_FILE}/ENCRYPTED"):
+                    with contextlib.suppress(FileExistsError):
+                        self._inner.write(path, _GUARD_TEXT, private=False)
+            key = bytes(_cobblestone().Cobblestone256Encryptor.generate_key())
+            name = self._store_key(self._user_key, key)
+            # Each founder writes before it looks, so at most one of them sees only its own key.
+            if _key_objects(self._inner.list()) != [name]:
+                self._inner.delete(name)
+                raise Busy(f"another command is making the first backup in {self.name}", hint="run this one again")
+            self._key = key
+            return key
+
+    def _store_key(self, user_key: bytes, key: bytes) -> str:
+        name, data = f"KEY-{secrets.token_hex(8)}", wrap_key(user_key, key)
+        self._inner.write(name, data, private=False)
+        if b"".join(self._inner.read(name)) != data:
+            raise Corruption("the repository returned other bytes than it was given", path=f"{self.name}/{name}")
+        return name
+
+
+def _key_objects(listing: Iterable[Stored]) -> list[str]:
+    return [stored.path for stored in listing if KEY_OBJECT.fullmatch(stored.path)]
+
+
+def _stored_path(path: str) -> str:
+    """Return the path in the repository. Earlier releases do not take such a folder for a backup, or prune it."""
+    first, slash, rest = path.partition("/")
+    return path if first == CHANGES else f"{first}{ENCRYPTED}{slash}{rest}"
+
+
+# -- Cobblestone ------------------------------------------------------------------------------------------------------
+def _cobblestone() -> Any:
+    try:
+        from cryptography import cobblestone
+    except ImportError:
+        message = "encrypted backups need the package cryptography, in version 50 or later"
+        raise UsageError(message, hint="pip install 'cryptography>=50'") from None
+    return cobblestone
+
+
+def _plain_size(size: int) -> int:
+    """Return the size of a message's plain text. Its last chunk is never full, and may be empty."""
+    chunks, rest = divmod(max(size - _HEADER_BYTES - _TAG_BYTES, 0), _CHUNK_BYTES + _TAG_BYTES)
+    return chunks * _CHUNK_BYTES + rest
+
+
+def _encrypt(key: bytes, context: bytes, data: Buffer) -> bytes:
+    encryptor = _cobblestone().Cobblestone256Encryptor(key, context)
+    return bytes(encryptor.update(data) + encryptor.finalize())
+
+
+def _decrypt(key: bytes, context: bytes, pieces: Iterable[Buffer], path: str) -> Iterator[bytes]:
+    """Yield authenticated pieces. The message is known to be complete only at the end."""
+    from cryptography.exceptions import InvalidTag
+
+    decryptor = _cobblestone().Cobblestone256Decryptor(key, context)
+    try:
+        for piece in pieces:
+            yield decryptor.update(piece)
+        yield decryptor.finalize()
+    except InvalidTag:
+        raise Corruption("an encrypted file is cut off, has changed, or is in another's place", path=path) from None

@@ -1,0 +1,278 @@
+"""Finds the base and the changes that give the state at a time, and applies these changes to the restored base."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import NamedTuple
+
+import nokv
+from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, decode_batch
+from nokv.backup.background import in_parallel
+from nokv.backup.catalog import Catalog, choose
+from nokv.backup.chain import Chain, Changes, Ending, Link, Span, decode_changes, read_chain
+from nokv.backup.listing import Backup
+from nokv.backup.storage import CHANGES, Storage
+from nokv.backup.times import format_time
+from nokv.backup.upload import Progress
+from nokv.engine.tree.versions import FIRST_FREE_FAMILY
+from nokv.errors import Corruption, NotFound, UsageError
+from nokv.timestamps import physical_ms
+
+__all__ = ["Point", "Summary", "check_chain", "joined_spans", "locate", "replay", "summarise"]
+
+BATCH_BYTES = 1 << 20  # replayed writes are gathered up to this size
+_PUT, _EXPIRING_PUT = 1, 2  # kinds of operations (docs/internals/formats/write_batch.md)
+_EXPIRY_BYTES = 8
+
+
+@dataclass(slots=True)
+class Point:
+    """A state that can be restored: a backup, and the changes in `links` that are not later than `timestamp`."""
+
+    backup: Backup
+    links: list[Link] = field(default_factory=list)
+    timestamp: int = 0
+    notes: list[str] = field(default_factory=list)
+    """What the user should know about this choice."""
+
+    @property
+    def data_ms(self) -> int:
+        return physical_ms(self.timestamp) or self.backup.data_ms
+
+
+class Summary(NamedTuple):
+    """What a chain can restore. A week of chains has too many objects to keep all their names in memory."""
+
+    chain: Chain
+    """It has only its last link."""
+    spans: list[Span]
+    intact_until: int | None
+    """Set if an object is missing: the later times cannot be restored."""
+
+
+def summarise(storage: Storage, bases: list[Backup]) -> list[Summary]:
+    def summary(base: Backup) -> Summary:
+        chain = read_chain(storage, base)
+        intact = None if chain.first_missing is None else Chain(base, chain.links[: chain.first_missing - 1]).until
+        return Summary(replace(chain, links=chain.links[-1:]), chain.spans(), intact)
+
+    return list(in_parallel(summary, bases))
+
+
+def joined_spans(summaries: list[Summary]) -> list[Span]:
+    """Return the times that these chains of one source can restore, in order and without overlaps."""
+    spans = []
+    for _, own, intact_until in summaries:
+        for span in own:
+            if intact_until is None or span.until < intact_until:
+                spans.append(span)
+            elif span.since <= intact_until:
+                spans.append(Span(span.since, intact_until, "an object of changes is missing"))
+    joined: list[Span] = []
+    for span in sorted(spans):
+        if not joined or span.since > joined[-1].until:
+            joined.append(span)
+        elif span.until > joined[-1].until:
+            joined[-1] = Span(joined[-1].since, span.until, span.why)
+    return joined
+
+
+# -- choosing ---------------------------------------------------------------------------------------------------------
+def locate(storage: Storage, catalog: Catalog, backup_id: str | None, source: str | None, at: int | None) -> Point:
+    """Return the state at the timestamp `at`, or the newest one. Raises the errors of `choose`, and NotFound for a time
+    in a gap. Where no follower has run, the state is that of the newest backup up to `at`."""
+    try:
+        chosen = choose(catalog, storage.name, backup_id, source, at)
+    except NotFound:
+        sources = catalog.sources()
+        backups = sources.get(catalog.find_source(source), []) if source and sources else catalog.backups
+        if at is None or backup_id is not None or not catalog.followed(backups):
+            raise
+        raise _gap(at, summarise(storage, catalog.followed(backups))) from None
+    bases = catalog.followed(catalog.sources().get(chosen.name, []) if backup_id is None else [chosen])
+    if not bases or (backup_id is not None and at is None):
+        point = Point(chosen)
+    elif at is None:
+        point = _newest(storage, chosen, bases)
+    else:
+        point = _at(storage, chosen, bases, at)
+    point.notes += [f"skipped {other}: {why}" for other, why in catalog.not_whole().items() if other != point.backup.id]
+    return point
+
+
+def _newest(storage: Storage, chosen: Backup, bases: list[Backup]) -> Point:
+    """Return the newest state. It may be in the chain of an older base, if `create` or a second follower has run."""
+    chains = [summary.chain for summary in summarise(storage, bases)]
+    best = next((chain for chain in chains if chain.base.id == chosen.id), Chain(chosen, []))
+    for chain in reversed(chains):
+        # A later time alone proves nothing, because the clock may have been set back since.
+        may_be_newer = chain.until > best.until and chain.ending is not Ending.CLOCK
+        if may_be_newer and _last_position(storage, chain) >= _last_position(storage, best):
+            best = chain
+    if best.base not in bases:
+        return Point(chosen)
+    chain = read_chain(storage, best.base)
+    if chain.ending is None and chain.until < best.until:
+        raise NotFound(f"backup {chain.base.id} has just been pruned", hint="run the command again")
+    _check_complete(storage, chain)
+    return Point(chain.base, chain.links, chain.until)
+
+
+def _last_position(storage: Storage, chain: Chain) -> int:
+    return _load(storage, chain.base, chain.links[-1]).after if chain.links else _first_position(chain.base)
+
+
+def _first_position(base: Backup) -> int:
+    return base.timestamp or base.sequence
+
+
+def _at(storage: Storage, chosen: Backup, bases: list[Backup], at: int) -> Point:
+    summaries = summarise(storage, bases)
+    covering = [one for one in summaries if any(span.covers(at) for span in one.spans)]
+    if not covering:
+        is_between_chains = summaries[0].chain.since < at < summaries[-1].chain.since
+        if chosen in bases or (is_between_chains and chosen.data_ms != physical_ms(at)):
+            raise _gap(at, summaries)
+        # The follower's last state may be newer than the newest backup, and is then the nearest time.
+        if any(chosen.data_ms < physical_ms(one.chain.until) and one.chain.since <= at for one in summaries):
+            raise _gap(at, summaries)
+        return Point(chosen)
+    chain = read_chain(storage, covering[-1].chain.base)
+    if not any(span.covers(at) for span in chain.spans()):  # it has just been pruned, or has taken this time back
+        raise _gap(at, summarise(storage, bases))
+    at = min(at, chain.until)
+    count = 0 if at <= chain.since else next(n for n, link in enumerate(chain.links, 1) if link.until >= at)
+    point = Point(chain.base, chain.links[:count], at)
+    for other in (one.chain for one in covering[:-1] if one.chain.ending is Ending.CLOCK):
+        point.notes.append(f"the clock has shown this time twice; add --backup {other.base.id} for the earlier one")
+    return point
+
+
+def _gap(at: int, summaries: list[Summary]) -> NotFound:
+    spans = joined_spans(summaries)
+    earlier = [span for span in spans if span.until < at]
+    nearest = [span.until_ms for span in earlier[-1:]]
+    nearest += [span.since_ms for span in spans if span.since > at][:1]
+    why = earlier[-1].why if earlier else "no earlier base is kept"
+    return NotFound(
+        f"the state at {format_time(physical_ms(at))} is in a gap of the backups, because {why}",
+        hint="the nearest times that work: " + " and ".join(f"--at {format_time(ms)}" for ms in nearest),
+    )
+
+
+# -- reading ----------------------------------------------------------------------------------------------------------
+def _load(storage: Storage, base: Backup, link: Link) -> Changes:
+    return _decode(storage, base, link, _download(storage, base, link))
+
+
+def _download(storage: Storage, base: Backup, link: Link) -> bytes:
+    try:
+        return b"".join(storage.read(link.path(base.id)))
+    except FileNotFoundError:
+        raise Corruption("an object of changes is missing", path=f"{storage.name}/{link.path(base.id)}") from None
+
+
+def _decode(storage: Storage, base: Backup, link: Link, data: bytes) -> Changes:
+    return decode_changes(data, link.path(base.id), f"{storage.name}/{link.path(base.id)}")
+
+
+def _read(storage: Storage, base: Backup, links: list[Link]) -> Iterator[Changes]:
+    """Yield the content of the first objects of a chain. Raises Corruption unless each continues the previous one."""
+    position, intact = _first_position(base), Chain(base, [])
+    downloads = in_parallel(partial(_download, storage, base), links, lambda link: link.size)
+    for number, link in enumerate(links, 1):
+        try:
+            changes = _decode(storage, base, link, next(downloads))
+            if link.number != number or changes.before != position:
+                raise Corruption(
+                    "the changes before this object are missing", path=f"{storage.name}/{link.path(base.id)}"
+                )
+        except Corruption as error:
+            error.hint = error.hint or _last_intact(intact)
+            raise
+        position = changes.after
+        intact.links.append(link)
+        yield changes
+
+
+def check_chain(storage: Storage, base: Backup) -> None:
+    """Raise Corruption unless all objects that follow a base are there and intact."""
+    chain = read_chain(storage, base)
+    _check_complete(storage, chain)
+    deque(_read(storage, base, chain.links), 0)
+
+
+def _check_complete(storage: Storage, chain: Chain) -> None:
+    if (number := chain.first_missing) is not None:
+        path, intact = f"{storage.name}/{CHANGES}/{chain.base.id}", Chain(chain.base, chain.links[: number - 1])
+        raise Corruption(f"object {number} of the changes is missing", path=path, hint=_last_intact(intact))
+
+
+def _last_intact(chain: Chain) -> str:
+    return f"--backup {chain.base.id} --at {format_time(chain.spans()[-1].until_ms)} restores the last intact state"
+
+
+def replay(storage: Storage, point: Point, db: nokv.DB, progress: Progress) -> None:
+    """Apply the changes up to `point` to a database that holds its base. They are in tables afterwards."""
+    done, total = 0, sum(link.size for link in point.links)
+    writer = _Writer(db, point.backup.families)
+    for link, changes in zip(point.links, _read(storage, point.backup, point.links), strict=True):
+        try:
+            # The first entry repeats the families. It has no time, and the previous objects may reach beyond `point`.
+            for timestamp, content in changes.entries[1:]:
+                if timestamp <= point.timestamp:
+                    writer.apply(content)
+        except UsageError as error:
+            path = f"{storage.name}/{link.path(point.backup.id)}"
+            raise Corruption(f"an object of changes is malformed: {error}", path=path) from None
+        done += link.size
+        progress(done, total)
+    if point.links:
+        writer.write()
+        db.flush()
+
+
+class _Writer:
+    """Writes the source's operations to a database, in which a family may have another id."""
+
+    def __init__(self, db: nokv.DB, families: dict[str, int]) -> None:
+        self._db = db
+        self._families = families
+        self._own_ids = {number: number for number in families.values()}  # by the id in the source
+        self._batch = WriteBatch()
+
+    def apply(self, content: bytes | dict[str, int]) -> None:
+        if isinstance(content, dict):
+            self._change_families(content)
+            return
+        batch, own_ids = self._batch, self._own_ids
+        for kind, family, key, value in decode_batch(content)[1]:
+            if (own := own_ids.get(family)) is None:
+                continue  # the family was dropped before the follower could learn its name
+            if value is None:
+                batch.delete(key, own)
+            elif kind == _PUT:
+                batch.put(key, value, own)
+            elif kind == _EXPIRING_PUT:
+                expires_at_ms = int.from_bytes(value[:_EXPIRY_BYTES], "little")
+                batch.put(key, value[_EXPIRY_BYTES:], own, expires_at_ms=expires_at_ms)
+            else:  # a range that is open above ends beyond the keys of its family
+                is_open = value[0] != family or len(value) > 1 + KEY_BYTES_LIMIT
+                batch.delete_range(key, None if is_open else value[1:], own)
+        if batch.size_bytes >= BATCH_BYTES:
+            self.write()
+
+    def write(self) -> None:
+        self._db.write(self._batch, sync=False, log=False)
+        self._batch = WriteBatch()
+
+    def _change_families(self, families: dict[str, int]) -> None:
+        self.write()
+        for name, number in self._families.items():
+            if families.get(name) != number and self._own_ids[number] >= FIRST_FREE_FAMILY:
+                self._db.drop_family(name)
+        self._families = families
+        self._own_ids = {number: self._db.family(name, create=True).id for name, number in families.items()}

@@ -1,0 +1,199 @@
+"""What a follower reads: a snapshot of its source and every change after it. This file also has a directory's tail."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import struct
+import time
+from contextlib import ExitStack
+from typing import NamedTuple, Protocol
+
+import nokv
+from nokv.backup.chain import Ending, Entry, end_of_ms
+from nokv.backup.create import has_holes, name_of, upload_snapshot
+from nokv.backup.upload import Created, Upload
+from nokv.engine.directory.contents import WAL_DIRECTORY, require_directory
+from nokv.engine.directory.mode import STANDALONE, read_mode
+from nokv.engine.manifest.log import CURRENT
+from nokv.engine.reader import LiveManifest
+from nokv.engine.sst.options import LsmOptions
+from nokv.engine.wal.tail import LogTail, Stop
+from nokv.env.clock import SystemClock
+from nokv.env.files import OsFiles
+from nokv.errors import Busy, ModeError, NoKVError, NotSupported
+from nokv.timestamps import physical_ms
+from nokv.transfer.directory import is_private
+
+__all__ = ["Broken", "DirectoryTail", "Reading", "Start", "Tail"]
+
+READ_BYTES = 4 << 20  # the changes that one read returns, unless a single batch is larger
+POLL_S = 0.025  # a program may create a segment and remove it again within little more than this
+BLUR_MS_MAX = 1000  # writes whose time is known less precisely than this leave a gap
+CLOCK_BACK_MS_MAX = 1000  # after a smaller step back, the time stands still until the clock has caught up
+_BATCH_HEADER = struct.Struct("<QI")
+
+
+class Broken(NoKVError):
+    """A tail cannot deliver the next change, so only a new base can continue the backup.
+
+    If `until` is set, the times after it were claimed in error."""
+
+    def __init__(self, ending: Ending, detail: object = "", until: int | None = None) -> None:
+        super().__init__(f"{ending.value}: {detail}" if detail else ending.value)
+        self.ending, self.until = ending, until
+
+
+class Start(NamedTuple):
+    """The snapshot at which a tail begins."""
+
+    timestamp: int
+    position: int
+    families: dict[str, int]
+
+
+class Reading(NamedTuple):
+    """The next changes of a source.
+
+    The entries so far that are not later than `until` are the source's state at that time, and every later entry is
+    later. `until` is None if this reading has not moved it."""
+
+    entries: list[Entry]
+    position: int
+    until: int | None
+    is_current: bool
+    """True if it has everything that was written before the read began."""
+    is_blurred: bool = False
+    """True if its writes may be much older than their timestamps say."""
+
+
+class Tail(Protocol):
+    """One connection to a source. Creating it raises the errors that would prevent a base, and stores nothing.
+
+    One thread calls `begin` and then `store_base`. After `begin`, another one may call `read`."""
+
+    name: str
+    private: bool
+    poll_s: float
+
+    def begin(self) -> Start: ...
+
+    def store_base(self, upload: Upload) -> Created: ...
+
+    def read(self) -> Reading:
+        """Raises Broken. After Unavailable or a RetryError, the next call continues without a loss."""
+        ...
+
+    def close(self) -> None: ...
+
+
+class DirectoryTail:
+    """Reads a directory's log. A write gets the time at which it was read, so it never counts as older than it is."""
+
+    def __init__(self, path: str) -> None:
+        self.name, self.private, self.poll_s = name_of(path), is_private(path), POLL_S
+        self._path, self._files = path, OsFiles()
+        self._open_snapshot().close()
+        self._manifest = LiveManifest(path, self._files, SystemClock(), LsmOptions())
+        with ExitStack() as stack:
+            # While the folder is open, no other one can get its inode.
+            self._folder = os.open(f"{path}/{WAL_DIRECTORY}", os.O_RDONLY | os.O_CLOEXEC)
+            stack.callback(os.close, self._folder)
+            stack.callback(self._manifest.close)
+            self._log = LogTail(self._files, f"{path}/{WAL_DIRECTORY}")
+            stack.callback(self._log.close)
+            self._resources = stack.pop_all()
+
+    def _open_snapshot(self) -> nokv.DB:
+        names = set(self._files.listdir(self._path)) - {"lost+found"}
+        if CURRENT not in names and (not names or names & {WAL_DIRECTORY, "LOCK"}):
+            raise Busy(f"{self._path} holds no database yet", hint="start the program, or check the mount")
+        require_directory(self._files, self._path)
+        record, quoted = read_mode(self._path, self._files), shlex.quote(self._path)
+        if record.role == "etcd":
+            message = f"{self._path} belongs to nokv etcd, whose writes do not pass through the engine's log"
+            raise NotSupported(message, hint=f"run this regularly instead: nokv backup create REPOSITORY --db {quoted}")
+        if record.mode != STANDALONE:
+            hint = "follow its cluster: nokv backup follow REPOSITORY --db HOST:PORT"
+            raise ModeError(f"{self._path} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
+        snapshot = nokv.open(self._path, read_only=True, block_cache_bytes=0)
+        if has_holes(snapshot):
+            snapshot.close()
+            hint = "a base needs them in tables, so let the program call flush() after such writes"
+            raise Busy(f"{self._path} has writes with log=False that are only in the program's memory", hint=hint)
+        return snapshot
+
+    def begin(self) -> Start:
+        self._snapshot = snapshot = self._resources.enter_context(self._open_snapshot())
+        self._created_ms = _now_ms()
+        self._log.start(snapshot.stats()["reader"]["segment"], snapshot.sequence)
+        self._versions = snapshot._versions
+        self._families = dict(self._versions.families)
+        self._latest = self._until = self._written = end_of_ms(self._created_ms)
+        return Start(self._until, snapshot.sequence, self._families)
+
+    def store_base(self, upload: Upload) -> Created:
+        with self._snapshot:
+            return upload_snapshot(upload, self._snapshot, self._created_ms)
+
+    def read(self) -> Reading:
+        began_s, first, earlier = time.monotonic(), self._log.sequence + 1, self._versions
+        try:
+            operations, stop = self._log.read(READ_BYTES)
+            self._versions = self._manifest.read()  # after the log, so that it names every family that the log uses
+        finally:
+            self._check_directory()  # this also explains most errors
+        # If the manifest has changed meanwhile, it may be ahead of what was read. The next read settles that.
+        is_current = stop is Stop.END and self._versions is earlier
+        if stop is Stop.REWRITTEN or self._versions.last_sequence < earlier.last_sequence:
+            raise Broken(Ending.REPLACED)
+        if stop is Stop.HOLE or (is_current and earlier.last_sequence > self._log.sequence):
+            raise self._explain_hole()
+        now, entries = self._tick(), []
+        if self._versions.families != self._families:
+            self._families = dict(self._versions.families)
+            entries.append(Entry(now, self._families))
+        if operations:
+            entries.append(Entry(now, _BATCH_HEADER.pack(first, self._log.sequence - first + 1) + operations))
+        is_blurred = bool(entries) and physical_ms(now - self._until) > BLUR_MS_MAX
+        self._written = now if entries else self._written
+        # If this process was held up, writes may have come between the read and the look at the clock.
+        if not is_current or (time.monotonic() - began_s) * 1000 > BLUR_MS_MAX / 2:
+            return Reading(entries, self._log.sequence, None, is_current=False, is_blurred=is_blurred)
+        self._until = now
+        return Reading(entries, self._log.sequence, now, is_current=True, is_blurred=is_blurred)
+
+    def _tick(self) -> int:
+        """Return the present time, which is later than every earlier result."""
+        now = end_of_ms(_now_ms())
+        if physical_ms(self._latest - now) > CLOCK_BACK_MS_MAX:
+            raise Broken(Ending.CLOCK)
+        self._latest = max(now, self._latest + 1)
+        return self._latest
+
+    def _check_directory(self) -> None:
+        try:
+            is_same = os.path.samestat(os.fstat(self._folder), os.stat(f"{self._path}/{WAL_DIRECTORY}"))
+        except (FileNotFoundError, NotADirectoryError):
+            is_same = False
+        if not is_same:
+            raise Broken(Ending.REPLACED)
+        if read_mode(self._path, self._files).mode != STANDALONE:
+            raise Broken(Ending.PROMOTED)
+
+    def _explain_hole(self) -> Broken:
+        """Return the error for writes that have a sequence but no record in the log."""
+        tables = (meta for level in self._versions.current.files() for meta in level)
+        if any(meta.global_sequence == self._log.sequence + 1 for meta in tables):
+            return Broken(Ending.INGESTED)
+        if self._log.has_missed:
+            return Broken(Ending.MISSED)
+        # Such a write leaves no trace at first, so it may have come at any time after the last logged one.
+        return Broken(Ending.UNLOGGED, until=min(self._written, self._until))
+
+    def close(self) -> None:
+        self._resources.close()
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
