@@ -115,6 +115,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/txn/readpoint.py",
         "nokv/client/txn/steps.py",
         "nokv/client/txn/versions.py",
+        "nokv/coordinator/discovery.py",
         "nokv/coordinator/introductions.py",
         "nokv/coordinator/node.py",
         "nokv/coordinator/service.py",

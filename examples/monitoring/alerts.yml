@@ -44,6 +44,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires within 14 days."
+      # A client shows its renewed certificate only to the servers that it connects to, so the latest one counts.
+      - alert: NoKVClientCertificateExpiring
+        expr: max by (client, host) (nokv_tls_client_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of the client {{ $labels.client }} at {{ $labels.host }} expires within 30 days."
+      - alert: NoKVCertificateNotYetValid
+        expr: nokv_tls_certificate_start_timestamp_seconds > time()
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} is not valid yet. Check the clock of its issuer."
       - alert: NoKVCertificateNotReloaded
         expr: nokv_tls_reload_failed == 1
         for: 5m

@@ -22,10 +22,11 @@ from nokv.admin.coordinator import CoordinatorCalls
 from nokv.admin.store import StoreCalls
 from nokv.errors import DeadlineExceeded, InvariantError, NoKVError, NotLeader, Unavailable
 from nokv.metaroot.client import RootCalls
-from nokv.pb import admin_pb2_grpc, coordinator_pb2_grpc, root_pb2_grpc
+from nokv.pb import admin_pb2_grpc, coordinator_pb2, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.region import Region
 from nokv.rpc.callers import MESSAGE_BYTES_MAX, Failover, NoAnswer, Send
 from nokv.rpc.client import error_from_rpc, is_reported
+from nokv.rpc.folder import SiteFolder
 from nokv.rpc.http2.metadata import user_agent
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import short_details
@@ -52,6 +53,7 @@ class _GrpcioDispatcher:
         self._role = role
         self._timeout_s = timeout_s
         self._tls = tls
+        self._folder = SiteFolder.of(tls, self.addresses)
         options = [*_OPTIONS, ("grpc.primary_user_agent", user_agent())]
         self._channel = open_blocking_channel(address, options, tls)
         self._stub = make_stub(self._channel)
@@ -59,9 +61,12 @@ class _GrpcioDispatcher:
     async def call(self, send: Send[_T], timeout_s: float | None = None, *, write: bool = False) -> _T:
         limit = timeout_s or self._timeout_s
         try:
-            return cast(_T, send(self._stub, limit))  # A blocking stub returns the response, not an awaitable.
+            answer = send(self._stub, limit)  # A blocking stub returns the response, not an awaitable.
         except grpc.RpcError as error:
             raise self._translate(error, limit) from None
+        if self._folder is not None and isinstance(view := getattr(answer, "view", None), coordinator_pb2.ViewInfo):
+            self._folder.learn(view.cluster_id, view.coordinators)
+        return cast(_T, answer)
 
     async def at(self, address: str, send: Send[_T], timeout_s: float | None = None) -> _T:
         assert address in self.addresses
@@ -80,6 +85,7 @@ class _GrpcioDispatcher:
             if untrusted is not None:
                 return untrusted
             hint = f"check that the {role} runs at that address"
+            hint += "" if self._folder is None else f". {self._folder.silence_hint}"
             return Unavailable(f"no {role} answers at {address}: {short_details(details) or 'unavailable'}", hint=hint)
         if not is_reported(error) and status is grpc.StatusCode.DEADLINE_EXCEEDED:
             hint = f"read the {role}'s log"

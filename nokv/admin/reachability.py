@@ -36,7 +36,9 @@ class CoordinatorReachability:
         for answer in self._answers.values():
             if answer.coordinator_id:  # Release 0.4.0 does not name itself.
                 at_advertised = self._is_at_advertised(answer)
-                report.answered.add(id=answer.coordinator_id, reach=answer.reach, at_advertised=at_advertised)
+                report.answered.add(
+                    id=answer.coordinator_id, reach=answer.reach, at_advertised=at_advertised, address=answer.address
+                )
         self._answers = {}
         return report
 

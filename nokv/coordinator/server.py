@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from nokv.coordinator.discovery import Discovery
 from nokv.coordinator.introductions import introduce_forever
 from nokv.coordinator.lease import LeaseTerms
 from nokv.coordinator.node import CoordinatorNode
@@ -26,6 +27,7 @@ from nokv.metaroot.node import LocalRoot
 from nokv.metaroot.ports import RootLog
 from nokv.metaroot.server import ROOT_SERVICE, RootConfig, RootServer, ServerPorts
 from nokv.pb import coordinator_pb2, coordinator_pb2_grpc, root_pb2_grpc
+from nokv.rpc.folder import SiteFolder
 from nokv.rpc.service import add_common_services
 from nokv.rpc.transport import Channels, bind
 
@@ -70,7 +72,8 @@ class CoordinatorConfig:
     coordinators: tuple[str, ...] = ()
     """The addresses of all coordinators, as far as they are configured. The status reports them."""
     introduces_itself: bool = False
-    """Call the stores that send no heartbeats, so that they learn this address. `nokv coordinator` always does."""
+    """Call the stores that send no heartbeats, so that they learn this address, and learn the addresses of the other
+    coordinators and of new meta-roots. `nokv coordinator` always does."""
 
     def validate(self) -> None:
         if not self.coordinator_id:
@@ -151,6 +154,11 @@ class CoordinatorServer:
             watch_retention_s=config.watch_retention_s,
         )
         roots = config.root_peers or {1: self.address}
+        discovery = None
+        if config.introduces_itself:
+            addresses = self._root.addresses if isinstance(self._root, RootClient) else []
+            folder = SiteFolder.of(ports.tls, [self.address])
+            discovery = Discovery(self.node, self._channels, addresses, roots, config.coordinators, folder)
         service = CoordinatorService(
             self.node,
             ports.clock,
@@ -158,12 +166,14 @@ class CoordinatorServer:
             self._channels,
             replicas_up_to=config.replicas_up_to,
             coordinators=config.coordinators,
+            discovery=discovery,
         )
         coordinator_pb2_grpc.add_CoordinatorServicer_to_server(service, self._server)
         await add_common_services(self._server, *names)
         await self._server.start()
         self.node.start()
-        if config.introduces_itself:
+        if discovery is not None:
+            self.node.run_beside(discovery.run)
             self.node.run_beside(partial(introduce_forever, self.node, ports.dial))
 
     async def stop(self) -> None:

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 import grpc
 
 from nokv.control import FORMAT_V4, FORMAT_V5, LeaderReport, no_way_back
+from nokv.coordinator.discovery import Discovery
 from nokv.coordinator.node import CoordinatorNode, Freshness, NotLeaseHolder
 from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.wire import (
@@ -44,6 +45,7 @@ from nokv.pb import coordinator_pb2_grpc, diagnostics_pb2, root_pb2
 from nokv.rpc.access import caller_of, client_of
 from nokv.rpc.callers import ATTEMPT_S_MAX
 from nokv.rpc.errors import NOT_LEASE_HOLDER
+from nokv.rpc.expiries import client_expiries
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.methods import method
 from nokv.rpc.regions import peer_from_pb, region_from_pb, store_from_pb, store_to_pb
@@ -109,6 +111,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         *,
         replicas_up_to: bool = False,
         coordinators: Sequence[str] = (),
+        discovery: Discovery | None = None,
     ) -> None:
         """`roots` maps ids to the meta-root addresses to report while the truth names none, as after an upgrade.
 
@@ -117,6 +120,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         self._channels = channels
         self._replicas_up_to = replicas_up_to
         self._coordinators = coordinators
+        self._discovery = discovery
         self._roots = [RootPeer(number, number, address, "") for number, address in roots.items()]
         self._node = node
         self._clock = clock
@@ -134,6 +138,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             catch_up=node.catch_up().value,
             freshness=freshness,
             cluster_id=node.view.truth.cluster_id,
+            coordinators=() if self._discovery is None else self._discovery.coordinators,
         )
 
     async def _ensure(self, request: _RouteRequest) -> None:
@@ -161,6 +166,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     async def StoreHeartbeat(self, request: pb.StoreHeartbeatRequest, context: Context) -> pb.StoreHeartbeatResponse:
+        if self._discovery is not None:
+            self._discovery.heard_of(one.address for one in request.reached.answered if one.at_advertised)
         contact = contact_from_pb(request, self._node.coordinator_id, holder=self._node.is_named_holder())
         self._node.fitness.heard_store(request.store.store_id, contact)
         timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
@@ -456,4 +463,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             plans_repairs=True,
             rooted_replicas=truth.replicas,
             coordinators=self._coordinators,
+            clients=[
+                pb.ClientCertificate(name=name, host=host, expires_at_s=end_s)
+                for (name, host), end_s in client_expiries().items()
+            ],
         )

@@ -190,6 +190,8 @@ class RootClient(RootCalls):
             rng=self._rng,
             dial=dial,
         )
+        self.addresses = self._roots.addresses
+        """The addresses that are called. The owner may change this list in place."""
         super().__init__(self._roots)
 
     async def tail(self, from_revision: int = 0, *, silence_s: float = 2.0) -> AsyncIterator[TailUpdate]:

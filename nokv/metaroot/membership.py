@@ -108,18 +108,29 @@ class MemberNode:
     def begin_alone(self) -> bool:
         """Start at once if this is the only member. Return False if there are others to ask first.
 
-        Raises PreconditionFailed if a rebuild has discarded the log. Starting alone would found a second cluster.
+        Raises PreconditionFailed if it has no log, and belongs to a cluster. Starting alone would found a second one.
         """
         if self._host.others():
             return False
         me = self._host.local_member()
-        if not me.last_index and (me.copied or me.peer_id not in (0, me.node_id)):
+        if not me.last_index and (me.copied or me.peer_id not in (0, me.node_id) or self._has_joined()):
             raise PreconditionFailed(
                 f"meta-root {me.node_id} was being rebuilt, and no longer knows the addresses of the other members",
                 hint="add --join, and name each member with --peer ID=HOST:PORT",
             )
+        if not me.last_index and self._joins:
+            raise PreconditionFailed(
+                f"meta-root {me.node_id} belongs to an existing cluster, but has no log and knows no other member",
+                hint="put its directory back, or restore a backup into a new cluster. If the stores still have their "
+                "data: nokv root recover --help",
+            )
         self._begin(self._driver.decide(me, [], ()).verdict, NO_FLOOR)
         return True
+
+    def _has_joined(self) -> bool:
+        """Return True if a leader has admitted this directory. A founder records the founders before its peer id."""
+        record = self._driver.record
+        return bool(record.peer_id) and not record.founders
 
     async def run(self) -> None:
         announcing = asyncio.create_task(self._announce())
@@ -193,6 +204,8 @@ class MemberNode:
         record, own = self._driver.record, self._node.node_id
         peer_id = record.peer_id or own
         founders = sorted((own, *self._host.others())) if verdict is Verdict.FOUND else ()
+        if founders and self._joins:  # Its peers may include machines that the founders have never known.
+            founders = sorted(record.founders)
         if record.peer_id != peer_id or founders:
             alone = {own: record.directory} if founders == [own] else {}
             self._driver.save(replace(record, peer_id=peer_id, founders=record.founders or alone))
@@ -217,7 +230,8 @@ class MemberNode:
             self._refuse(_in_use(self._node.node_id, original))
         elif found.verdict is Verdict.WAIT:
             self._set_standing("founding" if not self._host.local_member().last_index else "checking", found.reason)
-        elif found.verdict is Verdict.FOUND and self._joins:
+        elif found.verdict is Verdict.FOUND and (self._joins or self._has_joined()) and all(r.empty for r in reports):
+            # It may follow a founder that has counted it in, but it never begins.
             self._set_standing("checking", "it was started to join, and no member answered yet")
         elif found.verdict is Verdict.REFUSE:
             member = f"{self._node.node_id}={self._address}"
@@ -231,6 +245,8 @@ class MemberNode:
         else:
             if found.verdict is Verdict.FOUND and not driver.record.founders:
                 directories = {report.node_id: report.founders.get(report.node_id, "") for report in reports}
+                # If others have begun, their record counts. It also has the founders that have not answered here.
+                directories = max((dict(r.founders) for r in reports if not r.empty), key=len, default=directories)
                 driver.save(
                     replace(driver.record, founders=directories | {self._node.node_id: driver.record.directory})
                 )

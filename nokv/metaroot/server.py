@@ -48,7 +48,7 @@ from nokv.rpc.limits import Limits
 from nokv.rpc.server import open_server
 from nokv.rpc.service import add_common_services
 from nokv.rpc.tls import Tls
-from nokv.rpc.transport import bind
+from nokv.rpc.transport import bind, bind_own_name
 
 if TYPE_CHECKING:
     from nokv.server.stats import ServerStats
@@ -81,7 +81,7 @@ class RootConfig:
     checkpoint_every: int = 10_000
     tail_heartbeat_s: float = 0.5
     joins: bool = False
-    """True if it joins a running cluster. It then never founds one, and `peers` may be incomplete."""
+    """True if it joins a running cluster. It then never founds one, and `peers` only says whom to ask."""
 
     @property
     def timeout_scale(self) -> float:
@@ -130,9 +130,9 @@ class ServerPorts:
         self.dial = with_cluster(self.dial, self.cluster)
 
     @classmethod
-    def over(cls, tls: Tls | None, limits: Limits | None = None) -> ServerPorts:
+    def over(cls, tls: Tls | None, limits: Limits | None = None, cluster_id: str = "") -> ServerPorts:
         """Return the production ports, with `tls` on all incoming and outgoing connections."""
-        return cls(dial=dial_with(tls), tls=tls, limits=limits or Limits())
+        return cls(dial=dial_with(tls), tls=tls, limits=limits or Limits(), cluster=ClusterId(cluster_id))
 
     def open_server(self) -> Any:
         return open_server(MESSAGE_BYTES_MAX, self.cluster, self.limits) if self.server is None else self.server()
@@ -234,6 +234,7 @@ class RootServer:
         if self._listen:
             self._server = ports.open_server()
             self.address = bind(self._server, config.address, ports.tls)
+            bind_own_name(self._server, self.address, config.peers.get(config.node_id, ""), ports.tls)
         address = node.configured.setdefault(config.node_id, self.address)
         self._transport = ports.open_transport(config.node_id, node.resolve, config.timeout_scale)
         self._host = MultiRaftHost(
@@ -419,7 +420,7 @@ class RootServer:
         if not members:
             return  # This member is being rebuilt, and the leader's snapshot has not arrived yet.
         never_added = sorted(set(self.config.peers) - members - set(node.machine.state.roots))
-        if never_added:
+        if never_added and not self.config.joins:
             add = " ".join(f"{node_id}={self.config.peers[node_id]}" for node_id in never_added[:1])
             raise PreconditionFailed(
                 f"{self.config.workdir} was made for the meta-roots {sorted(members)}, not {sorted(self.config.peers)}",

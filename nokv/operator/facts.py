@@ -23,7 +23,7 @@ from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay
 from nokv.pb.root_pb2 import RootStatusResponse
 from nokv.region import PeerRole, Region
 from nokv.rpc.regions import region_from_pb
-from nokv.rpc.tls import URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
+from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
 
 __all__ = [
     "HEARTBEAT_DUE_MS",
@@ -36,6 +36,7 @@ __all__ = [
     "collect",
     "coordinator_facts",
     "coverage_problems",
+    "expiring_clients",
     "gather",
     "lease_witness",
     "root_status",
@@ -81,6 +82,7 @@ class CoordinatorFacts:
     operations: tuple[OperationFacts, ...] = ()  # empty except on the lease holder
     reach: Reach | None = None  # None if it does not know how many stores reach it
     advertised: str = ""  # the address at which stores and clients are told to reach it
+    client_expiries: dict[tuple[str, str], int] = field(default_factory=dict)  # Unix seconds, by name and host
 
 
 @dataclass(slots=True)
@@ -359,6 +361,24 @@ def coverage_problems(regions: Iterable[Region]) -> list[str]:
     return problems
 
 
+def expiring_clients(facts: Facts) -> list[str]:
+    """Describe the certificates of programs and operators that expire within RENEW_DAYS, one sentence for each name."""
+    latest: dict[tuple[str, str], int] = {}  # A renewed certificate may have reached only one coordinator.
+    for coordinator in facts.coordinators:
+        for client, end_s in coordinator.client_expiries.items():
+            latest[client] = max(end_s, latest.get(client, 0))
+    by_name: dict[str, list[tuple[float, str]]] = {}
+    for (name, host), end_s in latest.items():
+        if (left_s := end_s - facts.now_ms / 1000) < RENEW_DAYS * 86400:
+            by_name.setdefault(name, []).append((left_s, host))
+    warnings = []
+    for name, uses in sorted(by_name.items()):
+        left_s, host = min(uses)
+        hosts = host if len(uses) == 1 else f"{host} and {len(uses) - 1} more"
+        warnings.append(f"the certificate of the client {name} at {hosts} {expiry_text(left_s)}; renew it, and copy it")
+    return warnings
+
+
 def any_store_runs(stores: Mapping[int, str], tls: Tls | None) -> bool:
     """Return True if one of these stores answers. `stores` maps ids to addresses."""
 
@@ -396,6 +416,7 @@ def coordinator_facts(address: str, status: CoordinatorStatusResponse) -> Coordi
         operations=tuple(_operation(one) for one in status.operations),
         reach=reach_from_pb(status.reach) if status.HasField("reach") else None,
         advertised=status.address or address,
+        client_expiries={(one.name, one.host): one.expires_at_s for one in status.clients},
     )
 
 

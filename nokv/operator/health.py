@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from nokv.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.hints import NO_TARGET, Hint, Needs, Target, aimed
-from nokv.operator.facts import Facts, OperationFacts, RootFacts, StoreFacts, lease_witness
+from nokv.operator.facts import Facts, OperationFacts, RootFacts, StoreFacts, expiring_clients, lease_witness
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
@@ -151,7 +151,9 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
     return {
         "healthy": not findings,
         "problems": [one.text for one in findings],
-        "warnings": [one.text for one in findings if one.severity is Severity.WARNS] + _zone_risks(regions, facts),
+        "warnings": [one.text for one in findings if one.severity is Severity.WARNS]
+        + _zone_risks(regions, facts)
+        + expiring_clients(facts),
         "next": next_commands(findings, target),
         "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
         "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),

@@ -343,6 +343,7 @@ class ViewRow(TypedDict, total=False):
     catch_up: str
     freshness: str
     cluster_id: str
+    coordinators: list[str]
 
 
 class CoordinatorStatus(_Answer, total=False):
@@ -366,6 +367,7 @@ class CoordinatorStatus(_Answer, total=False):
     rooted_replicas: int
     coordinators: list[str]
     reach: dict[str, int]
+    clients: list[dict[str, object]]
 
 
 class Leases(TypedDict):

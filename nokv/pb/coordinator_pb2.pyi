@@ -29,7 +29,7 @@ TSO_IDS: TsoPurpose
 TSO_WATCH: TsoPurpose
 
 class ViewInfo(_message.Message):
-    __slots__ = ("served", "current", "root_lag", "degraded", "served_by_lease_holder", "source", "catch_up", "freshness", "cluster_id")
+    __slots__ = ("served", "current", "root_lag", "degraded", "served_by_lease_holder", "source", "catch_up", "freshness", "cluster_id", "coordinators")
     SERVED_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     ROOT_LAG_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class ViewInfo(_message.Message):
     CATCH_UP_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    COORDINATORS_FIELD_NUMBER: _ClassVar[int]
     served: _meta_pb2.RootToken
     current: _meta_pb2.RootToken
     root_lag: int
@@ -48,7 +49,8 @@ class ViewInfo(_message.Message):
     catch_up: str
     freshness: Freshness
     cluster_id: str
-    def __init__(self, served: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., current: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., root_lag: _Optional[int] = ..., degraded: _Optional[str] = ..., served_by_lease_holder: bool = ..., source: _Optional[str] = ..., catch_up: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, str]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+    coordinators: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, served: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., current: _Optional[_Union[_meta_pb2.RootToken, _Mapping]] = ..., root_lag: _Optional[int] = ..., degraded: _Optional[str] = ..., served_by_lease_holder: bool = ..., source: _Optional[str] = ..., catch_up: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, str]] = ..., cluster_id: _Optional[str] = ..., coordinators: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Route(_message.Message):
     __slots__ = ("region", "leader", "stores", "used_bytes", "keys", "reads_per_s", "writes_per_s")
@@ -163,14 +165,16 @@ class Reach(_message.Message):
     def __init__(self, stores: _Optional[int] = ..., advertised: _Optional[int] = ...) -> None: ...
 
 class ReachedCoordinator(_message.Message):
-    __slots__ = ("id", "reach", "at_advertised")
+    __slots__ = ("id", "reach", "at_advertised", "address")
     ID_FIELD_NUMBER: _ClassVar[int]
     REACH_FIELD_NUMBER: _ClassVar[int]
     AT_ADVERTISED_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
     id: str
     reach: Reach
     at_advertised: bool
-    def __init__(self, id: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., at_advertised: bool = ...) -> None: ...
+    address: str
+    def __init__(self, id: _Optional[str] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., at_advertised: bool = ..., address: _Optional[str] = ...) -> None: ...
 
 class ReachedCoordinators(_message.Message):
     __slots__ = ("answered", "configured")
@@ -647,12 +651,22 @@ class OperationUnderWay(_message.Message):
     since_ms: int
     def __init__(self, operation: _Optional[_Union[Operation, _Mapping]] = ..., source_store_id: _Optional[int] = ..., since_ms: _Optional[int] = ...) -> None: ...
 
+class ClientCertificate(_message.Message):
+    __slots__ = ("name", "host", "expires_at_s")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_AT_S_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    host: str
+    expires_at_s: int
+    def __init__(self, name: _Optional[str] = ..., host: _Optional[str] = ..., expires_at_s: _Optional[int] = ...) -> None: ...
+
 class CoordinatorStatusRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class CoordinatorStatusResponse(_message.Message):
-    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to", "plans_repairs", "rooted_replicas", "coordinators")
+    __slots__ = ("coordinator_id", "lease_holder", "lease", "view", "id_next", "tso_last", "reads_served", "region_count", "store_count", "operations_pending", "operations_issued", "operations_ended", "cluster_id", "meta_roots", "operations", "replicas", "format", "release", "reach", "address", "replicas_up_to", "plans_repairs", "rooted_replicas", "coordinators", "clients")
     class OperationsEndedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -684,6 +698,7 @@ class CoordinatorStatusResponse(_message.Message):
     PLANS_REPAIRS_FIELD_NUMBER: _ClassVar[int]
     ROOTED_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     COORDINATORS_FIELD_NUMBER: _ClassVar[int]
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
     coordinator_id: str
     lease_holder: bool
     lease: _root_pb2.RootLease
@@ -708,4 +723,5 @@ class CoordinatorStatusResponse(_message.Message):
     plans_repairs: bool
     rooted_replicas: int
     coordinators: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: bool = ..., plans_repairs: bool = ..., rooted_replicas: _Optional[int] = ..., coordinators: _Optional[_Iterable[str]] = ...) -> None: ...
+    clients: _containers.RepeatedCompositeFieldContainer[ClientCertificate]
+    def __init__(self, coordinator_id: _Optional[str] = ..., lease_holder: bool = ..., lease: _Optional[_Union[_root_pb2.RootLease, _Mapping]] = ..., view: _Optional[_Union[ViewInfo, _Mapping]] = ..., id_next: _Optional[int] = ..., tso_last: _Optional[int] = ..., reads_served: _Optional[int] = ..., region_count: _Optional[int] = ..., store_count: _Optional[int] = ..., operations_pending: _Optional[int] = ..., operations_issued: _Optional[int] = ..., operations_ended: _Optional[_Mapping[str, int]] = ..., cluster_id: _Optional[str] = ..., meta_roots: _Optional[_Iterable[_Union[_root_pb2.RootPeer, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[OperationUnderWay, _Mapping]]] = ..., replicas: _Optional[int] = ..., format: _Optional[int] = ..., release: _Optional[_Union[_meta_pb2.Release, _Mapping]] = ..., reach: _Optional[_Union[Reach, _Mapping]] = ..., address: _Optional[str] = ..., replicas_up_to: bool = ..., plans_repairs: bool = ..., rooted_replicas: _Optional[int] = ..., coordinators: _Optional[_Iterable[str]] = ..., clients: _Optional[_Iterable[_Union[ClientCertificate, _Mapping]]] = ...) -> None: ...

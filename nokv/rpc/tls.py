@@ -20,6 +20,7 @@ import re
 import socket
 import ssl
 import threading
+import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -51,6 +52,7 @@ RENEW_DAYS = 30
 """A certificate with fewer days left produces a warning."""
 URGENT_DAYS = 7
 """A certificate with fewer days left is reported as a problem of the cluster."""
+_NOT_BEFORE, _NOT_AFTER = 0, 1  # their positions in the validity of a certificate
 
 logger = logging.getLogger("nokv.tls")
 
@@ -98,6 +100,8 @@ class TlsMaterial:
     """The earliest expiry in this process's own certificate chain."""
     ca_expires_at_s: int
     """The latest expiry among the trusted authorities, or 0 if the system's are used."""
+    starts_at_s: int = 0
+    """The time from which this process's own certificate chain is valid."""
 
 
 class Tls:
@@ -155,8 +159,14 @@ class Tls:
             return self._material
 
     def expiry_warning(self, now_s: float, days: int = RENEW_DAYS) -> str:
-        """Return a warning if the certificate in use or its authority expires within `days`, and otherwise ""."""
+        """Return a warning if the certificate in use is not valid yet, or if it or its authority expires within `days`.
+
+        Otherwise return "".
+        """
         material = self.material()
+        if now_s < material.starts_at_s:
+            start = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(material.starts_at_s))
+            return f"the certificate {self.files.certificate} is not yet valid: it begins at {start}; check the clocks"
         for path, end_s in ((self.files.certificate, material.expires_at_s), (self.files.ca, material.ca_expires_at_s)):
             if end_s and end_s - now_s < days * 86400:
                 return f"the certificate {path} {expiry_text(end_s - now_s)}"
@@ -197,8 +207,9 @@ class Tls:
             certificate, key = _pem(files.certificate, "CERTIFICATE"), _pem(files.key, "PRIVATE KEY")
             contexts = client_context(self), server_context(self)
             if self._stamp() == stamp:
-                ends = min(_expiries(certificate), default=0), max(_expiries(ca), default=0)
-                return TlsMaterial(ca, certificate, key, stamp, *contexts, *ends)
+                ends = min(_times(certificate, _NOT_AFTER), default=0), max(_times(ca, _NOT_AFTER), default=0)
+                start = max(_times(certificate, _NOT_BEFORE), default=0)
+                return TlsMaterial(ca, certificate, key, stamp, *contexts, *ends, start)
         raise UsageError(f"{files.certificate} or its key keeps changing")
 
     def _missing(self, path: Path) -> UsageError:
@@ -218,13 +229,13 @@ def expiry_text(left_s: float) -> str:
     return f"expires in {count} {unit}{'s' * (count != 1)}"
 
 
-def _expiries(pem: bytes) -> list[int]:
-    """Return the expiry time of each certificate in `pem`. The `ssl` module reports it only after a handshake."""
+def _times(pem: bytes, which: int) -> list[int]:
+    """Return the start or the end of each certificate in `pem`. The `ssl` module has them only after a handshake."""
     found = []
     for body in re.findall(rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.*?)-----END", pem, re.MULTILINE | re.DOTALL):
         fields = _der_items(_der_items(_der_items(binascii.a2b_base64(body))[0][1])[0][1])
         validity = fields[4 if fields[0][0] == 0xA0 else 3][1]  # RFC 5280, 4.1: the version is optional
-        tag, digits = _der_items(validity)[1]
+        tag, digits = _der_items(validity)[which]
         if tag == 0x17:  # UTCTime has two digits for the year
             digits = (b"19" if digits[:2] >= b"50" else b"20") + digits
         found.append(calendar.timegm((int(digits[:4]), *(int(digits[at : at + 2]) for at in range(4, 14, 2)))))
@@ -354,6 +365,7 @@ def _ask_plain(connection: socket.socket) -> tuple[str, str]:
 
 def _ask(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:
     mine = f"look at {tls.files.certificate}: expired, or from another CA than the server's?"
+    mine = tls.expiry_warning(time.time(), days=0) or mine
     try:
         context = client_context(tls)
     except (UsageError, OSError):

@@ -8,6 +8,9 @@ a certificate from the CA, and each new connection uses the current files.
 from __future__ import annotations
 
 import asyncio
+import ipaddress
+import logging
+import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +26,7 @@ __all__ = [
     "Channels",
     "Dialer",
     "bind",
+    "bind_own_name",
     "is_oversize",
     "open_channel",
     "peer_name",
@@ -31,6 +35,8 @@ __all__ = [
 
 MESSAGE_BYTES = 4 << 20
 """The default limit on the size of a received message."""
+
+logger = logging.getLogger("nokv.rpc")
 
 
 def short_details(details: str) -> str:
@@ -52,7 +58,30 @@ def bind(server: Server, address: str, tls: Tls | None = None, advertise: str = 
         why = (error.strerror or str(error)).lower()
         raise Unavailable(f"cannot listen on {address}: {why}", hint="is another process using the port?") from error
     host, _, told = (advertise or address).rpartition(":")
-    return f"{host}:{int(told) or port}"
+    advertised = f"{host}:{int(told) or port}"
+    bind_own_name(server, address, advertised, tls)
+    return advertised
+
+
+def bind_own_name(server: Server, address: str, advertised: str, tls: Tls | None) -> None:
+    """Make a server on one external address also listen where its own machine finds its advertised name.
+
+    Debian and Ubuntu map a machine's name to 127.0.1.1, so the other processes there would call it in vain.
+    """
+    try:
+        listening = ipaddress.ip_address(split_address(address)[0])
+    except ValueError:
+        return  # It listens on a name.
+    if not advertised or listening.is_loopback or listening.is_unspecified:
+        return
+    name, port = split_address(advertised)
+    try:
+        found = {str(info[4][0]) for info in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
+        for host in sorted(found) if all(ipaddress.ip_address(one).is_loopback for one in found) else ():
+            if host != name and name != "localhost":  # Those would be the near end of a forwarded port.
+                server.listen((host, port), None if tls is None else tls.server_context)
+    except (OSError, UnicodeError) as error:
+        logger.warning("the processes on this machine may not reach this server at %s: %s", advertised, error)
 
 
 def open_channel(address: str, tls: Tls | None = None, *, message_bytes_max: int = MESSAGE_BYTES) -> Channel:

@@ -24,6 +24,11 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
             "A gateway's certificate for its cluster is `cluster` and `cluster-ca`, an etcd member's separate peer "
             "certificate `peer` and `peer-ca`, and the dashboard's for browsers `https`.",
         ),
+        "nokv_tls_client_certificate_expiry_timestamp_seconds": (
+            GAUGE,
+            "Expiry of the certificate with which the `client` at `host` has last connected, for up to 1,000 clients.",
+        ),
+        "nokv_tls_certificate_start_timestamp_seconds": (GAUGE, "The time from which the certificate in use is valid."),
         "nokv_tls_reload_failed": (GAUGE, "1 if the certificate files have changed and could not be loaded."),
         "nokv_connections": (GAUGE, "Open gRPC and HTTP connections of clients and members."),
         "nokv_connections_limit": (GAUGE, "The most connections that the server takes."),

@@ -12,6 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from nokv._version import __version__
 from nokv.rpc import latencies
+from nokv.rpc.expiries import client_expiries
 from nokv.server.catalog import SECTIONS
 from nokv.server.options import DaemonOptions
 
@@ -41,6 +42,13 @@ def vitals(options: DaemonOptions) -> Iterator[Metric]:
                 ends |= {label: material.expires_at_s, ca: material.ca_expires_at_s}
         known = {which: end_s for which, end_s in ends.items() if end_s}
         yield _labelled("nokv_tls_certificate_expiry_timestamp_seconds", "certificate", known)
+        name = "nokv_tls_client_certificate_expiry_timestamp_seconds"
+        clients = GaugeMetricFamily(name, _HELP[name], labels=["client", "host"])
+        for client, end_s in client_expiries().items():
+            clients.add_metric(client, end_s)
+        yield clients
+        starts = (tls.material().starts_at_s for tls in options.identities)
+        gauges["nokv_tls_certificate_start_timestamp_seconds"] = max(starts)
         gauges["nokv_tls_reload_failed"] = any(tls.reload_error for tls in options.identities)
     for name, value in gauges.items():
         yield GaugeMetricFamily(name, _HELP[name], value)

@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 
+from nokv.env.files import OsFiles
 from nokv.local.cluster import free_ports
+from nokv.multiraft.membership.directory import MEMBER_FILE, MemberRecord, write_member
 from tests.e2e.commands import call
 from tests.support.waiting import until
 
@@ -164,6 +166,19 @@ def test_one_grows_to_three_by_the_commands_that_it_prints(truth: Truth) -> None
     truth.end(1)
     assert "meta-root 1 was removed from cluster" in truth.log("root1")
     truth.all_vote(2, 3)
+
+
+@pytest.mark.long(ci=True)
+def test_a_member_that_has_joined_founds_nothing_without_its_flags(truth: Truth) -> None:
+    workdir = truth.directory / "root2"
+    truth.start(2, [1, 2], "--join")
+    until((workdir / MEMBER_FILE).exists)
+    truth.end(2)
+    write_member(str(workdir), MemberRecord("d" * 16, peer_id=2), OsFiles())  # as right after the leader's grant
+    truth.start(2, [2])
+    assert truth.running[2].wait(30) == 4
+    truth.end(2)
+    assert "no longer knows the addresses" in truth.log("root2")
 
 
 @pytest.mark.long(ci=True)

@@ -56,7 +56,7 @@ from nokv.testing.files import CrashFiles
 from tests.fuzz import backup_lists, etcd_files, etcd_store, family_parsers, http2_parsers, redis_parsers, references
 from tests.fuzz.rdb_parser import rdb
 from tests.fuzz.references import Pieces, Refused
-from tests.fuzz.sites import sites
+from tests.fuzz.sites import site_members, sites
 from tests.fuzz.target import Target, put32, seal_tail
 from tests.support.steps import packed_step
 
@@ -586,4 +586,5 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "backup_encrypted": backup_lists.encrypted_files,
     "local_records": lambda: Target(local_records(), parse_local, (3, 600, 19200), None, seal_tail),
     "site": sites,
+    "site_members": site_members,
 }  # fmt: skip

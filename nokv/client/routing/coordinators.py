@@ -1,10 +1,17 @@
-"""The calls of a client to the coordinators, for routes, timestamps and holds. They belong to one event loop."""
+"""The calls of a client to the coordinators, for routes, timestamps and holds. They belong to one event loop.
+
+A program may run for longer than any machine of its cluster. The answers therefore name the present coordinators, and
+a client that has nothing else to ask does so every REFRESH_S.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import copy
+import logging
+import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -16,15 +23,20 @@ from nokv.pb import coordinator_pb2
 from nokv.rpc.callers import Failover, NoAnswer
 from nokv.rpc.client import ClusterDialer, error_from_rpc, trailers
 from nokv.rpc.cluster import ClusterId
+from nokv.rpc.folder import SiteFolder, read_members
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.methods import method
 from nokv.rpc.regions import peer_from_pb, region_from_pb
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import Channels, Dialer, short_details
 
-__all__ = ["FOR_IDS", "FOR_WATCH", "Coordinators"]
+__all__ = ["FOR_IDS", "FOR_WATCH", "REFRESH_S", "Coordinators"]
 
 HEDGE_S = 0.25  # after this much silence of a coordinator, the others are asked too
+REFRESH_S = 5.0
+"""The interval at which a client asks for the coordinators, if the cluster has several or uses TLS."""
+
+logger = logging.getLogger("nokv.client")
 
 _FOR_READS, FOR_IDS, FOR_WATCH = coordinator_pb2.TSO_READS, coordinator_pb2.TSO_IDS, coordinator_pb2.TSO_WATCH
 
@@ -34,15 +46,25 @@ class Coordinators:
 
     def __init__(self, addresses: list[str], tls: Tls | None, cluster: ClusterId) -> None:
         assert addresses
+        self._folder = SiteFolder.of(tls, addresses)
+        self._given = list(addresses)
+        if self._folder is not None:
+            addresses = [*self._folder.coordinators(), *addresses]
+            cluster.learn(cluster.value or read_members(self._folder.path).cluster_id)
         self._failover = Failover(addresses, HEDGE_S)
         self._cluster = cluster
+        self._tls = tls
+        self._certificate = b"" if tls is None else tls.material().certificate
+        self._recorded: tuple[str, list[str]] = ("", [])  # the cluster id and the coordinators in the last answer
+        self._refresh: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._is_closed = False
         self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
         self._streams: dict[str, TimestampStream] = {}
         self.watchers_resume = True
         """If False, the position of a watcher that has ended is not held for the cluster's retention."""
 
     def include(self, addresses: Sequence[str]) -> None:
-        """Also call the coordinators at these addresses."""
+        """Also call the coordinators at these addresses, until the cluster names others."""
         self._failover.addresses += [address for address in addresses if address not in self._failover.addresses]
 
     async def route(self, key: bytes, timeout_s: float) -> Route | None:
@@ -90,6 +112,11 @@ class Coordinators:
         return int(answer.first)
 
     async def close(self) -> None:
+        self._is_closed = True
+        if (refresh := self._refresh) is not None:
+            refresh.cancel()
+            if isinstance(refresh, asyncio.Task):
+                await asyncio.wait([refresh])
         await self._channels.close()
         while self._streams:
             await self._streams.popitem()[1].close()
@@ -104,15 +131,57 @@ class Coordinators:
         except NoAnswer as failed:
             raise self._error_of(failed.refusals, timeout_s) from None
         self.include([self._failover.preferred])  # It may be a lease holder that another coordinator has named.
+        if hasattr(answer, "view"):
+            await self._learn(answer.view.cluster_id, list(answer.view.coordinators))
         return answer
 
+    async def _learn(self, cluster_id: str, coordinators: list[str]) -> None:
+        """Call these coordinators from now on, instead of those that were learned earlier."""
+        if self._refresh is None and not self._is_closed and (self._tls is not None or len(coordinators) > 1):
+            self._plan_refresh()
+        if (cluster_id, coordinators) == self._recorded:
+            return
+        self._recorded = cluster_id, coordinators
+        if coordinators:  # Release 0.8.0 names none, and neither does a coordinator that has just started.
+            self._failover.addresses[:] = dict.fromkeys([*coordinators, *self._given])
+        if self._folder is not None:
+            try:
+                await asyncio.to_thread(self._folder.learn, cluster_id, coordinators)
+            except RuntimeError as error:  # The interpreter is exiting, and starts no thread.
+                logger.debug("the folder stays as it is: %s", error)
+            except NoKVError as error:  # The folder has been replaced, and this client stays with its cluster.
+                logger.warning("%s", error)
+
+    def _plan_refresh(self) -> None:
+        loop, reference = asyncio.get_running_loop(), weakref.ref(self)  # A dropped client must not be kept alive.
+
+        def begin() -> None:
+            if (coordinators := reference()) is not None:
+                coordinators._refresh = loop.create_task(coordinators._ask_again())
+
+        self._refresh = loop.call_later(REFRESH_S, begin)
+
+    async def _ask_again(self) -> None:
+        try:
+            if self._tls is not None and (certificate := self._tls.material().certificate) != self._certificate:
+                # The coordinators warn of the old certificate until a new connection shows them the renewed one.
+                self._certificate = certificate
+                self._channels.lost(self._failover.preferred)
+            await self._call("ScanRegions", coordinator_pb2.ScanRegionsRequest(limit=1), REFRESH_S)
+        except NoKVError as error:
+            logger.debug("the coordinators are asked again later: %s", error)
+            with suppress(NoKVError, OSError):  # An operator may have copied the folder again, or may be doing so.
+                self.include(() if self._folder is None else read_members(self._folder.path).coordinators)
+        self._plan_refresh()
+
     def _error_of(self, refusals: list[NoKVError], timeout_s: float) -> NoKVError:
+        hint = "" if self._folder is None else self._folder.silence_hint
         if not refusals:
             addresses = ", ".join(self._failover.addresses)
-            return DeadlineExceeded(f"no coordinator answered within {timeout_s:.3g} s: {addresses}")
+            return DeadlineExceeded(f"no coordinator answered within {timeout_s:.3g} s: {addresses}", hint=hint)
         if all(isinstance(refusal, (NotTrusted, WrongCluster)) for refusal in refusals):
             return refusals[0]
-        return Unavailable("; ".join(map(str, refusals)), hint="is a coordinator running at this address?")
+        return Unavailable("; ".join(map(str, refusals)), hint=hint or "is a coordinator running at this address?")
 
     async def _ask(self, name: str, request: Any, address: str, timeout_s: float, is_first: bool) -> Any:
         """Call one coordinator. Return its answer, None for NOT_FOUND, or the error with which it has refused.
@@ -138,13 +207,13 @@ class Coordinators:
             if error.code() is StatusCode.PERMISSION_DENIED or isinstance(failure, UsageError):
                 raise failure from None  # Every coordinator would refuse this request, however often it is asked.
             if isinstance(failure, WrongCluster):
-                return _of_another_cluster(f"{address}: {said}")
+                return self._of_another_cluster(f"{address}: {said}")
             reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {said}"
             return NotLeader(reason, address=trailers(error).get("nokv-leader", ""))
         try:
             self._cluster.learn(answer.view.cluster_id if hasattr(answer, "view") else "")
         except WrongCluster as other:
-            return _of_another_cluster(f"{address}: {other}")
+            return self._of_another_cluster(f"{address}: {other}")
         return answer
 
     async def _new_timestamps(self, address: str, request: coordinator_pb2.TsoRequest, timeout_s: float) -> Any:
@@ -163,9 +232,9 @@ class Coordinators:
         self._streams[address] = TimestampStream(channel)
         return answer
 
-
-def _of_another_cluster(reason: str) -> WrongCluster:
-    return WrongCluster(reason, hint="check the coordinators' addresses")
+    def _of_another_cluster(self, reason: str) -> WrongCluster:
+        hint = "check the coordinators' addresses" if self._folder is None else self._folder.wrong_cluster_hint
+        return WrongCluster(reason, hint=hint)
 
 
 def _route(message: coordinator_pb2.Route) -> Route:

@@ -18,6 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nokv.env.descriptors import fill_standard_descriptors
+from nokv.rpc.expiries import note_client
 from nokv.rpc.http2.calls import Call, Method, TaskCall, UnaryCall
 from nokv.rpc.http2.connection import Connection
 from nokv.rpc.http2.core import Core, ErrorCode, Handler, Headers, Stream, encode_headers
@@ -258,6 +259,7 @@ class Server:
                 await wait_for_handshake(
                     loop.connect_accepted_socket(lambda: TlsTransport(conn, context()), connection)
                 )
+            note_client(conn.peer_certificate, conn.peer)
 
     def _handshake_done(
         self, conn: Connection, connection: socket.socket, peer: tuple[Any, ...], handshake_task: asyncio.Task[None]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -49,4 +50,4 @@ def test_the_files_are_found_after_a_change_of_the_current_directory(identities:
     tls = Tls("ca/node")
     monkeypatch.chdir(tmp_path)
     tls.material(reread=True)
-    assert tls.problems(0) == []
+    assert tls.problems(time.time()) == []

@@ -57,8 +57,8 @@ EARLIER_LEASE_TTL_S = 10.0
 def server_options(function: _F) -> _F:
     """Add the options that all three servers share.
 
-    The command receives `topology`, `advertise_addr`, and a function `settle(addr, workdir)` that builds the
-    DaemonOptions.
+    The command receives `topology`, `advertise_addr`, `cluster_id`, and a function `settle(addr, workdir)` that builds
+    the DaemonOptions.
     """
 
     @wraps(function)
@@ -85,6 +85,12 @@ def server_options(function: _F) -> _F:
             show_default="--addr",
             help="The address at which other processes and clients reach this server.",
         ),
+        click.option(
+            "--cluster-id",
+            default="",
+            metavar="ID",
+            help="Refuse every other cluster, even with an empty directory, and never found one.",
+        ),
         log_level_option(show_default=True),
         click.option(
             "--scope",
@@ -105,6 +111,20 @@ def server_options(function: _F) -> _F:
 
 Settle = Callable[[str, str | None], DaemonOptions]
 
+contact_option = click.option(
+    "--contact",
+    "contacts",
+    multiple=True,
+    metavar="ID=HOST:PORT",
+    help="A further meta-root to ask for the cluster, if those of --config may not have joined yet (repeatable).",
+)
+
+
+def _with_contacts(roots: dict[int, str], contacts: tuple[str, ...]) -> dict[int, str]:
+    """Add the contacts to the meta-roots, except one whose id or address a listed member has taken over."""
+    more = {address: number for number, address in parse_peers(contacts, "--contact").items() if number not in roots}
+    return roots | {number: address for address, number in more.items() if address not in roots.values()}
+
 
 @configurable("meta-root")
 @click.command("meta-root")
@@ -113,6 +133,7 @@ Settle = Callable[[str, str | None], DaemonOptions]
 @click.option("--node-id", type=POSITIVE, default=1, show_default=True, help="This member's id.")
 @peer_option
 @click.option("--join", "joins", is_flag=True, help="Join a running meta-root, after `nokv root member add`.")
+@contact_option
 @click.option(
     "--tick-interval",
     "tick_ms",
@@ -128,8 +149,10 @@ def meta_root(
     node_id: int,
     peers: tuple[str, ...],
     joins: bool,
+    contacts: tuple[str, ...],
     tick_ms: int,
     advertise_addr: str | None,
+    cluster_id: str,
     topology: Topology | None,
     settle: Settle,
 ) -> None:
@@ -144,28 +167,46 @@ def meta_root(
             node_id: mine.addr if is_wildcard(addr) else addr
         }
     addr = addr or "127.0.0.1:2380"
-    members = members or {node_id: addr}
+    members = _with_contacts(members or {node_id: addr}, contacts)
     if not workdir:
         raise UsageError("a meta-root needs a directory", hint="--workdir DIR, or --config FILE with a work_dir")
     if node_id not in members:
         raise UsageError(f"--peer does not name this node: {node_id}", hint=f"add --peer {node_id}={addr}")
-    if len(members) not in (1, 3, 5) and not joins:
-        raise UsageError(f"a meta-root has 1, 3 or 5 members, not {len(members)}")
-    if joins and len(members) == 1:
+    if joins and len(members) == 1 and not (cluster_id or contacts or _has_been_member(workdir)):
         raise UsageError("--join needs a member to ask", hint="--peer ID=HOST:PORT of one that runs")
+    joins = joins or bool(cluster_id or contacts)
+    if len(members) not in (1, 3, 5) and not joins:
+        if not _has_been_member(workdir):
+            raise UsageError(f"a meta-root has 1, 3 or 5 members, not {len(members)}")
+        joins = True  # The number matters only for a founding.
     daemon = settle(addr, workdir)
     others = [address for number, address in members.items() if number != node_id]
     members[node_id] = advertised_address(members[node_id], advertise_addr, others)
-    run_loop(_meta_root(addr, workdir, node_id, members, joins, tick_ms, daemon))
+    run_loop(_meta_root(addr, workdir, node_id, members, joins, tick_ms, daemon, cluster_id))
+
+
+def _has_been_member(workdir: str) -> bool:
+    from nokv.env.files import OsFiles
+    from nokv.multiraft.membership.directory import read_member
+
+    record = read_member(workdir, OsFiles())
+    return record is not None and bool(record.peer_id)
 
 
 async def _meta_root(
-    addr: str, workdir: str, node_id: int, members: dict[int, str], joins: bool, tick_ms: int, options: DaemonOptions
+    addr: str,
+    workdir: str,
+    node_id: int,
+    members: dict[int, str],
+    joins: bool,
+    tick_ms: int,
+    options: DaemonOptions,
+    cluster_id: str,
 ) -> None:
     from nokv.metaroot.server import RootConfig, RootServer, ServerPorts
 
     config = RootConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, joins=joins)
-    server = RootServer(config, ports=ServerPorts.over(options.tls, options.limits))
+    server = RootServer(config, ports=ServerPorts.over(options.tls, options.limits, cluster_id))
 
     ready = f"meta-root node={node_id} addr={addr}"
     await run_daemon(server, lambda: ready, options, server.waits_for, server.refused)
@@ -195,6 +236,7 @@ async def _meta_root(
     metavar="ID=HOST:PORT",
     help="A meta-root's id and address (repeatable).",
 )
+@contact_option
 @click.option(
     "--workdir",
     type=click.Path(),
@@ -262,6 +304,7 @@ def coordinator(
     addr: str | None,
     coordinator_id: str,
     root_peers: tuple[str, ...],
+    contacts: tuple[str, ...],
     workdir: str | None,
     lease_ttl_s: float,
     renew_s: float,
@@ -272,6 +315,7 @@ def coordinator(
     spread_leaders: bool,
     watch_retention_s: int,
     advertise_addr: str | None,
+    cluster_id: str,
     topology: Topology | None,
     settle: Settle,
 ) -> None:
@@ -289,6 +333,7 @@ def coordinator(
         if not roots and workdir is None:
             roots = {peer.node_id: peer.addr for peer in topology.meta_root.peers}
             workdir = None if roots else topology.coordinator.work_dir or None
+    roots = _with_contacts(roots, contacts)
     temporary = bool(addr) and not roots and workdir is None
     addr = addr or "127.0.0.1:2379"
     if bool(roots) == (workdir is not None) and not temporary:
@@ -318,7 +363,7 @@ def coordinator(
                 "without --workdir or --root-peer, this coordinator keeps nothing: once it stops, the stores that "
                 "have joined it need `nokv root recover`"
             )
-        run_loop(_coordinator(addr, coordinator_id, roots, workdir, {**options, **address}, daemon))
+        run_loop(_coordinator(addr, coordinator_id, roots, workdir, {**options, **address}, daemon, cluster_id))
 
 
 def _listed(addr: str | None, listed: str) -> str | None:
@@ -333,6 +378,7 @@ async def _coordinator(
     workdir: str | None,
     options: dict[str, Any],
     daemon: DaemonOptions,
+    cluster_id: str,
 ) -> None:
     from nokv.cli.commands.servers.readiness import coordinator_readiness
     from nokv.cli.commands.servers.upgrading import UpgradingCoordinator
@@ -342,7 +388,7 @@ async def _coordinator(
     config = CoordinatorConfig(
         coordinator_id=coordinator_id, address=addr, root_peers=roots or None, workdir=workdir, **options
     )
-    server = UpgradingCoordinator(config, ports=ServerPorts.over(daemon.tls, daemon.limits))
+    server = UpgradingCoordinator(config, ports=ServerPorts.over(daemon.tls, daemon.limits, cluster_id))
     pages = {"/readyz": partial(coordinator_readiness, server, daemon.tls)}
     ready = f"coordinator id={coordinator_id} addr={addr}"
     await run_daemon(server, lambda: ready, daemon, refused=server.refused, pages=pages)
@@ -482,6 +528,7 @@ def serve(
     cache_mib: int | None,
     write_buffer_mib: int | None,
     advertise_addr: str | None,
+    cluster_id: str,
     topology: Topology | None,
     settle: Settle,
 ) -> None:
@@ -518,7 +565,7 @@ def serve(
     options["engine_options"] = {name: mib << 20 for name, mib in memory.items() if mib is not None}
     daemon = settle(addr, workdir)
     options["advertise_address"] = advertised_address(addr, advertise_addr, found)
-    run_loop(_serve(addr, Path(workdir), store_id, found, peers, options, splits, daemon))
+    run_loop(_serve(addr, Path(workdir), store_id, found, peers, options, splits, daemon, cluster_id))
 
 
 def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
@@ -542,6 +589,7 @@ async def _serve(
     options: dict[str, Any],
     splits: dict[str, int],
     daemon: DaemonOptions,
+    cluster_id: str,
 ) -> None:
     from nokv.admin.coordinator import CoordinatorClient
     from nokv.client.unlocking import Unlocker
@@ -566,7 +614,7 @@ async def _serve(
         tls=daemon.tls,
         **options,
     )
-    cluster = ClusterId()
+    cluster = ClusterId(cluster_id)
     dial = with_cluster(dial_with(daemon.tls), cluster)
     client = CoordinatorClient(coordinators, dial=dial)
     unlocker = Unlocker(client.coordinators, daemon.tls)
