@@ -2,6 +2,7 @@
 
     DIR/cluster.json   each process's name, role, ports, arguments, pid and identity (replaced atomically)
     DIR/started.json   a copy of it, in a machine's folder from `nokv cluster init`, which may be copied there again
+    DIR/members.json   what such a folder knows about its cluster (nokv/rpc/folder.py)
     DIR/cluster.lock   locked with flock while a command changes the cluster
     DIR/NAME/          the data directory of a process
     DIR/NAME.log       its stdout and stderr
@@ -40,6 +41,7 @@ from nokv.env.paths import local_path
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
+from nokv.rpc.folder import OWN_FOLDER, SITE_FILE, SiteFolder, Standing, read_members
 from nokv.server.partition import LOCAL_VARIABLE
 
 if TYPE_CHECKING:
@@ -56,10 +58,6 @@ __all__ = [
     "last_error",
 ]
 
-SITE_FILE = "site.json"
-"""Marks the folder that `nokv cluster init` has filled."""
-OWN_FOLDER = "."
-"""The `tls_dir` of the folders that `nokv cluster init` writes."""
 STARTED_FILE = "started.json"
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]
@@ -536,7 +534,8 @@ class LocalCluster:
     @property
     def coordinator_addresses(self) -> list[str]:
         if self.outside is not None:
-            return self.outside.coordinators
+            given = self.outside.coordinators
+            return SiteFolder(self.directory, given).coordinators() if self.outside.tls_dir == OWN_FOLDER else given
         self.check_has_coordinator()
         return [record.address for record in self.role("coordinator")]
 
@@ -546,11 +545,12 @@ class LocalCluster:
         record = self.get(name)
         if record.state == "running":
             raise PreconditionFailed(f"{name} already runs with pid {record.pid}")
+        arguments = [*record.arguments, *self._learned_arguments(record)]
         with contextlib.suppress(FileExistsError):  # the server reports a file of this name
             make_private_directory(record.workdir)
         with processes.uninterrupted(), open(record.log, "ab", opener=partial(os.open, mode=0o660)) as log:
             child = subprocess.Popen(
-                [sys.executable, "-P", "-m", "nokv.cli", *record.arguments],
+                [sys.executable, "-P", "-m", "nokv.cli", *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -565,11 +565,34 @@ class LocalCluster:
             self.wait_ready([name])
         return record
 
-    def start_all(self, *, wait: bool = True) -> None:
+    def _learned_arguments(self, record: ProcessRecord) -> list[str]:
+        """Return the options that follow from what a site's machine knows about its cluster.
+
+        They are not recorded, because they matter only at a start, so that a change is no reason for a restart.
+        """
+        if self.machine is None or not self.machine.number or self.outside is None:
+            return []
+        from nokv.multiraft.membership.directory import read_member
+
+        known = read_members(self.directory)
+        cluster_id = known.cluster_id
+        if not cluster_id and record.role == "meta-root":  # The folder is of 0.8.0, or has been copied again.
+            cluster_id = "" if (member := read_member(record.workdir, OsFiles())) is None else member.cluster_id
+        words = ["--cluster-id", cluster_id] if cluster_id else []
+        if record.role == "store":
+            further = [address for address in known.coordinators if address not in self.outside.coordinators]
+            return words + [f"--coordinator-addr={address}" for address in further]
+        if known.standing is Standing.FOUNDS and not cluster_id:
+            return words  # A founding waits for every meta-root that it knows of, so it must know only the listed ones.
+        words += ["--join"] * (record.role == "meta-root")
+        return words + [f"--contact={number}={address}" for number, address in known.meta_roots.items()]
+
+    def start_all(self, *, wait: bool = True, without: Container[str] = ()) -> None:
         for record in self.records:  # a drill that was killed may have left one paused
             processes.send_signal(record.pid, record.identity, signal.SIGCONT)
         for role in (*START_ORDER, DASHBOARD):
             names = [r.name for r in self.role(role) if r.state != "running" and not self.is_run_by_others(r)]
+            names = [name for name in names if name not in without]
             for name in names:
                 self.start(name, wait=False)
             if wait:

@@ -10,6 +10,7 @@ import errno
 import os
 import shlex
 import socket
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -19,14 +20,17 @@ from typing import Any
 from nokv.env.paths import local_path
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster, Machine, Outside, ProcessRecord, ProcessSpec, free_ports
+from nokv.local.leftovers import undo_mistaken_start
 from nokv.local.plan import REPLICAS, is_same_workdir, with_flag, with_server_options
 from nokv.local.topology import load_topology, process_specs
+from nokv.rpc.folder import Standing, read_members
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import check_listen, is_loopback_host, is_wildcard, loopback_behind, loopback_warning
 
-__all__ = ["check_own_address", "join_address", "listen_host", "machine_of", "plan_machine"]
+__all__ = ["check_own_address", "isolation_warning", "join_address", "listen_host", "machine_of", "plan_machine"]
 
 METRICS_PORTS = {"meta-root": 9380, "coordinator": 9379, "store": 9160}
+CONTACT_S, CONTACTS_MAX = 1.0, 6
 
 
 def machine_of(found: LocalCluster) -> Machine | None:
@@ -46,6 +50,8 @@ def plan_machine(directory: str, given: Mapping[str, Any], say: Callable[[str], 
     if (path / "cluster.json").exists():
         found = LocalCluster.load(path)
         with found.locked():
+            if found.machine is not None and found.machine.number:
+                undo_mistaken_start(found, found.machine.number, say)
             if stopped := found.redescribe(_plan(found, given, say)):
                 say(f"stopped for the new settings: {', '.join(stopped)}")
     else:
@@ -79,7 +85,10 @@ def _plan(found: LocalCluster, given: Mapping[str, Any], say: Callable[[str], No
         tls_dir = os.path.abspath(local_path(given["tls_dir"])) if "tls_dir" in given else ""
         insecure = "insecure_listen" in given
     found.outside = Outside([spec.address for spec in everywhere if spec.role == "coordinator"], tls_dir)
-    has_tls = load_tls(found.client_tls_dir) is not None
+    tls = load_tls(found.client_tls_dir)
+    if tls is not None and (expiry := tls.expiry_warning(time.time())):
+        say(f"warning  {expiry}")
+    has_tls = tls is not None
     listen = listen_host(machine, hosts, has_tls=has_tls, say=say)
     check_listen(join_address(listen, split_address(specs[0].address)[1]), has_tls or insecure)
 
@@ -103,9 +112,32 @@ def listen_host(machine: Machine, hosts: Sequence[str], *, has_tls: bool, say: C
         return listen
     if has_tls and not all(is_loopback_host(host) or loopback_behind(host) for host in hosts):
         say(f"{listen} is the loopback address {loopback} here, so the servers listen on all interfaces")
-        return "0.0.0.0"
+        return "0.0.0.0" if all(map(_has_only_ipv4, hosts)) else "::"
     say(f"warning  {loopback_warning(listen)}")
     return listen
+
+
+def _has_only_ipv4(host: str) -> bool:
+    try:
+        return all(":" not in str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
+    except (OSError, UnicodeError):  # The name service may come up later, and "::" serves both kinds.
+        return False
+
+
+def isolation_warning(found: LocalCluster) -> str:
+    """Return a warning if a machine that does not found its cluster finds no other coordinator, and otherwise ""."""
+    from nokv.local.readiness import connect_error
+
+    known = read_members(found.directory)
+    if found.machine is None or (known.standing is Standing.FOUNDS and not known.cluster_id):
+        return ""
+    others = [address for address in found.coordinator_addresses if split_address(address)[0] != found.machine.host]
+    if not others or not all(connect_error(address, CONTACT_S) for address in others[:CONTACTS_MAX]):
+        return ""
+    return (
+        f"none of the other machines that this folder knows answers: {', '.join(others)}. This one waits for its "
+        "cluster. If they have been replaced and it does not join, copy the folder from the site again"
+    )
 
 
 def join_address(host: str, port: int) -> str:
@@ -122,7 +154,7 @@ def check_own_address(found: LocalCluster) -> None:
         try:
             socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
         except OSError as error:  # The server itself reports any other reason.
-            if error.errno == errno.EADDRNOTAVAIL:
+            if error.errno == errno.EADDRNOTAVAIL and host != "::":
                 raise PreconditionFailed(
                     f"{found.directory} is the folder of {host}, which is not an address of this machine",
                     hint="use this machine's own folder or --host. Behind NAT, give `nokv cluster init` both "

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nokv.local.cluster import LocalCluster
+from nokv.local.departures import departed
 from nokv.local.processes import uninterrupted
 from nokv.operator.leader import Waiter
 from nokv.operator.reports import UpgradeStatus
@@ -22,11 +23,12 @@ ORDER = ("coordinator", "meta-root", "store")
 def rolling_restart(cluster: LocalCluster, waiter: Waiter, say: Callable[[str], None]) -> UpgradeStatus:
     """Restart the processes one at a time, and return `Upgrade.status()`. An interrupt leaves them all running."""
     cluster.check_has_processes()
-    roots = {record.id: record.address for record in cluster.role("meta-root")}
+    left = departed(cluster) if cluster.outside is None else set[str]()
+    roots = {record.id: record.address for record in cluster.role("meta-root") if record.name not in left}
     upgrade = Upgrade(cluster.coordinator_addresses, load_tls(cluster.client_tls_dir), roots)
     upgrade.status()  # fail at once if the cluster is down
     with cluster.locked():
-        for name in [record.name for role in ORDER for record in cluster.role(role)]:
+        for name in [record.name for role in ORDER for record in cluster.role(role) if record.name not in left]:
             for line in (*upgrade.prepare(name, waiter), f"restarting {name}"):
                 say(line)
             with uninterrupted():

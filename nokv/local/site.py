@@ -3,8 +3,8 @@
     SITE/site.json        the machines, from which everything else except the keys is derived
     SITE/ca.crt, ca.key   the authority, which stays here
     SITE/topology.json    the addresses of all servers
-    SITE/node-N/          a certificate, cluster.json, a copy of the topology and a systemd unit
-    SITE/source/, app/, admin/   a certificate and cluster.json
+    SITE/node-N/          a certificate, cluster.json, members.json, a copy of the topology and a systemd unit
+    SITE/source/, app/, admin/   a certificate, cluster.json and members.json
 
 site.json is written first, and each later step adds only what is missing or outdated, so a repeated call continues.
 docs/internals/formats/site.md describes it.
@@ -27,31 +27,51 @@ import msgspec
 from nokv.env.files import OsFiles
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.local.cluster import OWN_FOLDER, SITE_FILE, LocalCluster, Machine, Outside
+from nokv.hints import Hint, Needs
+from nokv.local.cluster import LocalCluster, Machine, Outside
 from nokv.local.machine import join_address
 from nokv.local.topology import CoordinatorSection, MetaRootSection, RootPeer, StoreSection, Topology
 from nokv.local.units import refresh_unit
 from nokv.rpc.certificates import CA_KEY_FILE, check_host, hosts_in, init_ca, issue
+from nokv.rpc.folder import MEMBERS_FILE, OWN_FOLDER, SITE_FILE, Members, Standing, read_members, write_members
 from nokv.rpc.roles import Role
-from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE
+from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, Tls
 
-__all__ = ["META_ROOTS", "Node", "Site", "decode_site", "init_site", "parse_machine"]
+__all__ = [
+    "FORMAT",
+    "META_ROOTS",
+    "TOPOLOGY_FILE",
+    "Node",
+    "Site",
+    "decode_site",
+    "edit_site",
+    "load_site",
+    "parse_machine",
+    "write_site",
+]
 
 TOPOLOGY_FILE = "topology.json"
 FORMAT = 1
 ROOT_PORT, COORDINATOR_PORT, STORE_PORT = 2380, 2379, 20160
 META_ROOTS = 3
 NODES_MAX = 1000
+FORMER_MAX = 6
+"""Maximum number of former machines at which a new folder looks for its cluster."""
 SITE_BYTES_MAX = 2 << 20
 WILDCARDS = ("0.0.0.0", "::")
 
 
 class Node(msgspec.Struct, forbid_unknown_fields=True):
-    """A machine with a coordinator and a store. A replaced one stays listed, so that its number is not used again."""
+    """A machine with a coordinator and a store. A former one stays listed, so that its number is not used again."""
 
     machine: Machine
     has_meta_root: bool = False
     replaced_by: int = 0
+    """The number of its successor, its own number if it was removed without one, or 0 while it is a member."""
+
+    @property
+    def coordinator_address(self) -> str:
+        return join_address(self.machine.host, COORDINATOR_PORT)
 
     @property
     def root_address(self) -> str:
@@ -79,6 +99,9 @@ class Site(msgspec.Struct, forbid_unknown_fields=True):
         hosts = ", ".join(node.machine.host for node in self.active)
         raise UsageError(f"the site has no machine {host}", hint=f"one of: {hosts}")
 
+    def successor_of(self, node: Node) -> Node | None:
+        return None if node.replaced_by in (0, node.machine.number) else self.nodes[node.replaced_by - 1]
+
     @property
     def meta_roots_missing(self) -> int:
         return (META_ROOTS if len(self.active) >= META_ROOTS else 1) - sum(node.has_meta_root for node in self.active)
@@ -96,7 +119,7 @@ def parse_machine(text: str, option: str) -> Machine:
     """Parse HOST[,zone=NAME][,advertise=HOST]. `option` names the text in errors."""
     first, *others = text.split(",")
     fields = {name: value for name, _, value in (part.partition("=") for part in others)}
-    known = {"zone", "advertise"} if option == "--host" else {"advertise"}
+    known = {"advertise"} if option == "--source" else {"zone", "advertise"}
     if len(fields) < len(others) or not fields.keys() <= known or not all(fields.values()):
         form = f"HOST{'[,zone=NAME]' * ('zone' in known)}[,advertise=HOST]"
         raise UsageError(f"{option} {text!r} is not {form}", hint="give each machine a --host of its own")
@@ -123,34 +146,48 @@ def _host(text: str) -> str:
     return host
 
 
-def init_site(
-    directory: Path,
-    machines: Sequence[Machine],
-    source: Machine | None,
-    replaced: str | None,
+def edit_site(
+    before: Site,
     say: Callable[[str], None],
-) -> tuple[Site, Site]:
-    """Create or extend a site, and return it as it was and as it is now. No key is overwritten.
-
-    The last of `machines` takes the place of the machine `replaced`.
-    """
-    before, site = _load(directory), _load(directory)
-    site.source = source or site.source
+    machines: Sequence[Machine] = (),
+    *,
+    source: Machine | None = None,
+    replaced: str | None = None,
+    removed: Sequence[str] = (),
+) -> Site:
+    """Return the site with these changes. The last of `machines` takes the place of the machine `replaced`."""
+    site = Site(FORMAT, [msgspec.structs.replace(node) for node in before.nodes], source or before.source)
+    for host in removed:
+        _remove(site, site.find(host))
     named = _add(site, machines, None if replaced is None else _host(replaced))
     if len(site.nodes) > NODES_MAX:
         raise UsageError(f"a site has at most {NODES_MAX} machines, including the replaced ones")
-    _check_certificates(directory, site)
 
     left_out = ", ".join(node.machine.host for node in site.active if node not in named)
     is_new = {node.machine.number > len(before.nodes) for node in named}
     if left_out and is_new == {False, True}:  # The list was repeated with another host, perhaps to correct a typo.
         say(f"warning  the site also keeps {left_out}. If that was a mistake and nothing runs yet, use a new SITE")
+    return site
+
+
+def write_site(directory: Path, site: Site, say: Callable[[str], None], *, earlier: Path | None = None) -> None:
+    """Write the site and its folders. No key is overwritten.
+
+    `earlier` is a folder of the site's running cluster, if the site is made again after its loss.
+    """
+    before = load_site(directory)
+    _check_certificates(directory, site)
+    # This is read before anything is written, because a folder without a certificate counts as new.
+    members = _members(directory, before, site, earlier)
 
     make_private_directory(directory)
     _write(directory / SITE_FILE, site)
     now = datetime.datetime.now(datetime.UTC)
     if not (directory / CA_FILE).exists():
-        init_ca(directory, resume=True, now=now)
+        init_ca(directory, resume=True, now=now, name=f"NoKV CA {now:%Y-%m-%d %H:%M:%S}" if earlier else "NoKV CA")
+    if earlier is not None and (trusted := (earlier / CA_FILE).read_bytes()) not in (directory / CA_FILE).read_bytes():
+        # The folders trust both authorities, so that they can be exchanged one by one.
+        replace_file(str(directory / CA_FILE), (directory / CA_FILE).read_bytes() + trusted, OsFiles())
     topology = _topology(site.active)
     expected = {_encode(_topology(one.active)) for one in (before, site) if one.active}
 
@@ -164,15 +201,49 @@ def init_site(
     outside = Outside([topology.coordinator.addr, *topology.coordinator.standbys], tls_dir=OWN_FOLDER)
     for name, (role, machine) in site.folders.items():
         folder = directory / name
+        make_private_directory(folder)
+        if not (folder / MEMBERS_FILE).exists() or read_members(folder) != members[name]:
+            write_members(folder, members[name])
         if not (folder / CERTIFICATE_FILE).exists():
             issue(directory, name, _hosts(machine), role=role, now=now)
+        else:
+            with suppress(UsageError):  # Its user reports a folder that cannot be used, which is no obstacle here.
+                if expiry := Tls(folder).expiry_warning(now.timestamp()):
+                    say(f"warning  {expiry}")
         if machine is not None and machine.topology:
             write_topology(folder / TOPOLOGY_FILE)
         _describe(folder, outside, machine)
-    return before, site
 
 
-def _load(directory: Path) -> Site:
+def _members(directory: Path, before: Site, site: Site, earlier: Path | None) -> dict[str, Members]:
+    """Return what each folder is to know about the cluster.
+
+    Only the machines of the first call may found it, and only until a folder here has met it. The former machines are
+    named until the cluster is known to be without them, because they may be all that it consists of so far.
+    """
+    present = {name: read_members(directory / name) for name in site.folders}
+    known = present["admin"] if earlier is None else read_members(earlier)
+    cluster_id = next((one.cluster_id for one in (known, *present.values()) if one.cluster_id), "")
+    listed = {*known.coordinators, *(node.coordinator_address for node in before.active)}
+    former = [n for n in site.nodes if n.replaced_by and (n.coordinator_address in listed or not cluster_id)]
+    nodes = [*site.active, *former[-FORMER_MAX:]]
+    coordinators = tuple(dict.fromkeys(node.coordinator_address for node in nodes))
+    meta_roots = {node.machine.number: node.root_address for node in nodes if node.has_meta_root}
+
+    joining = {node.replaced_by for node in site.nodes}
+    members = {}
+    for name, (_, machine) in site.folders.items():
+        number, standing = machine.number if machine else 0, present[name].standing
+        is_new = not any((directory / name / file).exists() for file in (MEMBERS_FILE, CERTIFICATE_FILE))
+        # The first machine still founds if the first call was interrupted. It then counts the others in.
+        if number > 1 and (number in joining or (is_new and before.nodes)):
+            standing = Standing.JOINS
+        members[name] = Members(cluster_id, coordinators, meta_roots, standing)
+    return members
+
+
+def load_site(directory: Path) -> Site:
+    """Return the site in `directory`, which is empty if there is none yet."""
     path = directory / SITE_FILE
     if not path.exists():
         names = set(os.listdir(directory) if directory.exists() else ())
@@ -184,7 +255,7 @@ def _load(directory: Path) -> Site:
 
 
 def decode_site(data: bytes, path: str) -> Site:
-    """Parse site.json, which a user may have edited. Raise UsageError unless `init_site` could have written it."""
+    """Parse site.json, which a user may have edited. Raise UsageError unless `write_site` could have written it."""
     try:
         if len(data) > SITE_BYTES_MAX:
             raise UsageError(f"it is larger than {SITE_BYTES_MAX} bytes")
@@ -241,7 +312,8 @@ def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> list[
 def _replace(site: Site, host: str, named: list[Node]) -> None:
     old = site.find(host)
     if old.replaced_by:
-        successor = site.nodes[old.replaced_by - 1]
+        if (successor := site.successor_of(old)) is None:
+            raise UsageError(f"{host} has been removed already", hint="add the new machine instead")
         if named and successor not in named:
             raise UsageError(f"{successor.machine.host} has replaced {host} already", hint="leave out --replace")
         return
@@ -249,6 +321,19 @@ def _replace(site: Site, host: str, named: list[Node]) -> None:
         hint = "name it with the last --host. A machine that has only lost its disk just needs its folder again"
         raise UsageError(f"--replace {host} needs a new machine to take its place", hint=hint)
     old.replaced_by, named[-1].has_meta_root = named[-1].machine.number, old.has_meta_root
+
+
+def _remove(site: Site, old: Node) -> None:
+    """Take a machine out of `site`. Its meta-root goes to the first machine that has none."""
+    if old.replaced_by:
+        return
+    if not old.has_meta_root:
+        old.replaced_by = old.machine.number
+    elif (successor := next((node for node in site.active if not node.has_meta_root), None)) is not None:
+        old.replaced_by, successor.has_meta_root = successor.machine.number, True
+    else:
+        hint = Hint("cluster replace SITE {} --with NEW_HOST", old.machine.host, needs=Needs.NOTHING)
+        raise PreconditionFailed(f"no other machine can take over the meta-root of {old.machine.host}", hint=hint)
 
 
 def _hosts(machine: Machine | None) -> list[str]:
@@ -273,7 +358,7 @@ def _check_certificates(directory: Path, site: Site) -> None:
 
 
 def _topology(nodes: list[Node]) -> Topology:
-    first, *others = (join_address(node.machine.host, COORDINATOR_PORT) for node in nodes)
+    first, *others = (node.coordinator_address for node in nodes)
     return Topology(
         meta_root=MetaRootSection([RootPeer(n.machine.number, n.root_address) for n in nodes if n.has_meta_root]),
         coordinator=CoordinatorSection(first, standbys=others),

@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 
 from nokv.hints import Hint, Needs, Target, aimed
-from nokv.local.cluster import OWN_FOLDER, LocalCluster
+from nokv.local.cluster import LocalCluster
+from nokv.local.departures import departed
 from nokv.local.reports import ClusterStatus
 from nokv.operator.health import IF_LOST, NEW_STORE, START_IT, disruptions
 from nokv.operator.views import cluster
+from nokv.rpc.folder import OWN_FOLDER
 from nokv.rpc.tls import load_tls
 
 __all__ = ["cluster_status", "settled_status"]
@@ -33,6 +35,9 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         "problems": [],
         "warnings": [],
     }
+    is_whole = found.outside is not None or all(record.state == "running" for record in found.records)
+    left = set[str]() if is_whole else departed(found)
+    members = [record for record in found.records if record.name not in left]
     if found.outside is not None:
         overview = cluster(found.coordinator_addresses, load_tls(tls_dir), target=target)
         payload = {**payload, **overview, "coordinators": found.coordinator_addresses}
@@ -43,8 +48,8 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         overview = cluster(
             found.coordinator_addresses,
             load_tls(found.client_tls_dir),
-            stores={record.id: record.address for record in found.role("store")},
-            meta_roots={record.id: record.address for record in found.role("meta-root")},
+            stores={record.id: record.address for record in members if record.role == "store"},
+            meta_roots={record.id: record.address for record in members if record.role == "meta-root"},
             target=target,
             stopped={record.id for record in found.role("store") if record.state != "running"},
         )
@@ -55,7 +60,7 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         payload["etcd"], problems = etcd_status(found.role("etcd"), load_tls(found.client_tls_dir))
         payload["problems"] += problems
         payload["healthy"] = payload.get("healthy", True) and not problems
-    states = {record.name: record.state for record in found.records}
+    states = {record.name: record.state for record in members}
     if "running" in states.values():
         starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in states if states[name] == "dead"]
         payload["next"] = aimed(starts, target) or payload.get("next", [])
@@ -70,9 +75,9 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
 def _for_machines(command: Hint, *, is_site: bool) -> Hint:
     """Replace advice about single servers, if `nokv cluster up` runs the machines, or `init` has prepared them."""
     if is_site and command == NEW_STORE:
-        return Hint("cluster init SITE --host NEW_HOST", needs=Needs.NOTHING, note="add a machine")
+        return Hint("cluster add SITE --host NEW_HOST", needs=Needs.NOTHING, note="add a machine")
     if is_site and command.condition == IF_LOST:
-        return Hint("cluster init SITE --host NEW_HOST --replace HOST", needs=Needs.NOTHING, condition=IF_LOST)
+        return Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, condition=IF_LOST)
     if command.note == START_IT:
         where = "on the machine that does not answer; if it runs, read the logs there"
         return Hint("cluster up --db FOLDER", needs=Needs.NOTHING, note=where)

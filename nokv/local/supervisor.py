@@ -13,6 +13,7 @@ watching, other code must hold the cluster's lock to start or stop a process.
 from __future__ import annotations
 
 import math
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ from typing import TypeVar
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, last_error
+from nokv.rpc.folder import Standing, read_members
 
 __all__ = ["Disturbed", "MachineSupervisor", "Supervisor"]
 
@@ -29,6 +31,7 @@ POLL_S = 0.1
 RESTARTS_MAX = 10  # per process and window; beyond this, the process itself is assumed to be broken
 RESTARTS_WINDOW_S = 3600.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 10.0
+FOLLOW_S = 1.0  # how often a machine's folder is read again, for what other commands and the cluster have changed
 STEADY_S = 60.0  # a process that has run for this long is restarted without a pause
 AFTERMATH_S = 20.0  # operations may still fail during the election and lease change after a restart
 
@@ -160,14 +163,33 @@ class MachineSupervisor:
         self._last_starts: dict[str, tuple[float, float]] = {}  # by name: its time, and the least pause after it
 
     def run(self) -> None:
-        """Supervise until another command has stopped all processes."""
+        """Supervise until another command has stopped all processes, or the machine has left its cluster."""
+        follow_at = self._monotonic() + FOLLOW_S
         while any(record.pid for record in self._cluster.records):
             time.sleep(POLL_S)
             try:
                 self.check()
+                if self._monotonic() >= follow_at:
+                    follow_at = self._monotonic() + FOLLOW_S
+                    self._follow_folder()
             except (OSError, NoKVError) as error:  # The disk may be full, or cluster.json may be half edited.
                 self._say(f"cannot restart a process: {error}")
                 time.sleep(PAUSE_S_MAX)
+
+    def _follow_folder(self) -> None:
+        """Take over the processes that another command has started, and stop all once the machine has left."""
+        has_left = read_members(self._cluster.directory).standing is Standing.LEFT
+        # The lock is taken only if necessary, because commands do not wait for it.
+        if has_left or LocalCluster.load(self._cluster.directory).records != self._cluster.records:
+            with self._cluster.locked(wait=True):
+                if has_left:
+                    self._say("this machine has left the cluster: stopping")
+                    self._cluster.stop_all()
+
+    def reload(self, *_: object) -> None:
+        """Make the servers read their certificates again. This is the handler of SIGHUP."""
+        for record in self._cluster.records:
+            processes.send_signal(record.pid, record.identity, signal.SIGHUP)
 
     def check(self) -> None:
         """Restart the dead processes whose pause is over."""

@@ -169,7 +169,7 @@ def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: p
     advice = {"next": [Hint("serve ...", note=START_IT), Hint("store replace 3", condition=IF_LOST), NEW_STORE]}
     monkeypatch.setattr("nokv.local.status.cluster", lambda *_, **__: advice)
     commands = cluster_status(LocalCluster.load("site/admin"))["next"]
-    assert [command.split()[2] for command in commands] == ["up", "init", "init"]
+    assert [command.split()[2] for command in commands] == ["up", "replace", "add"]
 
 
 def test_init_leaves_a_folder_with_other_files_alone() -> None:
@@ -291,6 +291,8 @@ def test_a_name_that_is_loopback_on_its_own_machine(
     store = planned("site/node-1")["store-1"]
     assert (store["--addr"], store["--advertise-addr"]) == ("0.0.0.0:20160", "db1:20160")
     assert planned("site/node-2")["store-2"]["--addr"] == "db2:20160"
+    addresses["db2"] = "2001:db8::2"
+    assert planned("site/node-1")["store-1"]["--addr"] == "[::]:20160"
     assert planned("site/node-1", insecure_listen=True)["store-1"]["--addr"] == "db1:20160"
     assert "warning  db1 is the loopback address 127.0.1.1" in capsys.readouterr().out
     with caplog.at_level(logging.WARNING):

@@ -1,10 +1,11 @@
-"""`nokv cluster up | status | kill | start | down`: a local cluster, or one machine's part of a larger one."""
+"""`nokv cluster up | status | kill | stop | start | down`: a local cluster, or one machine's part of a larger one."""
 
 from __future__ import annotations
 
 import functools
 import importlib
 import os
+import re
 import signal
 import threading
 from collections.abc import Callable
@@ -19,23 +20,32 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound, emit, note, output_option, quoted, table
 from nokv.cli.paths import TargetPath
 from nokv.cli.target import coordinators_of, current_tls, current_tls_dir, db_option, load_cluster, tls_option
-from nokv.errors import Unavailable, UsageError
+from nokv.errors import NotFound, Unavailable, UsageError
+from nokv.hints import Hint, Needs
 from nokv.local.cluster import DASHBOARD, READY_TIMEOUT_S, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 
 if TYPE_CHECKING:
     from nokv.local.reports import ClusterStatus, EtcdStatus, ProcessRow
 
-__all__ = ["cluster", "status_text"]
+__all__ = ["cluster", "dir_option", "status_text"]
 
 COMMANDS = {
     "init": (".cluster.site:init", "Prepare a folder for each machine of a cluster."),
     "up": (".cluster.local:up", "Create and start a cluster, or start its stopped processes."),
     "status": (".cluster.local:status", "Show problems, processes, leaders and regions."),
     "kill": (".cluster.local:kill", "Kill one process with SIGKILL."),
+    "stop": (".cluster.local:stop", "Stop one process in order, until it is started again."),
     "start": (".cluster.local:start", "Restart one process on the same ports."),
     "drill": (".cluster.drill:drill", "Inject a fault and check how the cluster reacts."),
     "down": (".cluster.local:down", "Stop every process in order."),
+    "install": (".cluster.machine:install", "Let systemd run this machine, now and at boot."),
+    "add": (".cluster.site_changes:add", "Add machines to a running site."),
+    "replace": (".cluster.site_changes:replace", "Replace a machine of a site, dead or alive."),
+    "remove": (".cluster.site_changes:remove", "Remove a machine from a site."),
+    "recover": (".cluster.machine:recover", "Continue on this machine after a majority was lost."),
+    "restore": (".data.site_restore:restore", "Restore a backup into a new site."),
+    "reset": (".cluster.machine:reset", "Make a folder forget its cluster, and set its data aside."),
 }
 DESCRIPTION = "cluster.json"
 LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed"})
@@ -119,12 +129,23 @@ def cluster() -> None:
 @click.option("--dashboard", is_flag=True, help="Also serve the dashboard, a live web page about the cluster.")
 @click.option("--drills", is_flag=True, help="Serve the dashboard, and let it kill, pause and partition processes.")
 @click.option(
+    "--machine", "only_machine", is_flag=True, help="Fail unless the directory is a machine's folder. Units use this."
+)
+@click.option(
     "--detach", is_flag=True, help="Return once the cluster is ready, and leave it running until `nokv cluster down`."
 )
 @output_option
 @click.pass_context
 def up(
-    ctx: click.Context, /, directory: str, dashboard: bool, drills: bool, detach: bool, output: str, **options: Any
+    ctx: click.Context,
+    /,
+    directory: str,
+    dashboard: bool,
+    drills: bool,
+    only_machine: bool,
+    detach: bool,
+    output: str,
+    **options: Any,
 ) -> None:
     """Create a cluster in a directory and start it. If the cluster exists, start its stopped processes.
 
@@ -139,6 +160,7 @@ def up(
     if dashboard or drills:
         importlib.import_module("nokv.dashboard.server")  # a missing extra is reported before anything starts
     given = {name: options[name] for name in options if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
+    _check_not_missing(directory, given, only_machine=only_machine)
     if (machine := _machine(directory, given, dashboard=dashboard or drills)) is not None:
         _run_machine(machine, output, detach=detach)
         return
@@ -184,6 +206,25 @@ def up(
     _stop(found)
 
 
+def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: bool) -> None:
+    """Raise NotFound instead of starting a local cluster in the place of a machine's folder.
+
+    The units of release 0.8.0 and an operator in the wrong directory give no --machine, so the name counts too.
+    """
+    from nokv.local.units import is_run_by_unit
+
+    if (Path(directory) / DESCRIPTION).exists():
+        if not only_machine or LocalCluster.load(directory).outside is not None:
+            return
+    elif not only_machine:
+        is_named_so = re.fullmatch(r"node-\d+", os.path.basename(os.path.abspath(directory)))
+        if given.keys() & {*LOCAL_ONLY, "topology", "host"} or not (is_named_so or is_run_by_unit(directory)):
+            return
+    hint = "mount its disk, or copy it from the site again"
+    hint += "" if only_machine else ". To create a local cluster there, add --stores 3"
+    raise NotFound(f"{directory} is not the folder of a machine, so nothing is started", hint=hint)
+
+
 def _promote(found: LocalCluster, seed: str, *, detach: bool) -> None:
     """Replicate and verify the seed, or finish that."""
     from nokv.cli.progress import ProgressLine
@@ -227,11 +268,18 @@ def _flag(parameter: str) -> str:
 
 def _run_machine(found: LocalCluster, output: str, *, detach: bool) -> None:
     """Start the processes without waiting for other machines. Unless `detach`, keep them running until a signal."""
-    from nokv.local.machine import check_own_address
+    from nokv.local.machine import check_own_address, isolation_warning
     from nokv.local.supervisor import MachineSupervisor
     from nokv.local.units import refresh_unit
+    from nokv.rpc.folder import Standing, read_members
 
+    if read_members(found.directory).standing is Standing.LEFT:  # This is no failure, or systemd would try forever.
+        note("this machine has left its cluster, so nothing is started. `nokv cluster add` gives it a new folder")
+        return
     check_own_address(found)
+    supervisor = MachineSupervisor(found, note)
+    if not detach and not (os.isatty(0) or os.isatty(2)) and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGHUP, supervisor.reload)  # On a terminal, the signal means that it was closed.
     try:
         with found.locked(wait=True):  # A supervisor may be restarting the processes that got new options.
             failures = _start_each(found)
@@ -241,12 +289,14 @@ def _run_machine(found: LocalCluster, output: str, *, detach: bool) -> None:
         emit("cluster-machine", payload, output, lambda _: _processes_text(found.describe()))
         for failure in failures:
             note(f"warning  {failure}; {failure.hint}")
-        if (unit := refresh_unit(found)) is not None and "INVOCATION_ID" not in os.environ:  # systemd sets that
-            note(f"\nto run it at boot, stop it, and then as root:\n  cp {quoted(unit)} /etc/systemd/system/")
-            note(f"  systemctl enable --now {unit.name}\n")
+        if isolation := isolation_warning(found):
+            note(f"waiting  {isolation}")
+        if refresh_unit(found) is not None and "INVOCATION_ID" not in os.environ:  # systemd sets that
+            install = Hint("cluster install --db {}", found.directory, needs=Needs.NOTHING, note="as root")
+            note(f"\nto run it at boot:  {install}\n")
         if not detach:
             note("Ctrl-C stops this machine's processes")
-            MachineSupervisor(found, note).run()
+            supervisor.run()
     except KeyboardInterrupt:
         if detach:
             raise
@@ -288,6 +338,8 @@ def _replan(found: LocalCluster, given: dict[str, Any]) -> None:
 
 def _start_missing(found: LocalCluster, given: dict[str, Any]) -> None:
     """Start the stopped processes of an existing cluster, after adding those that the options ask for."""
+    from nokv.local.departures import start_members
+
     with found.locked():
         added = []
         for role in ("coordinator", "store"):
@@ -297,7 +349,7 @@ def _start_missing(found: LocalCluster, given: dict[str, Any]) -> None:
             note(f"adding {', '.join(added)}")
         if any(record.state != "running" for record in found.records):
             note(f"starting the stopped processes of the cluster in {found.directory}")
-        found.start_all()
+        start_members(found, note)
 
 
 def _replicate(found: LocalCluster, replicas: int) -> None:
@@ -427,6 +479,17 @@ def kill(name: str, directory: str) -> None:
     with found.locked():
         found.kill(name)
     click.echo(f"killed {name}")
+
+
+@click.command()
+@click.argument("name")
+@dir_option
+def stop(name: str, directory: str) -> None:
+    """Stop the process NAME in order. It is not restarted, until `nokv cluster start` or `up`."""
+    found = LocalCluster.load(directory)
+    with found.locked(wait=True):  # A supervisor may be restarting another process.
+        _say_killed([] if found.stop(name) else [name])
+    click.echo(f"stopped {name}")
 
 
 @click.command()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -12,6 +13,7 @@ from nokv.cli.confirm import ask_name
 from nokv.cli.output import emit, output_option
 from nokv.cli.target import POSITIVE, current_tls, parse_peers, tls_option
 from nokv.errors import UsageError
+from nokv.hints import Hint, Needs
 
 if TYPE_CHECKING:
     from nokv.operator.reports import RootRecovery
@@ -93,13 +95,33 @@ def recover(
     done = {
         "cluster_id": state.cluster_id,
         "revision": state.last.revision,
-        "next": [
+        "next": _steps_in_folder(workdir)
+        or [
             start,
             "restart the coordinators and name this meta-root to them",
             f"nokv root member add ID=HOST:PORT --addr {root.address}   (for each other member)",
         ],
     }
     emit("root-recover", {"plan": plan, "done": done}, output, lambda _: _done_text(done))
+
+
+def _steps_in_folder(workdir: str) -> list[str]:
+    """Return the next steps if `nokv cluster up` runs this meta-root, and otherwise none."""
+    from nokv.local.cluster import LocalCluster
+
+    folder = Path(workdir).absolute().parent
+    if not (folder / "cluster.json").exists():
+        return []
+    found = LocalCluster.load(folder)
+    if not any(Path(record.workdir).name == Path(workdir).name for record in found.role("meta-root")):
+        return []
+    if found.outside is None:
+        return []  # `up` would start the lost meta-roots too.
+    steps = [Hint("cluster up --db {}", folder, needs=Needs.NOTHING, note="stop it first if it runs")]
+    if found.machine is not None and found.machine.number:
+        condition = "if the regions have lost their majority too"
+        steps.append(Hint("cluster recover --db {}", folder, needs=Needs.NOTHING, condition=condition, loses_data=True))
+    return list(steps)
 
 
 def _done_text(done: dict[str, Any]) -> str:

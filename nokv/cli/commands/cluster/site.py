@@ -9,7 +9,8 @@ import click
 
 from nokv.cli.output import emit, note, output_option, quoted, table
 from nokv.env.paths import local_path
-from nokv.local.site import META_ROOTS, Node, Site, init_site, parse_machine
+from nokv.errors import PreconditionFailed
+from nokv.local.site import META_ROOTS, Node, Site, edit_site, load_site, parse_machine, write_site
 from nokv.rpc.roles import Role
 
 __all__ = ["init"]
@@ -28,16 +29,38 @@ CLIENTS = {Role.WRITER: "your programs", Role.ADMIN: "administrators"}
 )
 @click.option("--source", metavar="HOST[,advertise=HOST]", help="The machine that has the directory to be moved.")
 @click.option("--replace", "replaced", metavar="HOST", help="Let the last --host take the place of this machine.")
+@click.option("--remove", "removed", metavar="HOST", help="Take this machine out of the site.")
+@click.option(
+    "--from",
+    "earlier",
+    metavar="FOLDER",
+    type=click.Path(),
+    help="Make a lost SITE again, with the machines of the running cluster that this folder leads to.",
+)
 @output_option
-def init(directory: str, hosts: tuple[str, ...], source: str | None, replaced: str | None, output: str) -> None:
+def init(
+    directory: str,
+    hosts: tuple[str, ...],
+    source: str | None,
+    replaced: str | None,
+    removed: str | None,
+    earlier: str | None,
+    output: str,
+) -> None:
     """Write a folder for each machine of a cluster into SITE, and one each for programs and administrators.
 
     Each folder has a certificate and the addresses of the cluster. Copy it to its machine, and keep SITE/ca.key
     private. Repeat the command with another --host to add a machine. It never overwrites a key.
+
+    This command changes only the folders. `nokv cluster add`, `replace` and `remove` also change the running cluster.
     """
     path, machines = Path(local_path(directory)), [parse_machine(text, "--host") for text in hosts]
     origin = None if source is None else parse_machine(source, "--source")
-    before, site = init_site(path, machines, origin, replaced, note)
+    before, contact = load_site(path), None if earlier is None else Path(local_path(earlier))
+    if contact is not None:
+        before = _site_of_cluster(path, before, contact)
+    site = edit_site(before, note, machines, source=origin, replaced=replaced, removed=[removed] if removed else [])
+    write_site(path, site, note, earlier=contact)
     folders = [
         {
             "path": str(path / name),
@@ -47,9 +70,27 @@ def init(directory: str, hosts: tuple[str, ...], source: str | None, replaced: s
         }
         for name, (role, machine) in site.folders.items()
     ]
-    old = None if replaced is None else site.find(replaced)
-    steps = _start_steps(before, site) if old is None else _replacement_steps(old, site.nodes[old.replaced_by - 1])
+    if replaced is not None:
+        steps = _replacement_steps(site, site.find(replaced))
+    elif removed is not None:
+        steps = [f"nokv cluster remove {quoted(path)} {quoted(removed)}  # unless it has left the cluster already"]
+    elif contact is not None:
+        steps = [
+            f"nokv status --db {quoted(path / 'admin')}  # if ca.key was lost, first copy ca.crt into every folder"
+        ]
+    else:
+        steps = _start_steps(before, site)
     emit("cluster-init", {"folders": folders, "next": steps}, output, _text)
+
+
+def _site_of_cluster(path: Path, present: Site, contact: Path) -> Site:
+    from nokv.local.changes import SiteCluster
+
+    found = SiteCluster(contact).site()
+    if present.nodes and [node.machine.host for node in present.active] != [n.machine.host for n in found.active]:
+        hint = "name a new directory, and put only ca.crt and ca.key into it"
+        raise PreconditionFailed(f"{path} holds a site with other machines", hint=hint)
+    return present if present.nodes else found
 
 
 def _start_steps(before: Site, site: Site) -> list[str]:
@@ -66,10 +107,12 @@ def _start_steps(before: Site, site: Site) -> list[str]:
     return [*steps, f"nokv migrate run --db DATA --to source --leave  # on {site.source.host}"]
 
 
-def _replacement_steps(old: Node, new: Node) -> list[str]:
+def _replacement_steps(site: Site, old: Node) -> list[str]:
+    new = site.nodes[old.replaced_by - 1]
+    leaves = [f"nokv root member remove {old.machine.number} --db admin"] * old.has_meta_root
+    joins = _node_steps(new, joins=old.has_meta_root)
     return [
-        *[f"nokv root member remove {old.machine.number} --db admin"] * old.has_meta_root,
-        *_node_steps(new, joins=old.has_meta_root),
+        *(leaves + joins if len(site.active) >= META_ROOTS else joins + leaves),  # The only meta-root cannot go first.
         f"nokv store replace {old.machine.number} --with {new.machine.number} --db admin",
     ]
 

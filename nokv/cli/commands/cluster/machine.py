@@ -1,0 +1,270 @@
+"""`nokv cluster install | recover | reset`: the commands that run on one machine of a site, with its folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import click
+
+from nokv.cli.commands.cluster.local import dir_option
+from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of
+from nokv.cli.output import emit, note, output_option
+from nokv.env.files import OsFiles
+from nokv.errors import PreconditionFailed, UsageError
+from nokv.hints import Hint, Needs
+from nokv.local.cluster import LocalCluster, ProcessRecord
+from nokv.rpc.folder import MEMBERS_FILE, SITE_FILE, Members, write_members
+from nokv.rpc.tls import load_tls
+
+__all__ = ["install", "recover", "reset"]
+
+NOTHING_TO_RECOVER = "no region that needs a recovery"
+"""The words with which `nokv region recover --all` refuses if it has nothing to do."""
+
+
+@click.command()
+@dir_option
+def install(directory: str) -> None:
+    """Install the systemd unit of a machine's folder, and start it. Run this as root.
+
+    The servers run as the owner of the folder, with this Python. Repeat the command after an upgrade or a move.
+    """
+    from nokv.local.units import install_unit
+
+    click.echo(f"installed {install_unit(LocalCluster.load(directory), note)}")
+
+
+@click.command()
+@dir_option
+@click.option(
+    "--recreate-empty", is_flag=True, help="After a recovery: make the key ranges empty of which no copy is left."
+)
+@click.option("--confirm", default="", metavar="CLUSTER_ID", help="Confirm in advance by giving the cluster's id.")
+@dry_run_option
+@output_option
+def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, output: str) -> None:
+    """Let the cluster continue on this machine, without the writes that only the lost machines had.
+
+    Use this only if a majority of the machines can never return, and switch those off first. The command recovers the
+    meta-root and then the regions, and stops and starts the servers as it needs, even if a unit runs them. Afterwards,
+    replace each lost machine with `nokv cluster replace`.
+    """
+    from nokv.local.machine import check_own_address, plan_machine
+
+    found = _machine_folder(directory)
+    _check_owner(found)
+    was_running = any(record.state == "running" for record in found.records)
+    if not was_running:
+        found = plan_machine(directory, {}, note)
+        check_own_address(found)
+    with found.exclusive("recover.lock", "another command is recovering"):
+        try:
+            with found.locked(wait=True):
+                found.start_all(without=[store.name for store in found.role("store")])
+            payload = _recover(found, confirm, recreate_empty=recreate_empty, dry_run=dry_run)
+            if was_running and not dry_run:
+                with found.locked(wait=True):
+                    found.start_all()
+        finally:
+            if not was_running:
+                with found.locked(wait=True):
+                    found.stop_all()
+    steps = [_recreate_hint(found)] if payload["not_recovered"] else []
+    if not dry_run and not was_running:
+        steps.append(Hint("cluster up --db {}", directory, needs=Needs.NOTHING, note="or start its unit"))
+    if not payload["keeps"]:
+        text = "nothing on this machine needs a recovery"
+    elif dry_run:
+        text = "nothing was changed"
+    else:
+        text = "the cluster continues on this machine, which may have the only copy of the data"
+        steps.append(Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, note="for each lost one"))
+    for one in payload["not_recovered"]:
+        text += f"\nPROBLEM  region {one['region_id']} stays unavailable, because no running machine has all its keys"
+    text += "".join(f"\n  next   {step}" for step in (*steps, *payload["fill"]))
+    emit("cluster-recover", {**payload, "dry_run": dry_run, "next": steps}, output, lambda _: text)
+
+
+def _recover(found: LocalCluster, confirm: str, *, recreate_empty: bool, dry_run: bool) -> dict[str, Any]:
+    """Show the plan, carry it out once it is confirmed, and return it."""
+    from nokv.local.changes import SiteCluster
+
+    # 1. Only a working meta-root can say which regions are lost, so without one their part of the plan is general.
+    cluster_id, keeps, loses = _root_plan(found)
+    needs_root = bool(keeps)
+    result: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
+    if needs_root and recreate_empty:
+        raise UsageError("it is not known yet which keys are lost", hint="run this without --recreate-empty first")
+    if needs_root:
+        keeps.append("this machine's replica of each region without a majority")
+        loses.append("the writes to those regions that only the lost machines had")
+    else:
+        cluster_id = SiteCluster(found.directory).state().status.cluster_id
+        result = _recover_regions(found, recreate_empty=recreate_empty, dry_run=True)
+        keeps, loses = _lines(result["plan"])
+    if keeps:
+        note("\n".join([f"cluster {cluster_id}", *_plan_text(keeps, loses)]))
+
+    # 2. Each part is left out once it is done, so a repeated command continues.
+    if keeps and not dry_run:
+        ask_name(cluster_id, confirm, "" if confirm else "Continue only if no majority can come back.")
+        if needs_root:
+            _recover_root(found)
+        result = _recover_regions(found, recreate_empty=recreate_empty, dry_run=False)
+        if needs_root and result["plan"]:
+            note("\n".join(_plan_text(*_lines(result["plan"]))))
+    regions = {"regions": result["plan"], "not_recovered": result["not_recovered"], "fill": result["fill"]}
+    return {"cluster_id": cluster_id, "keeps": keeps, "loses": loses, **regions}
+
+
+def _machine_folder(directory: str) -> LocalCluster:
+    found = LocalCluster.load(directory)
+    if found.machine is None or not found.machine.topology:
+        raise UsageError(f"{found.directory} is no machine's folder", hint="run this on a machine, with --db node-N")
+    return found
+
+
+def _check_owner(found: LocalCluster) -> None:
+    if (owner := found.directory.stat().st_uid) != os.geteuid() == 0:
+        raise PreconditionFailed(
+            f"{found.directory} belongs to another user, who could not use the files that root would write",
+            hint=f"run this command with: sudo -u '#{owner}'",
+        )
+
+
+@contextmanager
+def _stopped(found: LocalCluster, *records: ProcessRecord, restarts: bool = True) -> Iterator[None]:
+    """Stop these processes, which a supervisor then leaves alone. If it `restarts`, those that ran do so afterwards."""
+    with found.locked(wait=True):
+        running = [record.name for record in records if found.get(record.name).state == "running"]
+        for record in records:
+            found.stop(record.name)
+    try:
+        yield
+    finally:
+        with found.locked(wait=True):
+            for name in reversed(running) if restarts else ():
+                if found.get(name).state != "running":
+                    found.start(name)
+
+
+def _root_plan(found: LocalCluster) -> tuple[str, list[str], list[str]]:
+    """Return the cluster's id and what a recovery of the meta-root keeps and loses, or nothing if it needs none."""
+    from nokv.admin.blocking import RootAdmin
+    from nokv.local.changes import root_answers
+    from nokv.operator.lost_truth import plan_from_directory
+
+    tls = load_tls(found.client_tls_dir)
+    for own in found.role("meta-root"):
+        with RootAdmin(own.address, tls=tls) as root:
+            status = root.status()
+        voters = [member for member in status.members if member.voter]
+        left = [one for one in voters if one.node_id == own.id or root_answers(one.address, tls)]
+        if status.last_index and 2 * len(left) <= len(voters):
+            with _stopped(found, own):  # It has no majority, so nothing depends on it.
+                plan = plan_from_directory(own.workdir)
+            return plan["cluster_id"], plan["keeps"], plan["loses"]
+    return "", [], []
+
+
+def _recover_root(found: LocalCluster) -> None:
+    from nokv.metaroot import recovery
+
+    (own,) = found.role("meta-root")
+    note(f"recovering {own.name}")
+    with _stopped(found, *found.role("coordinator"), own):  # The coordinator may have seen events that are now lost.
+        recovery.recover(own.workdir, OsFiles(), directory=secrets.token_hex(8), time_ms=time.time_ns() // 1_000_000)
+
+
+def _recover_regions(found: LocalCluster, *, recreate_empty: bool, dry_run: bool) -> dict[str, Any]:
+    """Run `nokv region recover --all` on the machine's store, and return its JSON result.
+
+    If the recovery fails half-way, the store stays stopped, because it must not run before that is completed.
+    """
+    from nokv.cli.commands.cluster.region_recover import recover as region_recover
+    from nokv.local.changes import SiteCluster
+
+    nothing: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
+    cluster, (store,) = SiteCluster(found.directory), found.role("store")
+    was_running = store.state == "running"
+    if was_running and cluster.has_majorities():
+        return nothing  # Stopping the store for nothing could take a majority away.
+    words = ["--workdir", store.workdir, "--all", "--coordinator-addr", cluster.state().holder, "--json"]
+    words += ["--recreate-empty"] * recreate_empty
+    words += ["--dry-run"] if dry_run else ["--confirm", "recreate all" if recreate_empty else "recover all"]
+    words += ["--tls-dir", found.client_tls_dir] if found.client_tls_dir else []
+    note(f"{'examining' if dry_run else 'recovering'} the regions of {store.name}")
+    try:
+        with _stopped(found, store, restarts=dry_run), redirect_stdout(StringIO()) as printed:
+            region_recover.main(words, standalone_mode=False)
+    except PreconditionFailed as refusal:
+        if NOTHING_TO_RECOVER in str(refusal):
+            return nothing
+        with found.locked(wait=True):
+            found.start_all(without=() if was_running else [store.name])  # A refusal comes before any change.
+        if "--recreate-empty" in refusal.hint:
+            raise PreconditionFailed(str(refusal), hint=_recreate_hint(found)) from None
+        raise
+    return dict(json.loads(printed.getvalue()))
+
+
+def _recreate_hint(found: LocalCluster) -> Hint:
+    condition = "if no other disk has those keys"
+    return Hint(
+        "cluster recover --db {} --recreate-empty",
+        found.directory,
+        needs=Needs.NOTHING,
+        condition=condition,
+        loses_data=True,
+    )
+
+
+def _lines(regions: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
+    keeps = [f"region {one['region_id']}: {one['keeps']}" for one in regions]
+    return keeps, [f"region {one['region_id']}: {text}" for one in regions for text in one["loses"]]
+
+
+def _plan_text(keeps: list[str], loses: list[str]) -> list[str]:
+    return ["keeps:", *(f"  {line}" for line in keeps), "loses:", *(f"  {line}" for line in loses)]
+
+
+@click.command()
+@dir_option
+@confirm_option
+def reset(directory: str, confirm: str) -> None:
+    """Make a folder of a site forget its cluster, so that it can join or found another. With SITE, all its folders.
+
+    A machine's servers are stopped, and their data is moved to FOLDER/set-aside-TIME. Nothing is deleted. If a majority
+    of the machines is reset, their cluster stops.
+    """
+    from nokv.local.leftovers import set_aside
+
+    path = Path(directory)
+    folders = (
+        [file.parent for file in sorted(path.glob(f"*/{MEMBERS_FILE}"))] if (path / SITE_FILE).exists() else [path]
+    )
+    described = [LocalCluster.load(folder) for folder in folders]
+    for found in described:
+        if found.outside is None or found.promotion is not None:
+            raise UsageError(f"{found.directory} is no folder of `nokv cluster init`")
+        _check_owner(found)
+    if any(found.records for found in described):
+        ask_name(
+            name_of(directory), confirm, f"The servers of {directory} stop, and begin without their data next time."
+        )
+    for found in described:
+        if found.records:
+            with found.locked(wait=True):
+                found.stop_all()
+                workdirs = [Path(record.workdir) for record in found.records if os.path.isdir(record.workdir)]
+                note(f"the data is now in {set_aside(found, workdirs)}")
+        write_members(found.directory, Members())
+    click.echo(f"{directory} belongs to no cluster")

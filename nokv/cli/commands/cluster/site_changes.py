@@ -1,0 +1,153 @@
+"""`nokv cluster add | replace | remove`: change the machines of a site, in its folders and in its running cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import click
+
+from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
+from nokv.cli.output import emit, note, output_option
+from nokv.cli.progress import ProgressLine
+from nokv.env.paths import local_path
+from nokv.errors import NotFound, NotTrusted, Unavailable
+from nokv.hints import Hint, Needs
+from nokv.local.changes import SiteCluster, has_store
+from nokv.local.cluster import Machine
+from nokv.local.site import META_ROOTS, Node, Site, edit_site, load_site, parse_machine, write_site
+from nokv.rpc.folder import SITE_FILE
+
+__all__ = ["add", "remove", "replace"]
+
+MACHINE = "HOST[,zone=NAME][,advertise=HOST]"
+
+site_argument = click.argument("directory", metavar="SITE", type=click.Path())
+wait_option = click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0),
+    default=900.0,
+    show_default=True,
+    help="Give up after this many seconds without progress. The same command continues later.",
+)
+
+
+@click.command()
+@site_argument
+@click.option("--host", "hosts", multiple=True, required=True, metavar=MACHINE, help="A new machine (repeatable).")
+@wait_option
+@dry_run_option
+@output_option
+def add(directory: str, hosts: tuple[str, ...], wait_s: float, dry_run: bool, output: str) -> None:
+    """Write the folder of each new machine, and wait until it has been copied, started, and has joined.
+
+    A machine of the site whose meta-root is no member, as after `nokv cluster recover`, is admitted again.
+    """
+    change = _Change(directory, wait_s)
+    machines = [parse_machine(text, "--host") for text in hosts]
+    # A machine whose store was removed by hand comes back under a new number.
+    gone = [
+        node.machine.host
+        for node in change.before.active
+        if node.machine.number in change.state.stores and not (has_store(change.state, node) or node.has_meta_root)
+    ]
+    site = edit_site(change.before, note, machines, removed=gone)
+    arriving = [site.find(machine.host) for machine in machines]
+    grows = len(change.before.active) < min(len(site.active), META_ROOTS)
+    # When a third machine comes, the second one gets a meta-root too.
+    roots = {root.node_id for root in change.state.status.meta_roots}
+    running = {number for number, view in change.state.stores.items() if view.liveness == "up"} - roots
+    arriving += [n for n in site.active if n.has_meta_root and n.machine.number in running and n not in arriving]
+    change.run(site, arriving, None, dry_run=dry_run, output=output)
+    for node in change.before.active if grows and not dry_run else ():
+        note(f"copy node-{node.machine.number} to its machine again and restart it, so that it keeps more replicas")
+
+
+@click.command()
+@site_argument
+@click.argument("host")
+@click.option("--with", "successor", required=True, metavar=MACHINE, help="The machine that takes its place.")
+@wait_option
+@confirm_option
+@dry_run_option
+@output_option
+def replace(directory: str, host: str, successor: str, wait_s: float, confirm: str, dry_run: bool, output: str) -> None:
+    """Replace the machine HOST, whether it still runs or not. Programs keep working.
+
+    The command writes the new machine's folder, and waits until you have copied and started it. It then moves the
+    meta-root and the replicas there. An old machine that still runs stops by itself at the end.
+    """
+    change = _Change(directory, wait_s)
+    machine: Machine = parse_machine(successor, "--with")
+    site = edit_site(change.before, note, [machine], replaced=host)
+    change.run(site, [site.find(machine.host)], site.find(host), confirm=confirm, dry_run=dry_run, output=output)
+
+
+@click.command()
+@site_argument
+@click.argument("host")
+@wait_option
+@confirm_option
+@dry_run_option
+@output_option
+def remove(directory: str, host: str, wait_s: float, confirm: str, dry_run: bool, output: str) -> None:
+    """Move the replicas of the machine HOST to the others, and remove it, whether it still runs or not.
+
+    If it has a meta-root, another machine takes that over. You then have to copy that machine's folder again.
+    """
+    change = _Change(directory, wait_s)
+    site = edit_site(change.before, note, removed=[host])
+    leaving = site.find(host)
+    successor = site.successor_of(leaving)
+    arriving = [successor] if successor is not None and not successor.replaced_by else []
+    change.run(site, arriving, leaving, confirm=confirm, dry_run=dry_run, output=output)
+
+
+class _Change:
+    """One run of a command: the site and its cluster as they were found, and the steps from the plan to the result."""
+
+    def __init__(self, directory: str, wait_s: float) -> None:
+        self._path = Path(local_path(directory))
+        if not (self._path / SITE_FILE).exists():
+            hint = Hint("cluster init {} --from FOLDER", directory, needs=Needs.NOTHING, condition="if it was lost")
+            raise NotFound(f"{directory} holds no site", hint=hint)
+        self.before = load_site(self._path)
+        self._line = ProgressLine()
+        advance = partial(self._line.update, "copying", unit="regions")
+        self._cluster = SiteCluster(self._path / "admin", wait_s, self._line.say, advance)
+        try:
+            self.state = self._cluster.state()
+        except NotTrusted:
+            raise
+        except Unavailable as error:
+            condition = "on a machine that is left, if most are lost for good"
+            hint = Hint("cluster recover --db FOLDER", needs=Needs.NOTHING, condition=condition, loses_data=True)
+            raise Unavailable(f"the cluster must run for this: {error}", hint=hint) from None
+
+    def run(
+        self,
+        site: Site,
+        arriving: Sequence[Node],
+        leaving: Node | None,
+        *,
+        confirm: str = "",
+        dry_run: bool,
+        output: str,
+    ) -> None:
+        self._cluster.check(self.state, self.before, site, leaving)
+        steps = self._cluster.plan(self.state, arriving, leaving)
+        payload = {"plan": steps, "dry_run": dry_run, "machines": [node.machine.host for node in site.active]}
+        if dry_run:
+            emit("cluster-change", payload, output, lambda _: "\n".join(f"would {step}" for step in steps))
+            return
+        note("\n".join(["plan:", *(f"  {step}" for step in steps)]))
+        if leaving is not None and wants_name(confirm):
+            ask_name(leaving.machine.host, confirm)
+        write_site(self._path, site, note)
+        with self._line:
+            self._cluster.change(site, self._path, arriving, leaving)
+        text = "" if leaving is None else f"{leaving.machine.host} has left the cluster, and can be switched off\n"
+        text += f"the machines are {', '.join(node.machine.host for node in site.active)}"
+        emit("cluster-change", payload, output, lambda _: text)

@@ -1,0 +1,218 @@
+"""Brings machines into a site's running cluster, and takes them out, with the steps of the commands for single servers.
+
+site.json records the operator's decision, and the cluster how far it has been carried out. Each step looks before it
+acts, so a repeated call continues. The order keeps as many voters as possible: a running member leaves only after its
+successor votes, and a lost meta-root leaves first, because a majority would otherwise have to count it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from nokv.admin.blocking import RootAdmin
+from nokv.client.routing.coordinators import REFRESH_S
+from nokv.errors import DeadlineExceeded, NoKVError, NotTrusted, PreconditionFailed, Unavailable, UsageError
+from nokv.hints import Hint, Needs
+from nokv.local.cluster import LocalCluster, Machine
+from nokv.local.site import FORMAT, TOPOLOGY_FILE, Node, Site
+from nokv.metaroot.events import StoreLeft
+from nokv.operator.repair import Goal, Repair
+from nokv.operator.root_members import change_member, members_now
+from nokv.operator.witness import POLL_S, ClusterState, Witness, with_witness
+from nokv.rpc.tls import Tls, load_tls, split_address
+
+__all__ = ["SiteCluster", "has_store", "root_answers"]
+
+SOURCE_STORE_MIN = 100
+"""The stores of moved directories have this id or higher ones, and are no machines of the site."""
+
+
+def has_store(state: ClusterState, node: Node) -> bool:
+    """Return True if the machine's store is a member of the cluster."""
+    view = state.stores.get(node.machine.number)
+    return view is not None and view.liveness != "tombstone"
+
+
+def _has_replicas(state: ClusterState, node: Node) -> bool:
+    return any(route.region.peer_on(node.machine.number) for route in state.routes)
+
+
+def _roots(state: ClusterState) -> dict[int, str]:
+    return {root.node_id: root.address for root in state.status.meta_roots}
+
+
+class SiteCluster:
+    """The running cluster of a site, as one of its folders reaches it. A wait ends after `wait_s` without progress."""
+
+    def __init__(
+        self,
+        folder: Path,
+        wait_s: float = 60.0,
+        say: Callable[[str], None] = lambda _line: None,
+        advance: Callable[[int, int], None] = lambda _done, _total: None,
+    ) -> None:
+        found = LocalCluster.load(folder)
+        self.tls = load_tls(found.client_tls_dir)
+        self._coordinators = found.coordinator_addresses
+        self._wait_s = wait_s
+        self._say = say
+        self._advance = advance
+
+    def state(self) -> ClusterState:
+        state = with_witness(self._coordinators, self.tls, Witness.state)
+        self._coordinators = list(dict.fromkeys([state.holder, *state.status.view.coordinators, *self._coordinators]))
+        return state
+
+    def has_majorities(self) -> bool:
+        """Return True if every region has a leader, and a majority on stores that send heartbeats."""
+        state = self.state()
+        members = [number for number, view in state.stores.items() if view.liveness != "tombstone"]
+        running = with_witness(self._coordinators, self.tls, lambda witness: witness.beating(state, members))
+        return all(route.leader is not None and route.region.has_majority(running) for route in state.routes)
+
+    def site(self) -> Site:
+        """Return the site that has the cluster's machines. Every number that the cluster has used is taken."""
+        state = self.state()
+        roots = _roots(state)
+        hosts = {number: split_address(view.store.address)[0] for number, view in state.stores.items()}
+        hosts |= {number: split_address(address)[0] for number, address in roots.items()}
+        last = max((number for number in hosts if number < SOURCE_STORE_MIN), default=0)
+        while last >= SOURCE_STORE_MIN - 1 and last + 1 in hosts:
+            last += 1
+        nodes = []
+        for number in range(1, last + 1):
+            zone = state.stores[number].labels.get("zone", "") if number in state.stores else ""
+            node = Node(Machine(hosts.get(number, "unknown.invalid"), "", zone, TOPOLOGY_FILE, number), number in roots)
+            node.replaced_by = 0 if node.has_meta_root or has_store(state, node) else number
+            nodes.append(node)
+        return Site(FORMAT, nodes)
+
+    def check(self, state: ClusterState, before: Site, site: Site, leaving: Node | None) -> None:
+        """Raise PreconditionFailed if the change cannot be made. Nothing has been written at this point."""
+        for node in site.nodes[len(before.nodes) :]:
+            if node.machine.number in state.stores or node.machine.number in _roots(state):
+                hint = Hint("cluster init NEW_SITE --from FOLDER", needs=Needs.NOTHING, note="with ca.crt and ca.key")
+                raise PreconditionFailed(
+                    f"the site is outdated: there has been a machine {node.machine.number}", hint=hint
+                )
+        if leaving is None:
+            return
+        view = state.stores.get(leaving.machine.number)
+        hosts = (leaving.machine.host, leaving.machine.listen)
+        if view is not None and has_store(state, leaving) and split_address(view.store.address)[0] not in hosts:
+            raise UsageError(f"store {view.store.store_id} is at {view.store.address}, and not on {hosts[0]}")
+        successor = site.successor_of(leaving)
+        if _has_replicas(state, leaving) and (successor is None or has_store(state, successor)):
+            goal = Goal(leaving=leaving.machine.number)  # The other machines must have room for its replicas.
+            with_witness(self._coordinators, self.tls, lambda one: Repair(one, goal, self._wait_s, self._say).look())
+
+    def plan(self, state: ClusterState, arriving: Sequence[Node], leaving: Node | None) -> list[str]:
+        """Describe the steps that are left."""
+        steps = []
+        for node in arriving:
+            name = f"node-{node.machine.number}"
+            if node.has_meta_root and node.machine.number not in _roots(state):
+                steps.append(f"add meta-root {node.machine.number} at {node.root_address}")
+            steps.append(f"wait until {name} runs on {node.machine.host}")
+        if leaving is not None:
+            number = leaving.machine.number
+            steps += [f"remove meta-root {number}"] * (number in _roots(state))
+            steps += [f"rebuild the replicas of store {number} on the others"] * _has_replicas(state, leaving)
+            steps += [f"retire store {number}; its directory can never join again"] * has_store(state, leaving)
+        return steps
+
+    def change(self, site: Site, directory: Path, arriving: Sequence[Node], leaving: Node | None) -> None:
+        """Carry out the plan. The folders in `directory` have been written."""
+        if leaving is not None and leaving.has_meta_root and not root_answers(leaving.root_address, self.tls):
+            self._remove_root(leaving)
+        for node in arriving:
+            if node.has_meta_root and node.machine.number not in (roots := _roots(self.state())):
+                change_member(list(roots.values()), "add", node.machine.number, node.root_address, tls=self.tls)
+            if self._awaited(node):
+                name = f"node-{node.machine.number}"
+                start = Hint("cluster up --db {}", name, needs=Needs.NOTHING, note="or, as root, cluster install")
+                self._say(f"copy {directory / name} to {node.machine.host} now, and run there: {start}")
+        for node in arriving:
+            self._until(partial(self._awaited, node))
+            self._say(f"{node.machine.host} has joined")
+        if leaving is not None:
+            self._remove_root(leaving)
+            self._empty_store(site, leaving)
+            if len(site.active) == 1 and has_store(self.state(), leaving):
+                time.sleep(2 * REFRESH_S)  # Programs know no other machine until they have asked this one again.
+            self._until(lambda: self._retire_store(leaving))
+
+    def _awaited(self, node: Node) -> str:
+        """Return "" if the machine takes part, and otherwise what is missing."""
+        state, number = self.state(), node.machine.number
+        if number not in state.stores or state.stores[number].liveness != "up":
+            return f"store {number} does not run on {node.machine.host}"
+        if node.has_meta_root:
+            members = members_now(list(_roots(state).values()), self.tls)["members"]
+            if not any(one["node_id"] == number and one.get("voter") for one in members):
+                return f"meta-root {number} does not vote"
+        return ""
+
+    def _remove_root(self, node: Node) -> None:
+        roots, number = _roots(self.state()), node.machine.number
+        if number in roots:
+            # It is asked last, because it may be dead.
+            change_member(sorted(roots.values(), key=roots[number].__eq__), "remove", number, tls=self.tls)
+            self._say(f"meta-root {number} has been removed")
+            self._until(lambda: "the coordinators still list it" * (number in _roots(self.state())))
+
+    def _empty_store(self, site: Site, node: Node) -> None:
+        state, successor = self.state(), site.successor_of(node)
+        running = sum(view.liveness == "up" for number, view in state.stores.items() if number != node.machine.number)
+        # After a recovery the store has no replicas, and the regions get theirs back once there are enough machines.
+        if _has_replicas(state, node) or (state.routes and has_store(state, node) and running >= state.status.replicas):
+            is_empty = successor is not None and not _has_replicas(state, successor)
+            goal = Goal(node.machine.number, successor.machine.number if successor and is_empty else 0)
+            with_witness(
+                self._coordinators,
+                self.tls,
+                lambda one: Repair(one, goal, self._wait_s, self._say, self._advance).run(),
+            )
+
+    def _retire_store(self, node: Node) -> str:
+        """Remove the empty store even if it runs. Its machine then stops by itself. Return "" once it is gone."""
+        state = self.state()
+        if not has_store(state, node):
+            return ""
+
+        async def publish(witness: Witness) -> None:
+            with witness.connections.coordinator(state.holder) as coordinator:
+                await coordinator.publish(StoreLeft(node.machine.number))
+
+        with_witness(self._coordinators, self.tls, publish)  # With replicas left, this only marks it as leaving.
+        return f"store {node.machine.number} has not left yet"
+
+    def _until(self, awaited: Callable[[], str]) -> None:
+        """Wait until `awaited` returns "". A cluster that does not answer for a moment is no failure."""
+        deadline = time.monotonic() + self._wait_s
+        while True:
+            try:
+                if not (missing := awaited()):
+                    return
+            except NotTrusted:
+                raise
+            except Unavailable as error:
+                missing = str(error)
+            if time.monotonic() > deadline:
+                hint = "run the same command again to continue, or raise --wait"
+                raise DeadlineExceeded(f"after {self._wait_s:g} s: {missing}", hint=hint)
+            time.sleep(POLL_S)
+
+
+def root_answers(address: str, tls: Tls | None) -> bool:
+    """Return True if a meta-root with a log answers at this address. A refused certificate is raised."""
+    try:
+        with RootAdmin(address, tls=tls) as root:
+            return root.status().last_index > 0
+    except NotTrusted:
+        raise
+    except NoKVError:
+        return False

@@ -1,0 +1,52 @@
+"""Lets a local cluster follow its members: a meta-root or a store that has been removed is not started again.
+
+The rooted log is the only record of a removal, because any command may have made it, by any address. The processes stay
+in cluster.json, so that their ids and directories are never given to new ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from nokv.admin.blocking import RootAdmin
+from nokv.errors import NoKVError, Unavailable
+from nokv.local.cluster import LocalCluster
+from nokv.metaroot.wire import state_from_pb
+from nokv.region import StoreState
+from nokv.rpc.tls import load_tls
+
+__all__ = ["departed", "start_members"]
+
+
+def departed(found: LocalCluster) -> set[str]:
+    """Return the names of the processes that have left the cluster, as far as its running meta-roots know."""
+    states = []
+    for record in found.role("meta-root"):
+        if record.state == "running":
+            with suppress(NoKVError), RootAdmin(record.address, tls=load_tls(found.client_tls_dir)) as root:
+                states.append(state_from_pb(root.snapshot(linearizable=False).state))
+    if not states:
+        return set()
+    state = max(states, key=lambda one: one.last.revision)
+    roots = {f"meta-root-{number}" for number, root in state.roots.items() if not root.address}
+    return roots | {f"store-{number}" for number, store in state.stores.items() if store.state is StoreState.TOMBSTONE}
+
+
+def start_members(found: LocalCluster, say: Callable[[str], None]) -> None:
+    """Start the stopped processes of a locked cluster. One that refuses to run because it has left is no failure."""
+    left: set[str] = set()
+    while True:
+        try:
+            return found.start_all(without=left)
+        except Unavailable:
+            for record in found.role("meta-root"):  # The one that has failed may have been faster than the others.
+                if record.state == "running" and any(one.state == "dead" for one in found.role("meta-root")):
+                    with suppress(Unavailable):
+                        found.wait_ready([record.name])
+            if not (more := (departed(found) & {record.name for record in found.records}) - left):
+                raise
+        left |= more
+        for name in sorted(more):
+            say(f"{name} has been removed from the cluster, and stays stopped")
+            found.stop(name)

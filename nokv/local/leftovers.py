@@ -1,0 +1,82 @@
+"""Moves data that must not take part any more out of the way, into FOLDER/set-aside-TIME. Nothing is ever deleted.
+
+The unit of release 0.8.0 made a whole local cluster if its machine's folder was missing. Once the folder is copied over
+that, the machine's store and meta-root find directories of their own names, which belong to the wrong cluster.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import nokv
+from nokv.engine.directory.mode import read_mode
+from nokv.env.files import OsFiles
+from nokv.errors import Corruption, Locked, ModeError, NotFound
+from nokv.local.cluster import LocalCluster
+
+__all__ = ["set_aside", "undo_mistaken_start"]
+
+LOCAL_NUMBERS = (1, 2, 3)
+"""The ids of the meta-roots and stores of a local cluster with the default options."""
+
+
+def set_aside(found: LocalCluster, directories: list[Path]) -> Path:
+    """Stop the processes of a locked folder that use these directories, move those, and return their new place."""
+    for record in reversed(found.records):
+        if Path(record.workdir) in directories:
+            found.stop(record.name)
+    place = Path(tempfile.mkdtemp(prefix=time.strftime("set-aside-%Y%m%dT%H%M%S-"), dir=found.directory))
+    for directory in directories:
+        if directory.parent == found.directory:
+            directory.rename(place / directory.name)
+        else:  # It may be on another disk, where it has to stay.
+            directory.rename(directory.with_name(f"{directory.name}.{place.name}"))
+    return place
+
+
+def undo_mistaken_start(found: LocalCluster, number: int, say: Callable[[str], None]) -> None:
+    """Set aside what a local cluster has left in the locked folder of machine `number`.
+
+    The machine's own directories go only if they belong to that cluster, because they may have been emptied by hand and
+    rebuilt since. They go first, so that an interrupted call still finds its evidence.
+    """
+    witness = found.directory / f"meta-root-{max(set(LOCAL_NUMBERS) - {number})}"
+    if not witness.is_dir() or not (cluster_id := _local_cluster_id(witness)):
+        return
+    own = [found.directory / f"{role}-{number}" for role in ("store", "meta-root")]
+    others = [found.directory / f"{role}-{n}" for role in ("store", "meta-root") for n in LOCAL_NUMBERS if n != number]
+    wrong = [path for path in own if path.is_dir() and _cluster_id_in(path) == cluster_id]
+    place = set_aside(found, wrong + [path for path in others if path.is_dir()])
+    say(f"warning  a local cluster had been started in this folder by mistake. Its data is now in {place}")
+    say("If other machines have met it and do not join, run `nokv cluster reset` on each that has no data yet")
+
+
+def _local_cluster_id(workdir: Path) -> str:
+    """Return the id of the cluster of this meta-root if all its members were on loopback, and otherwise ""."""
+    from nokv.metaroot.directory import read_stopped
+
+    try:
+        state = read_stopped(str(workdir), OsFiles()).state
+    except Locked as error:
+        hint = f"a local cluster was started here by mistake. End its servers, which `pgrep -af {workdir.parent}` lists"
+        raise Locked(str(error), hint=hint) from None
+    except (NotFound, ModeError, Corruption):
+        return ""  # Whatever it is, it proves nothing.
+    hosts = [root.address.rpartition(":")[0] for root in state.roots.values()]
+    return state.cluster_id if len(hosts) > 1 and set(hosts) == {"127.0.0.1"} else ""
+
+
+def _cluster_id_in(workdir: Path) -> str:
+    from nokv.multiraft.membership.directory import read_member
+    from nokv.raftstore.meta.localmeta import LocalMeta
+
+    if (member := read_member(str(workdir), OsFiles())) is not None:
+        return member.cluster_id
+    if not (workdir / "CURRENT").exists():
+        return ""
+    with nokv.open(workdir, mode=read_mode(str(workdir), OsFiles()).mode, read_only=True) as db:
+        meta = LocalMeta.find(db)
+        return "" if meta is None else meta.identity().cluster_id
