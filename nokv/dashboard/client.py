@@ -22,7 +22,7 @@ from nokv.errors import DeadlineExceeded, NoKVError
 from nokv.keyspace import PREFIX_BYTES, in_area
 from nokv.keytext import format_raw_key
 from nokv.operator.connections import TIMEOUT_S, connected
-from nokv.operator.facts import coverage_problems, lease_witness, root_status, store_status
+from nokv.operator.facts import CHANGE_POLLS_S, coverage_problems, lease_witness, root_status, store_status
 from nokv.operator.messages import message_values
 from nokv.operator.probes import LedRegion, Probes, run_probes
 from nokv.pb import coordinator_pb2, meta_pb2
@@ -136,7 +136,12 @@ class Watcher:
             work = partial(
                 run_probes, holder=witness.holder, address=witness.holder_address, regions=led, stores=addresses
             )
-            responses.probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)
+            for pause_s in (*CHANGE_POLLS_S, None):
+                probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)
+                if not probes.met_busy or pause_s is None:
+                    responses.probes = probes
+                    break
+                await asyncio.sleep(pause_s)
             await asyncio.sleep(POLL_S if responses.probes.failed else PROBE_S)
 
     # -- the view and the log -----------------------------------------------------------------------------------------

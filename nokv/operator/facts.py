@@ -26,6 +26,7 @@ from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
 
 __all__ = [
+    "CHANGE_POLLS_S",
     "HEARTBEAT_DUE_MS",
     "CoordinatorFacts",
     "Facts",
@@ -251,21 +252,29 @@ async def collect(
     if not facts.regions:  # No coordinator knows the regions, so use those that the stores host.
         facts.regions = _hosted(living)
     # The leaders are asked after the probes, because a read is not counted as failed if its leader has stepped down.
-    if probe and (witness := lease_witness(facts.coordinators)) is not None:
-        addresses = {store.store_id: store.address for store in living}
-        facts.probes = await run_probes(connections, witness.holder, witness.holder_address, _led(living), addresses)
+    if probe:
+        await _probe(connections, facts)
     leading = (_ask_replica(connections, store, region_id) for store in living for region_id in store.leads)
     for status in await connections.each(leading):
         _note_leader(facts, status)
     return facts
 
 
+async def _probe(connections: Connections, facts: Facts) -> None:
+    if (witness := lease_witness(facts.coordinators)) is not None:
+        addresses = {number: store.address for number, store in facts.stores.items()}
+        led = _led(list(facts.stores.values()))
+        facts.probes = await run_probes(connections, witness.holder, witness.holder_address, led, addresses)
+
+
 async def _follow_changes(connections: Connections, facts: Facts) -> bool:
-    """Ask the stores again about the regions that seem to be incomplete. Return True if some still seem so.
+    """Ask the stores again about the regions that seem incomplete or busy. Return True if some still seem so.
 
     The coordinator, the stores and the leaders answer one after the other. If a region is split, merged or handed over
     in between, their answers do not fit together, although nothing is wrong.
     """
+    if facts.probes.met_busy:
+        await _probe(connections, facts)
     changing = _changing(facts)
     asked = [(store, region.region_id) for region in changing for store in _answering_stores(region, facts)]
     answers = await connections.each(_ask_replica(connections, store, region_id) for store, region_id in asked)
@@ -278,7 +287,9 @@ async def _follow_changes(connections: Connections, facts: Facts) -> bool:
             store.regions[region_id] = status.region
             _note_leader(facts, status)
     facts.regions = [region for region in facts.regions if region.region_id not in merged]
-    return await _follow_changes(connections, facts) if merged else bool(_changing(facts))
+    if merged:
+        return await _follow_changes(connections, facts)
+    return facts.probes.met_busy or bool(_changing(facts))
 
 
 def _changing(facts: Facts) -> list[Region]:

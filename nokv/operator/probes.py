@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from nokv.errors import (
+    Busy,
     DeadlineExceeded,
     EpochNotMatch,
     KeyLocked,
@@ -54,6 +55,8 @@ class Probes:
     """Maps the id of a store to (region id, error) of a read that has failed there."""
     unheard: set[tuple[int, int]] = field(default_factory=set)
     """The pairs of stores (leader, voter) in which the leader gets no answers from the voter."""
+    met_busy: bool = False
+    """True if a read has failed with Busy. A merge causes that briefly, so it is a problem only if it lasts."""
 
     @property
     def failed(self) -> bool:
@@ -106,3 +109,4 @@ async def _read(connections: Connections, address: str, led: LedRegion, timestam
         return
     except NoKVError as error:
         probes.read_errors[led.leader] = (led.region_id, str(error))
+        probes.met_busy |= isinstance(error, Busy)

@@ -5,12 +5,13 @@ from __future__ import annotations
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from nokv.admin.store import RegionStatus
-from nokv.errors import NotFound, Unavailable
-from nokv.operator.facts import CoordinatorFacts, Facts, StoreFacts, _follow_changes
+from nokv.errors import Busy, NotFound, Unavailable
+from nokv.operator.facts import CoordinatorFacts, Facts, StoreFacts, _follow_changes, _probe
 from nokv.operator.health import judge
 from nokv.operator.probes import LedRegion, Probes, _read
 from nokv.region import Peer, Region
@@ -53,6 +54,10 @@ class Stores:
 
         return nullcontext(SimpleNamespace(region_status=region_status, read_at=self._read))
 
+    def coordinator(self, _address):
+        status = AsyncMock(return_value=SimpleNamespace(coordinator_id="c"))
+        return nullcontext(SimpleNamespace(status_message=status, tso=AsyncMock(return_value=1)))
+
     async def each(self, work):
         return [await one for one in work]
 
@@ -79,6 +84,22 @@ async def test_a_new_region_is_asked_until_it_has_a_leader(facts):
     assert await _follow_changes(Stores(lambda _, store: status(UPPER, store, leader=0)), facts)
     assert judge(facts)["problems"] == ["region 2 has no leader: its voters are electing one"]
     assert not await _follow_changes(Stores(lambda _, store: status(UPPER, store, leader=2)), facts)
+    assert judge(facts)["healthy"]
+
+
+async def test_a_read_that_a_merge_holds_up_is_repeated(facts):
+    refusals = [Busy("region 2 is about to become a part of its neighbour")] * 2
+
+    async def read(*_):
+        if refusals:
+            raise refusals.pop()
+
+    facts.stores[1].regions[2], facts.stores[1].leads = UPPER, (2,)
+    stores = Stores(lambda _, store: status(UPPER, store), read)
+    await _probe(stores, facts)
+    assert await _follow_changes(stores, facts)
+    assert "a read of region 2 fails" in judge(facts)["problems"][0]
+    assert not await _follow_changes(stores, facts)
     assert judge(facts)["healthy"]
 
 
