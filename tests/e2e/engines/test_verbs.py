@@ -228,3 +228,13 @@ def test_the_redis_gateway(address: str) -> None:
                 assert client.flushdb() and client.dbsize() == 0
         finally:
             gateway.kill()
+
+
+def test_counters_pages_and_deletes_of_many_keys(db: Any) -> None:
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(db.increment, [b"n"] * 12)) == list(range(1, 13))
+    if db.mode == "etcd":
+        assert db.touch(b"n", ttl_ms=3_600_000) and db.increment(b"n") == 13 and db.ttl(b"n") > 3_000_000
+    db.put_many({b"a": b"", b"b": b"", b"c": b""})
+    db.delete_many([b"b", b"n"])
+    assert list(db.scan(after=b"a", values=False)) == [b"c"]
