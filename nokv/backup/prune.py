@@ -22,7 +22,7 @@ from nokv.backup.catalog import (
     is_marker,
     read_catalog,
 )
-from nokv.backup.chain import SILENCE_S_MAX, delete_chain, read_chain
+from nokv.backup.chain import SILENCE_S_MAX, Chain, delete_chain, read_chain
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, Backup
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import CHANGES, Archived, Storage, holds
@@ -108,7 +108,9 @@ def expire(storage: Storage, source: str, now_ms: int) -> Pruned:
     """Remove the bases and changes of a source that are older than its follower keeps. Other backups stay."""
     catalog = read_catalog(storage)
     backups = catalog.sources().get(source, [])
-    older = {backup.id for backup in catalog.followed(backups[:-1])}
+    followed = catalog.followed(backups)
+    # Another follower, which keeps everything, may have made the newest base just now.
+    older = {base.id for base in followed[:-1]} if followed and catalog.keep_s(followed[-1].id) else set()
     return _remove(storage, catalog, older - _kept_by_followers(storage, catalog, backups, older, now_ms))
 
 
@@ -117,20 +119,28 @@ def _kept_by_followers(
 ) -> set[str]:
     """Return those of `ids` that must stay for the sake of a follower. `backups` are one source's, oldest first.
 
-    The period is that of the newest follower. The last backup from before the period stays too, because after a long
-    pause it is the only copy of the data as it was."""
+    The period is that of the newest follower, or the longest of those that are running. The last backup from before the
+    period stays too, because after a long pause it is the only copy of the data as it was. A follower without a period
+    has its chain kept only while it runs, or while that has the newest data."""
+
+    def may_run(chain: Chain) -> bool:
+        return chain.ending is None and physical_ms(chain.until) > now_ms - SILENCE_S_MAX * 1000
+
     followed = catalog.followed(backups)
     if not ids & {base.id for base in followed}:
         return set()
-    keep_s = catalog.keep_s(followed[-1].id)
-    horizon_ms = now_ms - (keep_s or 0) * 1000
+    newest_by_period = {catalog.keep_s(base.id) or 0: base for base in followed}
+    keep_s = max(
+        period_s
+        for period_s, base in newest_by_period.items()
+        if base is followed[-1] or may_run(read_chain(storage, base))
+    )
+    horizon_ms = now_ms - keep_s * 1000
     first = max((at for at, backup in enumerate(backups) if backup.data_ms <= horizon_ms), default=0)
     kept = {base.id for base in catalog.followed(backups[first:] if keep_s else ())}
     newest_ms = physical_ms(read_chain(storage, backups[-1]).until)
     for chain in (read_chain(storage, base) for base in followed if base.id in ids - kept):
-        until_ms = physical_ms(chain.until)
-        may_run = chain.ending is None and until_ms > now_ms - SILENCE_S_MAX * 1000
-        if may_run or until_ms > min(horizon_ms, newest_ms):
+        if may_run(chain) or physical_ms(chain.until) > min(horizon_ms, newest_ms):
             kept.add(chain.base.id)
     return kept
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import nokv
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, decode_batch
 from nokv.backup.background import in_parallel
-from nokv.backup.catalog import Catalog, choose
+from nokv.backup.catalog import FOLLOWED, Catalog, choose
 from nokv.backup.chain import Chain, Changes, Ending, Link, Span, decode_changes, read_chain
 from nokv.backup.listing import Backup
 from nokv.backup.storage import CHANGES, Storage
@@ -92,6 +92,8 @@ def locate(storage: Storage, catalog: Catalog, backup_id: str | None, source: st
         if at is None or backup_id is not None or not catalog.followed(backups):
             raise
         raise _gap(at, summarise(storage, catalog.followed(backups))) from None
+    if catalog.keep_s(chosen.id) is None and backup_id is None:
+        _check_unfollowed(storage, chosen)
     bases = catalog.followed(catalog.sources().get(chosen.name, []) if backup_id is None else [chosen])
     if not bases or (backup_id is not None and at is None):
         point = Point(chosen)
@@ -198,11 +200,21 @@ def _read(storage: Storage, base: Backup, links: list[Link]) -> Iterator[Changes
         yield changes
 
 
-def check_chain(storage: Storage, base: Backup) -> None:
+def check_chain(storage: Storage, catalog: Catalog, base: Backup) -> None:
     """Raise Corruption unless all objects that follow a base are there and intact."""
+    if catalog.keep_s(base.id) is None:
+        _check_unfollowed(storage, base)
+        return
     chain = read_chain(storage, base)
     _check_complete(storage, chain)
     deque(_read(storage, base, chain.links), 0)
+
+
+def _check_unfollowed(storage: Storage, backup: Backup) -> None:
+    """Raise Corruption if a backup has changes but has lost its marker, so that they would be passed over."""
+    if list(storage.list(f"{CHANGES}/{backup.id}")):
+        hint = f"an empty file {FOLLOWED}0 in that folder brings its changes back"
+        raise Corruption("a follower's marker is missing", path=f"{storage.name}/{backup.id}", hint=hint)
 
 
 def _check_complete(storage: Storage, chain: Chain) -> None:

@@ -79,8 +79,7 @@ def verify(place: Repository, backup_id: str | None = None, *, progress: Progres
     for backup in backups:
         try:
             check_backup(storage, backup, intact, checked)
-            if catalog.keep_s(backup.id) is not None:
-                check_chain(storage, backup)
+            check_chain(storage, catalog, backup)
             verified.whole.append(backup.id)
         except Archived as error:
             verified.archived[backup.id] = str(error)

@@ -455,6 +455,12 @@ def test_a_damaged_object_fails_verify_and_restore(data, place):
         with pytest.raises(Corruption) as refusal:
             restored(place)
     backup_id, at = re.match(r"--backup (\S+) --at (\S+)", refusal.value.hint).groups()
+    (marker,) = place.glob("*/FOLLOWED-0")
+    marker.unlink()
+    assert verify(place).damaged
+    with pytest.raises(Corruption, match="marker is missing"):
+        restored(place)
+    marker.touch()
     files[-1].unlink()
     assert spans(place)[-1].why == "an object of changes is missing"
     assert (b"count", b"1", None) in restored(place, parse_timestamp(at), backup_id=backup_id)["plain"]
@@ -497,6 +503,19 @@ def test_the_period_is_kept_with_the_state_before_it(data, place):
     assert [restored(place, at) for at in times[2:]] == [moments[at] for at in times[2:]]
     assert_gap(place, times[1], "no earlier base is kept")
     assert len(expire(storage, "shop", YEAR_2100_MS).kept) == 1 and restored(place) == moments[times[3]]
+
+
+def test_a_shorter_period_applies_only_when_the_other_follower_has_stopped(data, place):
+    storage = FolderStorage(str(place))
+    for _ in range(2):
+        with following(data, place, keep_s=3600, source="shop"):
+            pass
+    with following(data, place, keep_s=3600, source="shop"):
+        with following(data, place, keep_s=10, source="shop"):
+            pass
+        in_a_minute_ms = time.time_ns() // 10**6 + 60_000
+        assert not expire(storage, "shop", in_a_minute_ms).removed
+    assert len(expire(storage, "shop", in_a_minute_ms).removed) == 2  # the third chain has the newest data
 
 
 @pytest.mark.long(ci=True)
