@@ -57,10 +57,9 @@ SHARE, TOMBSTONE_SHARE = 10, 2
 """Sweeps work for one part in SHARE of the time. Those of deleted ranges get more, because the others wait for them."""
 SAVED_NS = 2_000_000_000
 """The budget of this much time can be saved up, or spent in advance."""
-PACE, PACE_ENTRIES_MAX = 12, 250_000
-"""Each write entitles the sweeps to read PACE entries, however long that takes. Up to the maximum can be saved up."""
-PACE_LOOKUP = 4
-"""Looking for a promoted record uses up this many of those entries. A write needs one such lookup."""
+PACE, PACE_ENTRIES_MAX = 6, 250_000
+"""Each write entitles the sweeps to read PACE entries or promoted records, however long that takes. They can save up to
+the maximum."""
 
 _Found = tuple[bytes | None, int, int, int, int, int]
 """The result of `sweep`."""
@@ -69,7 +68,7 @@ _Found = tuple[bytes | None, int, int, int, int, int]
 class _Budget:
     """Limits the sweeps of the whole store to a share of the time, unless they would fall behind the writes.
 
-    At the pace of the writes, all entries have been read by the time that an eighth of them has been overwritten.
+    At the pace of the writes, all entries have been read by the time that a fifth of them has been overwritten.
     """
 
     def __init__(self, now_ns: int) -> None:
@@ -379,7 +378,7 @@ class GarbageCollector:
         """Charge a step to the budget, and note what it has found. Return the key to continue at."""
         go_on, _, seen, expires_ms, removed, lookups = found
         share = TOMBSTONE_SHARE if run.found is None else SHARE
-        self._budget.spend(seen + PACE_LOOKUP * lookups, share * took_ns, self._runtime.now_ns())
+        self._budget.spend(seen + lookups, share * took_ns, self._runtime.now_ns())
         if run.found is not None:
             run.found.note(seen, expires_ms, removed)
         return go_on
