@@ -64,8 +64,13 @@ class ClusterReader:
         self.name = name_of_cluster(store.client)
 
     def now(self) -> int:
-        """Return a new timestamp of the cluster."""
-        return self._run(self._store.now())
+        """Return a new timestamp of the cluster. Unlike `timestamp()`, it does not keep versions for ten minutes."""
+
+        async def take() -> int:
+            backend = self._store.client.backend
+            return (await backend.hold(backend.deadlines.deadline(None))).timestamp
+
+        return self._run(take())
 
     def _check_issued(self, at: int, now: int) -> None:
         hint = "nokv backup mark prints a timestamp that the cluster keeps for ten minutes"

@@ -123,10 +123,6 @@ class AsyncClusterRows:
         self._pinned = hold
         return hold.timestamp
 
-    async def now(self) -> int:
-        """Return a new timestamp of the cluster."""
-        return await self._backend.timestamp(self._deadline())
-
     async def families(self) -> list[str]:
         self._listed = True
         return list((await self.catalog()).ids)

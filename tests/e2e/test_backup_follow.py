@@ -202,7 +202,8 @@ def test_random_times_restore_to_a_model(s3, tmp_path, kind, seconds, count):  #
     late_ms, early_ms = (100, 100) if kind == "cluster" else (1000, 0)
     for place in (open_storage(folder), open_storage(bucket, key_file=key)):
         found = spans(place)
-        assert all("too far behind" in span.why and kind != "cluster" for span in found[:-1]), found
+        # Only a starved follower of a directory may leave gaps.
+        assert all(re.search("too far behind|discarded", span.why) and kind != "cluster" for span in found[:-1]), found
         times = [ms for ms in range(first_ms, history[-1][1]) if any(span.covers(end_of_ms(ms)) for span in found)]
         whole_seconds = [ms for ms in times if ms % 1000 == 0]
         for ms in rng.sample(whole_seconds if len(whole_seconds) >= count else times, count):
