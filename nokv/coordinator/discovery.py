@@ -67,7 +67,8 @@ class Discovery:
                 await self._follow_truth()
             elif self._root_addresses and (self._node.cluster.value or self._folder):
                 # Without an id or a site's certificate, a store of another cluster could lead this coordinator there.
-                await asyncio.gather(*map(self._ask_for_roots, self._silent_rounds.keys() - {self._node.lease.address}))
+                others = sorted(self._silent_rounds.keys() - {self._node.lease.address})
+                await asyncio.gather(*map(self._ask_for_roots, others))
             await asyncio.sleep(PAUSE_S)
 
     async def _follow_truth(self) -> None:

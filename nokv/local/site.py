@@ -100,7 +100,13 @@ class Site(msgspec.Struct, forbid_unknown_fields=True):
         raise UsageError(f"the site has no machine {host}", hint=f"one of: {hosts}")
 
     def successor_of(self, node: Node) -> Node | None:
-        return None if node.replaced_by in (0, node.machine.number) else self.nodes[node.replaced_by - 1]
+        """Return the machine that has a former one's place now. Its first successor may have been a typo."""
+        for _ in self.nodes:  # An edited file may have a circle.
+            if node.replaced_by in (0, node.machine.number):
+                break
+            if not (node := self.nodes[node.replaced_by - 1]).replaced_by:
+                return node
+        return None
 
     @property
     def meta_roots_missing(self) -> int:
@@ -318,8 +324,11 @@ def _replace(site: Site, host: str, named: list[Node]) -> None:
             raise UsageError(f"{successor.machine.host} has replaced {host} already", hint="leave out --replace")
         return
     if not named or named[-1].has_meta_root:
-        hint = "name it with the last --host. A machine that has only lost its disk just needs its folder again"
-        raise UsageError(f"--replace {host} needs a new machine to take its place", hint=hint)
+        hint = (
+            "name another address, with --with or the last --host. A machine that has only lost its disk just needs "
+            "its folder again, and after a recovery also `nokv cluster add`"
+        )
+        raise UsageError(f"{host} needs a new machine to take its place", hint=hint)
     old.replaced_by, named[-1].has_meta_root = named[-1].machine.number, old.has_meta_root
 
 

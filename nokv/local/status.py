@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 
+from nokv.errors import NotTrusted, Unavailable
 from nokv.hints import Hint, Needs, Target, aimed
 from nokv.local.cluster import LocalCluster
 from nokv.local.departures import departed
 from nokv.local.reports import ClusterStatus
 from nokv.operator.health import IF_LOST, NEW_STORE, START_IT, disruptions
 from nokv.operator.views import cluster
-from nokv.rpc.folder import OWN_FOLDER
+from nokv.rpc.folder import OWN_FOLDER, SiteFolder
 from nokv.rpc.tls import load_tls
 
 __all__ = ["cluster_status", "settled_status"]
@@ -39,7 +40,16 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
     left = set[str]() if is_whole else departed(found)
     members = [record for record in found.records if record.name not in left]
     if found.outside is not None:
-        overview = cluster(found.coordinator_addresses, load_tls(tls_dir), target=target)
+        try:
+            overview = cluster(found.coordinator_addresses, load_tls(tls_dir), target=target)
+        except Unavailable as error:
+            if isinstance(error, NotTrusted) or found.outside.tls_dir != OWN_FOLDER:
+                raise
+            folder = SiteFolder(found.directory, found.outside.coordinators)
+            # The error is the text of the first coordinator's, which names the folder if that is of another cluster.
+            is_refused = f"{found.directory} belongs to" in str(error)
+            hint = folder.wrong_cluster_hint if is_refused else f"start the machines. {folder.silence_hint}"
+            raise Unavailable(str(error), hint=hint) from None
         payload = {**payload, **overview, "coordinators": found.coordinator_addresses}
         if found.promotion is None:  # The source of a move does not know how the other machines are run.
             is_site = found.outside.tls_dir == OWN_FOLDER

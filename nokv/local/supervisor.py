@@ -180,7 +180,8 @@ class MachineSupervisor:
         """Take over the processes that another command has started, and stop all once the machine has left."""
         has_left = read_members(self._cluster.directory).standing is Standing.LEFT
         # The lock is taken only if necessary, because commands do not wait for it.
-        if has_left or LocalCluster.load(self._cluster.directory).records != self._cluster.records:
+        stored = LocalCluster.load(self._cluster.directory).records
+        if has_left or any(record not in self._cluster.records and record.pid for record in stored):
             with self._cluster.locked(wait=True):
                 if has_left:
                     self._say("this machine has left the cluster: stopping")

@@ -170,7 +170,10 @@ def _systemctl(*words: str, check: bool = True) -> int:
 
 
 def _run(words: list[str], *, check: bool = True, user: int | None = None, group: int | None = None) -> int:
-    done = subprocess.run(words, user=user, group=group, capture_output=True, text=True, check=False)
+    groups: list[int] | None = None if user is None else []
+    done = subprocess.run(
+        words, user=user, group=group, extra_groups=groups, capture_output=True, text=True, check=False
+    )
     if check and done.returncode:
         raise Unavailable(f"{' '.join(words)} failed: {done.stderr.strip()}", hint="then run this command again")
     return done.returncode

@@ -14,7 +14,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
@@ -22,6 +21,7 @@ from pathlib import Path
 
 from nokv.env.whole import json_checksum, replacing
 from nokv.errors import UsageError, WrongCluster
+from nokv.hints import Hint, Needs
 from nokv.rpc.tls import Tls, split_address
 
 __all__ = [
@@ -172,8 +172,9 @@ class SiteFolder:
                 write_members(file.parent, replace(known, cluster_id=cluster_id))
 
     @property
-    def wrong_cluster_hint(self) -> str:
-        return f"if the other cluster is meant to replace it: nokv cluster reset --db {shlex.quote(str(self.path))}"
+    def wrong_cluster_hint(self) -> Hint:
+        condition = "if the other cluster is meant to take the place of this folder's"
+        return Hint("cluster reset --db {}", self.path, needs=Needs.NOTHING, condition=condition)
 
     @property
     def silence_hint(self) -> str:

@@ -59,6 +59,13 @@ class LoopbackSite:
         ok("cluster", "down", f"--db=node-{old}")
 
 
+def previous(*words: str, check: bool = True) -> str:
+    """Run a command of the previous release."""
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    command = [environment_of(PREVIOUS) / "bin/nokv", *words]
+    return subprocess.run(command, env=environment, check=check, stdout=subprocess.PIPE, text=True).stdout
+
+
 def await_health(folder: str = "site/admin") -> None:
     def is_healthy() -> bool:
         done = call("status", f"--db={folder}")
@@ -88,6 +95,7 @@ def test_a_folder_never_founds_or_accepts_a_second_cluster(site: LoopbackSite) -
     with nokv.connect("app", timeout_s=0.5) as db, pytest.raises(Unavailable) as silence:
         db.get(b"key")
     assert "copy it from the site again" in silence.value.hint
+    assert "copy it from the site again" in call("status", "--db=admin").stderr
 
     # The machine has lost its data, but not its folder.
     for name in ("meta-root-1", "store-1"):
@@ -99,7 +107,7 @@ def test_a_folder_never_founds_or_accepts_a_second_cluster(site: LoopbackSite) -
     site.fill(b"second", 1)
     with nokv.connect("app") as db, pytest.raises(WrongCluster):
         db.count()
-    assert "has reached cluster" in call("status", "--db=admin").stderr
+    assert "nokv cluster reset" in call("status", "--db=admin").stderr
     follow_hint("get", "key", "--db=app")
     assert ok("get", "key", "--db=app").strip() == "second"
 
@@ -185,12 +193,54 @@ def test_a_machine_that_was_off_meanwhile_finds_a_cluster_of_other_machines(site
 
 
 @pytest.mark.long(ci=False)
-def test_a_site_of_the_previous_release_is_upgraded_machine_by_machine(site: LoopbackSite) -> None:
-    def previous(*words: str) -> str:
-        environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-        command = [environment_of(PREVIOUS) / "bin/nokv", *words]
-        return subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE, text=True).stdout
+def test_an_interrupted_recovery_continues_and_the_addresses_come_back(
+    site: LoopbackSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
 
+    site.init(1, 2, 3)
+    for number in (1, 2, 3):
+        site.up(number)
+    site.fill(b"value", 3)
+    for number in (2, 3):
+        ok("cluster", "down", f"--db=node-{number}")
+        shutil.rmtree(f"node-{number}")
+    recover = ("cluster", "recover", "--db=node-1", f"--confirm={read_members(Path('node-1')).cluster_id}")
+    for last_step in ("nokv.metaroot.recovery.write_member", "nokv.operator.recovery.adopt_regions"):
+        with monkeypatch.context() as patch:
+            patch.setattr(last_step, interrupt)
+            assert call(*recover).returncode == 130
+    ok(*recover)
+    assert ok("get", "key", "--db=site/app", "--timeout=60").strip() == "value"
+
+    assert "does not run" in call("cluster", "add", "site", *site.hosts(2, 3), "--wait=1").stderr
+    for number in (2, 3):
+        assert site.up(number).returncode == 0
+    ok("cluster", "add", "site", *site.hosts(2, 3))
+    await_health()
+
+
+@pytest.mark.long(ci=False)
+def test_machines_that_have_met_a_mistaken_cluster_found_their_own(site: LoopbackSite) -> None:
+    """Release 0.8.0 started the machine on the directories of the local cluster."""
+    previous("cluster", "up", "--db=node-3", "--stores=3", "--detach")
+    previous("cluster", "down", "--db=node-3")
+    previous("cluster", "init", "site", *site.hosts(1, 2, 3), f"--source={site.net}.99")
+    for number in (1, 2, 3):
+        shutil.copytree(f"site/node-{number}", f"node-{number}", dirs_exist_ok=True)
+        previous("cluster", "up", f"--db=node-{number}", "--detach", check=False)
+    until(lambda: "asks the leader to rebuild it" in Path("node-1/meta-root-1.log").read_text())
+    for number in (1, 2, 3):
+        previous("cluster", "down", f"--db=node-{number}")
+    for number in (1, 2, 3):
+        ok("cluster", "up", f"--db=node-{number}", "--detach")
+    site.fill(b"real", 3)
+    await_health()
+
+
+@pytest.mark.long(ci=False)
+def test_a_site_of_the_previous_release_is_upgraded_machine_by_machine(site: LoopbackSite) -> None:
     previous("cluster", "init", "site", *site.hosts(1, 2, 3), f"--source={site.net}.99")
     for number in (1, 2, 3):
         shutil.copytree(f"site/node-{number}", f"node-{number}")

@@ -86,6 +86,12 @@ def test_a_removed_address_comes_back_under_a_new_number() -> None:
     assert "node-6" in ok("cluster", "init", "site", "--host=10.0.0.5")
 
 
+def test_a_mistyped_successor_is_replaced_in_its_turn() -> None:
+    ok("cluster", "init", "site", "--host=10.0.0.44", "--replace=10.0.0.3")
+    ok("cluster", "init", "site", "--host=10.0.0.4", "--replace=10.0.0.44")
+    assert "store replace 3 --with 5" in ok("cluster", "init", "site", "--host=10.0.0.4", "--replace=10.0.0.3")
+
+
 def test_a_machine_that_has_left_starts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalCluster, "start", lambda *_, **__: pytest.fail("a process was started"))
     write_members(Path("site/node-1"), replace(read_members(Path("site/node-1")), standing=Standing.LEFT))

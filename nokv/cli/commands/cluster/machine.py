@@ -168,7 +168,9 @@ def _root_plan(found: LocalCluster) -> tuple[str, list[str], list[str]]:
             status = root.status()
         voters = [member for member in status.members if member.voter]
         left = [one for one in voters if one.node_id == own.id or root_answers(one.address, tls)]
-        if status.last_index and 2 * len(left) <= len(voters):
+        # An interrupted recovery has made a new peer the only voter, and the directory is not that peer yet.
+        is_half_done = [one.node_id for one in voters] == [own.id] and voters[0].peer_id != status.peer_id
+        if is_half_done or (status.last_index and 2 * len(left) <= len(voters)):
             with _stopped(found, own):  # It has no majority, so nothing depends on it.
                 plan = plan_from_directory(own.workdir)
             return plan["cluster_id"], plan["keeps"], plan["loses"]

@@ -108,7 +108,8 @@ def _start_steps(before: Site, site: Site) -> list[str]:
 
 
 def _replacement_steps(site: Site, old: Node) -> list[str]:
-    new = site.nodes[old.replaced_by - 1]
+    new = site.successor_of(old)
+    assert new is not None  # `edit_site` refuses to replace a machine that has been removed.
     leaves = [f"nokv root member remove {old.machine.number} --db admin"] * old.has_meta_root
     joins = _node_steps(new, joins=old.has_meta_root)
     return [

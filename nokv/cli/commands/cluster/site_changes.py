@@ -101,7 +101,7 @@ def remove(directory: str, host: str, wait_s: float, confirm: str, dry_run: bool
     site = edit_site(change.before, note, removed=[host])
     leaving = site.find(host)
     successor = site.successor_of(leaving)
-    arriving = [successor] if successor is not None and not successor.replaced_by else []
+    arriving = [] if successor is None else [successor]
     change.run(site, arriving, leaving, confirm=confirm, dry_run=dry_run, output=output)
 
 
