@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from nokv.admin.blocking import RootAdmin
+from nokv.admin.blocking import CoordinatorAdmin, RootAdmin
 from nokv.client.routing.coordinators import REFRESH_S
 from nokv.errors import DeadlineExceeded, NoKVError, NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine
+from nokv.local.plan import REPLICAS
 from nokv.local.site import FORMAT, TOPOLOGY_FILE, Node, Site
 from nokv.metaroot.events import StoreLeft
 from nokv.operator.repair import Goal, Repair
@@ -144,6 +146,16 @@ class SiteCluster:
             if len(site.active) == 1 and has_store(self.state(), leaving):
                 time.sleep(2 * REFRESH_S)  # Programs know no other machine until they have asked this one again.
             self._until(lambda: self._retire_store(leaving))
+        if not self.outdated_machines(site):  # Their coordinators would remove the new replicas again.
+            self._replicate(site)
+
+    def outdated_machines(self, site: Site) -> list[Node]:
+        """Return the machines whose folders are from a time when the site was too small for its present replicas."""
+        outdated = []
+        for node in site.active[: REPLICAS - 1]:
+            with suppress(Unavailable), CoordinatorAdmin(node.coordinator_address, tls=self.tls) as coordinator:
+                outdated += [node] * (coordinator.status().replicas < min(REPLICAS, len(site.active)))
+        return outdated
 
     def _awaited(self, node: Node) -> str:
         """Return "" if the machine takes part, and otherwise what is missing."""
@@ -170,12 +182,23 @@ class SiteCluster:
         # After a recovery the store has no replicas, and the regions get theirs back once there are enough machines.
         if _has_replicas(state, node) or (state.routes and has_store(state, node) and running >= state.status.replicas):
             is_empty = successor is not None and not _has_replicas(state, successor)
-            goal = Goal(node.machine.number, successor.machine.number if successor and is_empty else 0)
-            with_witness(
-                self._coordinators,
-                self.tls,
-                lambda one: Repair(one, goal, self._wait_s, self._say, self._advance).run(),
-            )
+            self._repair(Goal(node.machine.number, successor.machine.number if successor and is_empty else 0))
+
+    def _replicate(self, site: Site) -> None:
+        """Give regions the replicas that they lack, because the coordinators leave one with a single replica alone."""
+        state = self.state()
+        running = {number for number, view in state.stores.items() if view.liveness == "up"}
+        running &= {node.machine.number for node in site.active}
+        # A region on another store belongs to a move, which decides its replicas itself.
+        regions = [route.region for route in state.routes]
+        if all(running.issuperset(region.stores()) for region in regions):
+            fewest = min((len(region.voters()) for region in regions), default=state.status.replicas)
+            if fewest < state.status.replicas <= len(running):
+                self._repair(Goal(replicas=state.status.replicas))
+
+    def _repair(self, goal: Goal) -> None:
+        repair = partial(Repair, goal=goal, wait_s=self._wait_s, say=self._say, advance=self._advance)
+        with_witness(self._coordinators, self.tls, lambda witness: repair(witness).run())
 
     def _retire_store(self, node: Node) -> str:
         """Remove the empty store even if it runs. Its machine then stops by itself. Return "" once it is gone."""

@@ -175,6 +175,22 @@ def test_an_idle_program_outlives_the_only_machine(site: LoopbackSite) -> None:
 
 
 @pytest.mark.long(ci=False)
+def test_one_machine_grows_to_three(site: LoopbackSite) -> None:
+    site.init(1)
+    site.up(1)
+    site.fill(b"value", 1)
+    add = ("cluster", "add", "site", *site.hosts(2, 3))
+    assert "does not run" in call(*add, "--wait=1").stderr
+    for number in (2, 3):
+        assert site.up(number).returncode == 0
+    assert "copied node-1 again" in call(*add).stderr
+    assert site.up(1).returncode == 0
+    ok(*add)
+    ok("cluster", "down", "--db=node-1")
+    assert ok("get", "key", "--db=site/app", "--timeout=60").strip() == "value"
+
+
+@pytest.mark.long(ci=False)
 def test_a_machine_that_was_off_meanwhile_finds_a_cluster_of_other_machines(site: LoopbackSite) -> None:
     site.init(1, 2, 3)
     for number in (1, 2, 3):
@@ -219,6 +235,29 @@ def test_an_interrupted_recovery_continues_and_the_addresses_come_back(
         assert site.up(number).returncode == 0
     ok("cluster", "add", "site", *site.hosts(2, 3))
     await_health()
+
+
+@pytest.mark.long(ci=False)
+def test_a_stopped_machine_without_a_copy_recreates_the_keys_only_if_asked(site: LoopbackSite) -> None:
+    site.init(1, 2, 3)
+    for number in (1, 2, 3):
+        site.up(number)
+    site.fill(b"value", 3)
+    for number in (2, 3):
+        ok("cluster", "down", f"--db=node-{number}")
+    ok("cluster", "stop", "store-1", "--db=node-1")
+    shutil.rmtree("node-1/store-1")
+    ok("cluster", "start", "store-1", "--db=node-1")
+    ok("cluster", "down", "--db=node-1")
+
+    recover = ("cluster", "recover", "--db=node-1", f"--confirm={read_members(Path('node-1')).cluster_id}")
+    assert "nothing was changed" in ok(*recover, "--dry-run")
+    refused = call(*recover)
+    assert refused.returncode == 4 and "--recreate-empty  # if no other disk" in refused.stderr, refused.stderr
+    assert "nokv backup restore" in ok(*recover, "--recreate-empty")
+    assert {record.state for record in LocalCluster.load("node-1").records} == {"stopped"}
+    ok("cluster", "up", "--db=node-1", "--detach")
+    ok("put", "key", "again", "--db=site/app", "--timeout=60")
 
 
 @pytest.mark.long(ci=False)

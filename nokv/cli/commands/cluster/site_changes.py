@@ -16,7 +16,7 @@ from nokv.errors import NotFound, NotTrusted, Unavailable
 from nokv.hints import Hint, Needs
 from nokv.local.changes import SiteCluster, has_store
 from nokv.local.cluster import Machine
-from nokv.local.site import META_ROOTS, Node, Site, edit_site, load_site, parse_machine, write_site
+from nokv.local.site import Node, Site, edit_site, load_site, parse_machine, write_site
 from nokv.rpc.folder import SITE_FILE
 
 __all__ = ["add", "remove", "replace"]
@@ -55,14 +55,14 @@ def add(directory: str, hosts: tuple[str, ...], wait_s: float, dry_run: bool, ou
     ]
     site = edit_site(change.before, note, machines, removed=gone)
     arriving = [site.find(machine.host) for machine in machines]
-    grows = len(change.before.active) < min(len(site.active), META_ROOTS)
     # When a third machine comes, the second one gets a meta-root too.
     roots = {root.node_id for root in change.state.status.meta_roots}
     running = {number for number, view in change.state.stores.items() if view.liveness == "up"} - roots
     arriving += [n for n in site.active if n.has_meta_root and n.machine.number in running and n not in arriving]
     change.run(site, arriving, None, dry_run=dry_run, output=output)
-    for node in change.before.active if grows and not dry_run else ():
-        note(f"copy node-{node.machine.number} to its machine again and restart it, so that it keeps more replicas")
+    if not dry_run and (outdated := change.cluster.outdated_machines(site)):
+        names = " and ".join(f"node-{node.machine.number}" for node in outdated)
+        note(f"regions get more replicas once you have copied {names} again, restarted there, and repeated this")
 
 
 @click.command()
@@ -116,9 +116,9 @@ class _Change:
         self.before = load_site(self._path)
         self._line = ProgressLine()
         advance = partial(self._line.update, "copying", unit="regions")
-        self._cluster = SiteCluster(self._path / "admin", wait_s, self._line.say, advance)
+        self.cluster = SiteCluster(self._path / "admin", wait_s, self._line.say, advance)
         try:
-            self.state = self._cluster.state()
+            self.state = self.cluster.state()
         except NotTrusted:
             raise
         except Unavailable as error:
@@ -136,8 +136,8 @@ class _Change:
         dry_run: bool,
         output: str,
     ) -> None:
-        self._cluster.check(self.state, self.before, site, leaving)
-        steps = self._cluster.plan(self.state, arriving, leaving)
+        self.cluster.check(self.state, self.before, site, leaving)
+        steps = self.cluster.plan(self.state, arriving, leaving)
         payload = {"plan": steps, "dry_run": dry_run, "machines": [node.machine.host for node in site.active]}
         if dry_run:
             emit("cluster-change", payload, output, lambda _: "\n".join(f"would {step}" for step in steps))
@@ -147,7 +147,7 @@ class _Change:
             ask_name(leaving.machine.host, confirm)
         write_site(self._path, site, note)
         with self._line:
-            self._cluster.change(site, self._path, arriving, leaving)
+            self.cluster.change(site, self._path, arriving, leaving)
         text = "" if leaving is None else f"{leaving.machine.host} has left the cluster, and can be switched off\n"
         text += f"the machines are {', '.join(node.machine.host for node in site.active)}"
         emit("cluster-change", payload, output, lambda _: text)
