@@ -164,7 +164,7 @@ class SiteCluster:
             return f"store {number} does not run on {node.machine.host}"
         if node.has_meta_root:
             members = members_now(list(_roots(state).values()), self.tls)["members"]
-            if not any(one["node_id"] == number and one.get("voter") for one in members):
+            if not any(one.get("node_id") == number and one.get("voter") for one in members):
                 return f"meta-root {number} does not vote"
         return ""
 

@@ -21,7 +21,6 @@ from pathlib import Path
 
 from nokv.env.whole import json_checksum, replacing
 from nokv.errors import UsageError, WrongCluster
-from nokv.hints import Hint, Needs
 from nokv.rpc.tls import Tls, split_address
 
 __all__ = [
@@ -172,7 +171,9 @@ class SiteFolder:
                 write_members(file.parent, replace(known, cluster_id=cluster_id))
 
     @property
-    def wrong_cluster_hint(self) -> Hint:
+    def wrong_cluster_hint(self) -> str:
+        from nokv.hints import Hint, Needs  # A client that meets no failure does not load it.
+
         condition = "if the other cluster is meant to take the place of this folder's"
         return Hint("cluster reset --db {}", self.path, needs=Needs.NOTHING, condition=condition)
 
