@@ -31,6 +31,7 @@ ARGUMENTS = {
     "beyond_memory": "--records 20000 --seconds 0.2 --rounds 1 --settle 1",
     "cache": "--seconds 0.1 --processes 2",
     "cold_reads": "--rounds 1 --directory {scratch}",
+    "counter": "--seconds 0.1 --rounds 1",
     "grpc_data": "--seconds 0.1 --rounds 1",
     "hot_paths": "--entries=1000",
     "interpreters": "{python} --rounds 1",
