@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from operator import index
 from typing import Any, TypeVar
 
+from nokv.api.numeric import python_scalar
 from nokv.api.types import Buffer, BytesLike, Isolation, Range
 from nokv.errors import BytesRequired, Conflict, NotFound, UsageError
 
@@ -139,7 +140,7 @@ def range_after(start: Buffer | None, end: Buffer | None, after: Buffer, reverse
 
 
 def several(keys: Iterable[T]) -> Iterable[T]:
-    """Return the keys of `delete_many`. A single text is refused, because its characters would be taken for keys."""
+    """Return `keys` unchanged. Raise UsageError for a single text, whose characters would be taken for keys."""
     if isinstance(keys, (str, bytes, bytearray)):
         raise UsageError(f"{keys!r:.100} is one key, not a list of keys", hint="pass [key]")
     return keys
@@ -172,18 +173,24 @@ def check_isolation(isolation: Isolation) -> None:
         raise UsageError(f'isolation is "serializable" or "snapshot", not {isolation!r}')
 
 
-def check_sequence(after: int | None) -> None:
-    """Raise UsageError unless `after` is None or can be the `sequence` of a watcher."""
+def check_sequence(after: int | None) -> int | None:
+    """Return `after` as an int or None. Raise UsageError if it cannot be the `sequence` of a watcher."""
+    after = python_scalar(after)
     if after is not None and (not isinstance(after, int) or isinstance(after, bool) or not 0 <= after < 1 << 64):
         raise UsageError(f"after must be the sequence of a watcher or of a change, not {after!r}")
+    return after
 
 
-def check_version(expected: int) -> None:
+def check_version(expected: int) -> int:
+    """Return `expected` as an int. Raise UsageError if it cannot be a version."""
+    if type(expected) is not int:
+        expected = python_scalar(expected)
     if not isinstance(expected, int) or isinstance(expected, bool) or not 0 <= expected <= VERSION_MAX:
         raise UsageError(
             f"expect={expected!r} is not a version",
             hint="pass a result of get_versioned or put, or 0 for a missing key",
         )
+    return expected
 
 
 def wrong_version(key: bytes, version: int, expected: int) -> Conflict:

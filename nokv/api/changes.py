@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Generic, Self, TypeVar
 
+from nokv.api.types import Timeout
+
 __all__ = ["AsyncTypedWatcher", "Change", "TypedChange", "TypedWatcher"]
 
 K = TypeVar("K")
@@ -93,7 +95,7 @@ class TypedWatcher(_Decoding[K, V]):
 
     A change that cannot be decoded raises Corruption, and the next call continues after it."""
 
-    def poll(self, timeout_s: float | None = 0) -> TypedChange[K, V] | None:
+    def poll(self, timeout_s: Timeout = 0) -> TypedChange[K, V] | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`."""
         change = self.raw.poll(timeout_s)
         return None if change is None else self._decoded(change)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from typing import Any
 
@@ -74,6 +75,9 @@ def python_scalar(item: Any) -> Any:
     numpy = sys.modules.get("numpy")
     if numpy is None or not isinstance(item, numpy.generic) or item.dtype.kind == "V":
         return item
+    if item.dtype.char in "gG":  # `item()` of a long double is a long double
+        shorter = float(item) if item.dtype.char == "g" else complex(item)
+        return shorter if shorter == item else item
     if item.dtype.kind not in "mM":
         return item.item()
     for time in (item, item.astype(f"{item.dtype.kind}8[us]")):  # `item()` of nanoseconds is an int
@@ -93,10 +97,20 @@ def converted(value: Any, convert: Callable[[Any], Any]) -> Any:
     kind = type(value)
     if kind is dict:
         return {converted(key, convert): converted(item, convert) for key, item in value.items()}
-    if kind in (list, tuple, set, frozenset):
+    if kind in (Counter, OrderedDict, defaultdict):
+        mapping = value.copy()  # which keeps the factory of a defaultdict
+        mapping.clear()
+        for key, item in value.items():
+            mapping[converted(key, convert)] = converted(item, convert)
+        return mapping
+    if kind in (list, tuple, set, frozenset, deque):
         return kind(converted(item, convert) for item in value)
     if isinstance(value, tuple) and hasattr(kind, "_make"):
         return kind._make(converted(item, convert) for item in value)
+    if hasattr(kind, "__pydantic_fields_set__"):
+        model = kind.model_copy(value)  # `update=` would also mark all fields as set
+        vars(model).update(converted(vars(value), convert))
+        return model
     names = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", ())
     if not names:
         return convert(value)

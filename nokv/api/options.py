@@ -5,11 +5,11 @@ A handle refuses those that do not apply to it, such as `timeout_s` in a directo
 
 from typing import Literal, TypedDict
 
-from nokv.api.types import FamilyLike, Ttl
+from nokv.api.types import FamilyLike, Timeout, Ttl
 
 
 class CallOptions(TypedDict, total=False):
-    timeout_s: float | None
+    timeout_s: Timeout
     family: FamilyLike
 
 

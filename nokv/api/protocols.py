@@ -11,7 +11,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, overload, runtime_checkable
 
-from nokv.api.types import FamilyLike, Pairs, Ttl
+from nokv.api.types import FamilyLike, Pairs, Timeout, Ttl
 
 if TYPE_CHECKING:
     from nokv.api.changes import Change
@@ -36,6 +36,9 @@ class Batch(Protocol):
 
     def delete(self, key: Key, family: Any = None, /) -> None:
         """Add a delete."""
+
+    def delete_many(self, keys: Keys, family: Any = None, /) -> None:
+        """Add a delete for each key."""
 
     def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> object:
         """Add a delete of start <= key < end, or of every key with this prefix."""
@@ -62,7 +65,7 @@ class _Watching(Protocol):
 class Watcher(_Watching, Protocol):
     """A blocking iterator of changes, which a `with` block closes."""
 
-    def poll(self, timeout_s: float | None = 0) -> Change | None:
+    def poll(self, timeout_s: Timeout = 0) -> Change | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`."""
 
     def __iter__(self) -> Self: ...

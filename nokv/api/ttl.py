@@ -5,7 +5,9 @@ Such a number means milliseconds. A programmer who means seconds loses data, and
 
 import sys
 import warnings
+from typing import cast
 
+from nokv.api.numeric import python_scalar
 from nokv.api.types import Ttl, timedelta
 from nokv.errors import UsageError
 
@@ -23,6 +25,8 @@ def milliseconds(ttl: Ttl, ttl_ms: int | None) -> int | None:
         return ttl_ms
     if ttl_ms is not None:
         raise UsageError("ttl and ttl_ms say the same thing twice", hint="give one of them")
+    if not isinstance(ttl, timedelta):
+        ttl = cast("int | timedelta", python_scalar(ttl))
     if isinstance(ttl, timedelta):
         return ttl // _MILLISECOND + bool(ttl % _MILLISECOND)  # Round up, so that no value expires early.
     if not _has_warned and type(ttl) is int:

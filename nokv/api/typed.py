@@ -146,9 +146,8 @@ class View(Generic[K, V]):
         if options["values"] and not options["keys"]:  # The error for a value that cannot be decoded names its key.
             options, decode = {**options, "keys": True}, lambda pair: self._value_at(*pair)
         behind = None if after is None else self.key_bytes(after)
-        return self.raw.scan(
-            self._bound(start), self._bound(end), prefix=self._bound(prefix), after=behind, **options
-        ), decode
+        found = self.raw.scan(self._bound(start), self._bound(end), prefix=self._bound(prefix), after=behind, **options)
+        return found, decode
 
     def _watch(self, prefix: object, after: int | None) -> Any:
         """Return the handle's watcher of bytes."""
@@ -172,7 +171,7 @@ class View(Generic[K, V]):
 
 
 def _encode_again(encode: Callable[[Any], bytes], item: object, what: str, error: Exception) -> bytes:
-    """Encode an item that a codec has refused, with the equals of numpy's scalars, or raise UsageError."""
+    """Replace numpy's scalars in an item that a codec has refused, and try again. Raise UsageError if that fails."""
     if "numpy" in sys.modules:
         with contextlib.suppress(*_REFUSALS, RecursionError):
             return encode(converted(item, python_scalar))
@@ -214,7 +213,12 @@ class _Items(ItemsView[K, V]):
         return self._mapping.scan()
 
     def __contains__(self, item: object) -> bool:
-        return isinstance(item, tuple) and len(item) == 2 and item[0] in self._mapping and super().__contains__(item)
+        if not isinstance(item, tuple) or len(item) != 2:
+            return False
+        view = self._mapping
+        stored = view._key_if_possible(item[0])
+        data = None if stored is None else view.raw.get(stored)
+        return stored is not None and data is not None and bool(view._value_at(stored, data) == item[1])
 
 
 class _Values(ValuesView[V]):

@@ -44,6 +44,9 @@ UNREAD = object()
 # A time to live, or None for a value that does not expire. An int means milliseconds, and is deprecated (ttl.py).
 Ttl = int | timedelta | None
 
+# A time limit in seconds. None selects the default of the handle, or no limit if it has none.
+Timeout = float | timedelta | None
+
 # The keys with first <= key < last. None as `last` means that there is no upper bound.
 Range = tuple[bytes, bytes | None]
 

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from nokv.api.numeric import python_scalar
 from nokv.api.types import timedelta
 from nokv.errors import UsageError
 
@@ -13,7 +14,7 @@ for _power, _letter in enumerate("kmgt", 1):
 
 
 def byte_count(size: Any, name: str) -> Any:
-    """Return the bytes of a text such as "1.5 GB" or "64MiB". The caller checks anything else, which is returned."""
+    """Return the number of bytes that a text such as "1.5 GB" stands for. Any other object is returned unchecked."""
     if not isinstance(size, str):
         return size
     number = size.strip().lower().rstrip("bikmgt")
@@ -27,8 +28,10 @@ def byte_count(size: Any, name: str) -> Any:
 
 def seconds(time: Any, name: str) -> float:
     """Return a number of seconds or a `timedelta` as seconds. Raise UsageError for anything else."""
+    time = python_scalar(time)
     if isinstance(time, timedelta):
         return time.total_seconds()
-    if not hasattr(time, "__float__") or isinstance(time, str):
+    is_numpy_time = getattr(getattr(time, "dtype", None), "kind", "") in ("m", "M")  # its float has any unit
+    if not hasattr(time, "__float__") or isinstance(time, str) or is_numpy_time:
         raise UsageError(f"{name}={time!r} is not a time", hint="give a number of seconds, or a timedelta")
     return float(time)

@@ -254,7 +254,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     def decr(self, key: Any, delta: float = 1, default: float | None = 0, *, expire: Expire = None) -> Any:
         """Subtract `delta`, as `incr` adds it."""
-        return self.incr(key, -delta, default, expire=expire)
+        return self.incr(key, -python_scalar(delta), default, expire=expire)
 
     def pop(self, key: Any, default: Any = MISSING) -> Any:
         """Remove `key` atomically and return its value. If it is missing, return `default` or raise KeyError."""
@@ -296,7 +296,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         tag: Any = None,
         name: str | None = None,
         key: Callable[..., Any] | None = None,
-        ignore: Collection[str | int] = (),
+        ignore: Collection[str | int] | int = (),
         wait: Expire = 60,
     ) -> Callable[[Callable[P, T]], Memoized[P, T]]:
         """Return a decorator that caches the results of a function or coroutine function. While one caller in any
@@ -305,7 +305,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         The cache key consists of `name` (by default the function's full name) and the arguments, or what `key` returns
         for them. `ignore` leaves out the arguments with these names or positions. `function.__cache_key__(*args)`
         returns the key, and `function.cache_clear()` removes all results. If the cache fails, the function runs."""
-        if ignore and key is not None:
+        ignored = {ignore} if isinstance(ignore, str | int) else set(ignore or ())
+        if ignored and key is not None:
             raise UsageError("key and ignore both say what identifies a call", hint="give one of them")
         wait = None if wait is None else seconds(wait, "wait")
         if wait is not None and not wait >= 0:
@@ -315,7 +316,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
         def decorate(function: Callable[P, T]) -> Memoized[P, T]:
             memo = Memo(self, function, name, key, expire, tag, wait)
-            memo.ignored = ignored_arguments(function, ignore) if ignore else frozenset()
+            memo.ignored = ignored_arguments(function, ignored) if ignored else frozenset()
             wrapper = memoized(memo)
             wrapper.cache_clear = memo.clear
             return cast("Memoized[P, T]", wrapper)
@@ -448,7 +449,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     def _remove_where(self, wanted: Callable[[int, bytes], bool], prefix: bytes = b"") -> int:
         """Remove the entries for whose expiry and encoded tag `wanted` returns True, and return their number.
 
-        Only the entries count whose encoded keys begin with `prefix`, which is that of a text or empty."""
+        `prefix` limits this to the keys that begin with a text. It is the encoded form of that text."""
         pairs = scan(self._store, self._entries + prefix, self._entries + prefix + b"\xff", strict=True)
         names, count = (name for name, entry in pairs if wanted(*entry_details(entry))), 0
 

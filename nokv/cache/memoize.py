@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
@@ -227,11 +227,13 @@ class Memo:
 
     def clear(self) -> None:
         """Remove all results of the function."""
-        for first in "(=#":  # These begin the text after the name. Other functions may have longer names.
+        for first in "(=#":  # One of these follows the name in a key, so that `f` does not clear `f2`.
             self.cache._remove_where(lambda *_: True, encode_key(self.name + first))
 
     def get(self, entry: Any, *, again: bool = False) -> Any:
-        """Return the stored result, or MISSING. With `again`, this lookup counts instead of the call's earlier miss."""
+        """Return the stored result, or MISSING.
+
+        `again` says that this call has missed before. That miss is taken back, so that `stats` counts a call once."""
         if self._bypass_until > (began := time.monotonic()):
             return MISSING
         try:
@@ -326,11 +328,10 @@ def memoized(memo: Memo) -> Any:
     return wrapper
 
 
-def ignored_arguments(function: Callable[..., Any], ignore: Collection[str | int]) -> frozenset[str | int]:
-    """Return both the names and the positions of the arguments in `ignore`, which callers may pass either way."""
+def ignored_arguments(function: Callable[..., Any], wanted: set[str | int]) -> frozenset[str | int]:
+    """Return both the names and the positions of the arguments in `wanted`, which callers may pass either way."""
     import inspect
 
-    wanted = {ignore} if isinstance(ignore, str) else set(ignore)
     unknown, found = set(wanted), set(wanted)
     for position, parameter in enumerate(inspect.signature(function).parameters.values()):
         if parameter.kind is parameter.VAR_POSITIONAL:

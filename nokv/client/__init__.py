@@ -20,6 +20,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, cast
 
+from nokv.api.types import timedelta
 from nokv.client.address import Address, AddressLike, locate
 from nokv.client.opening import connect_async
 
@@ -35,7 +36,7 @@ def connect(
     coordinators: AddressLike = "127.0.0.1:2379",
     *,
     shared: bool = False,
-    timeout_s: float = 5.0,
+    timeout_s: float | timedelta = 5.0,
     tls_dir: str | os.PathLike[str] | None = None,
     read: ReadFrom = "leader",
     versions: Versions = "counted",

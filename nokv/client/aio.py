@@ -17,7 +17,7 @@ from nokv.api.arguments import as_bytes, check_sequence, check_version, copied, 
 from nokv.api.derived import MISSING
 from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
-from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
+from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
 from nokv.api.units import seconds
 from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
@@ -76,15 +76,13 @@ class AsyncWrites(AsyncReads):
         self._backend = backend
 
     @overload
-    async def get(
-        self, key: Buffer, *, timeout_s: float | None = None, read: ReadFrom | None = None
-    ) -> bytes | None: ...
+    async def get(self, key: Buffer, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> bytes | None: ...
     @overload
     async def get(
-        self, key: Buffer, default: _D, *, timeout_s: float | None = None, read: ReadFrom | None = None
+        self, key: Buffer, default: _D, *, timeout_s: Timeout = None, read: ReadFrom | None = None
     ) -> bytes | _D: ...
     async def get(
-        self, key: Buffer, default: Any = None, *, timeout_s: float | None = None, read: ReadFrom | None = None
+        self, key: Buffer, default: Any = None, *, timeout_s: Timeout = None, read: ReadFrom | None = None
     ) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
         follower = self.reads_from_follower if read is None else from_follower(read)
@@ -93,12 +91,12 @@ class AsyncWrites(AsyncReads):
         )
         return default if value is None else value
 
-    async def get_versioned(self, key: Buffer, *, timeout_s: float | None = None) -> tuple[bytes | None, int]:
+    async def get_versioned(self, key: Buffer, *, timeout_s: Timeout = None) -> tuple[bytes | None, int]:
         """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0)."""
         deadline = self.backend.deadlines.deadline(timeout_s)
         return await self.backend.get_versioned(self._space.wrap(as_bytes(key)), deadline)
 
-    async def ttl(self, key: Buffer, *, timeout_s: float | None = None) -> int | None:
+    async def ttl(self, key: Buffer, *, timeout_s: Timeout = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         backend = self.backend
         deadline, raw = backend.deadlines.deadline(timeout_s), self._space.wrap(as_bytes(key))
@@ -121,7 +119,7 @@ class AsyncWrites(AsyncReads):
         ttl: Ttl = None,
         ttl_ms: int | None = None,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> None: ...
     @overload
     async def put(
@@ -133,7 +131,7 @@ class AsyncWrites(AsyncReads):
         ttl_ms: int | None = None,
         expect: int,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> int: ...
     async def put(
         self,
@@ -144,7 +142,7 @@ class AsyncWrites(AsyncReads):
         ttl_ms: int | None = None,
         expect: int | None = None,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> int | None:
         """Store `value` under `key`.
 
@@ -166,7 +164,7 @@ class AsyncWrites(AsyncReads):
         return None
 
     async def delete(
-        self, key: Buffer, *, expect: int | None = None, sync: object = None, timeout_s: float | None = None
+        self, key: Buffer, *, expect: int | None = None, sync: object = None, timeout_s: Timeout = None
     ) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
         backend, raw = self.backend, self._space.wrap(as_bytes(key))
@@ -178,10 +176,10 @@ class AsyncWrites(AsyncReads):
             await self._write_expecting(raw, None, expect, None, timeout_s)
 
     async def _write_expecting(
-        self, raw: bytes, value: bytes | None, expect: int, ttl_ms: int | None, timeout_s: float | None
+        self, raw: bytes, value: bytes | None, expect: int, ttl_ms: int | None, timeout_s: Timeout
     ) -> int:
         backend = self.backend
-        check_version(expect)
+        expect = check_version(expect)
         try:
             return await backend.write_expecting(raw, value, expect, ttl_ms, backend.deadlines.deadline(timeout_s))
         except Conflict as error:
@@ -196,7 +194,7 @@ class AsyncWrites(AsyncReads):
         ttl_ms: int | None = None,
         atomic: bool = True,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> None:
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`.
 
@@ -211,7 +209,7 @@ class AsyncWrites(AsyncReads):
                 return
         await BulkLoad(self.backend, self._space, ttl_ms, timeout_s).run(pairs)
 
-    async def _put_whole(self, items: list[Pair], ttl_ms: int | None, timeout_s: float | None) -> bool:
+    async def _put_whole(self, items: list[Pair], ttl_ms: int | None, timeout_s: Timeout) -> bool:
         """Write raw pairs atomically. Return False, and write nothing, if the server cannot do that."""
         backend, deadline = self.backend, self.backend.deadlines.deadline(timeout_s)
         if backend.unfixed:
@@ -233,7 +231,7 @@ class AsyncWrites(AsyncReads):
         *,
         prefix: Buffer | None = None,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> None:
         """Delete every key with start <= key < end, or with this prefix, atomically. None means no bound.
 
@@ -243,12 +241,12 @@ class AsyncWrites(AsyncReads):
             await fix_read_points(self.backend)
             await self.backend.delete_range(*bounds, timeout_s)
 
-    async def clear(self, *, sync: object = None, timeout_s: float | None = None) -> None:
+    async def clear(self, *, sync: object = None, timeout_s: Timeout = None) -> None:
         """Delete every key, as `delete_range()` does."""
         await self.delete_range(timeout_s=timeout_s)
 
     async def compact(
-        self, start: Buffer | None = None, end: Buffer | None = None, *, timeout_s: float | None = None
+        self, start: Buffer | None = None, end: Buffer | None = None, *, timeout_s: Timeout = None
     ) -> None:
         """Ask the stores to compact start <= key < end, and wait for them.
 
@@ -259,19 +257,15 @@ class AsyncWrites(AsyncReads):
             await self.backend.compact(*bounds, timeout_s)
 
     @overload
-    async def pop(self, key: Buffer, *, sync: object = None, timeout_s: float | None = None) -> bytes: ...
+    async def pop(self, key: Buffer, *, sync: object = None, timeout_s: Timeout = None) -> bytes: ...
     @overload
-    async def pop(
-        self, key: Buffer, default: _D, *, sync: object = None, timeout_s: float | None = None
-    ) -> bytes | _D: ...
-    async def pop(
-        self, key: Buffer, default: Any = MISSING, *, sync: object = None, timeout_s: float | None = None
-    ) -> Any:
+    async def pop(self, key: Buffer, default: _D, *, sync: object = None, timeout_s: Timeout = None) -> bytes | _D: ...
+    async def pop(self, key: Buffer, default: Any = MISSING, *, sync: object = None, timeout_s: Timeout = None) -> Any:
         """Atomically delete `key` and return its value. If it is missing, return `default` or raise NotFound."""
         key = copied(key)
         return await self._atomically(lambda txn, family: txn.pop(key, default, family=family), timeout_s)
 
-    async def popitem(self, *, sync: object = None, timeout_s: float | None = None) -> tuple[bytes, bytes]:
+    async def popitem(self, *, sync: object = None, timeout_s: Timeout = None) -> tuple[bytes, bytes]:
         """Atomically delete the first key and return it with its value. Raise NotFound if there is none."""
         return await self._atomically(lambda txn, family: txn.popitem(family=family), timeout_s)
 
@@ -283,7 +277,7 @@ class AsyncWrites(AsyncReads):
         ttl: Ttl = None,
         ttl_ms: int | None = None,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, atomically store `default` with `ttl` and return that."""
         key, default, ttl_ms = copied(key), copied(default), milliseconds(ttl, ttl_ms)
@@ -299,7 +293,7 @@ class AsyncWrites(AsyncReads):
         ttl: Ttl = None,
         ttl_ms: int | None = None,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> Any:
         """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
 
@@ -324,13 +318,13 @@ class AsyncWrites(AsyncReads):
         ttl: Ttl = None,
         ttl_ms: int | None = None,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
         key, ttl_ms = copied(key), milliseconds(ttl, ttl_ms)
         return await self._atomically(lambda txn, family: txn.touch(key, ttl_ms=ttl_ms, family=family), timeout_s)
 
-    async def delete_many(self, keys: Iterable[Buffer], *, sync: object = None, timeout_s: float | None = None) -> None:
+    async def delete_many(self, keys: Iterable[Buffer], *, sync: object = None, timeout_s: Timeout = None) -> None:
         """Delete these keys atomically. They need not exist."""
         from nokv.client.txn.transaction import AsyncClusterBatch
 
@@ -348,18 +342,18 @@ class AsyncWrites(AsyncReads):
         from nokv.client.watch import AsyncClusterWatcher
 
         self.backend.deadlines.check_open()
-        check_sequence(after)
+        after = check_sequence(after)
         return AsyncClusterWatcher(
             ChangeFeed(self.backend, family_of(self.backend, family), as_bytes(prefix, "prefix"), after)
         )
 
     async def _atomically(
-        self, step: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: float | None = None
+        self, step: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None
     ) -> _T:
         return await self._run(lambda txn: step(txn, self._space), ATTEMPTS_MAX, timeout_s, None)
 
     def _run(
-        self, function: Callable[[Any], Awaitable[_T]], attempts_max: int, timeout_s: float | None, isolation: Isolation
+        self, function: Callable[[Any], Awaitable[_T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation
     ) -> Awaitable[_T]:
         return Attempts(self.backend, self.backend.task_queues, attempts_max, timeout_s, isolation).run_async(function)
 
@@ -430,17 +424,17 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         return self.backend.deadlines.timeout_s
 
     @timeout_s.setter
-    def timeout_s(self, timeout_s: float) -> None:
+    def timeout_s(self, timeout_s: float | timedelta) -> None:
         self.backend.deadlines.timeout_s = seconds(timeout_s, "timeout_s")
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
-    def snapshot(self, *, timeout_s: float | None = None) -> AsyncClusterSnapshot:
+    def snapshot(self, *, timeout_s: Timeout = None) -> AsyncClusterSnapshot:
         """Return a view of the present state that later writes do not change. Await it, or use `async with`."""
         self.backend.deadlines.timeout(timeout_s)
         point = ReadPoint(self.backend, timeout_s, take=self.backend.snapshot).start()
         return AsyncClusterSnapshot(self.backend, self.reads_from_follower, point)
 
-    async def timestamp(self, *, timeout_s: float | None = None) -> int:
+    async def timestamp(self, *, timeout_s: Timeout = None) -> int:
         """Return a timestamp of the present. `at` can read at it for ten minutes, also in another program."""
         return await self.backend.timestamp(self.backend.deadlines.deadline(timeout_s))
 
@@ -461,7 +455,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
 
     # -- transactions -------------------------------------------------------------------------------------------------
     def transaction(
-        self, *, sync: object = None, timeout_s: float | None = None, isolation: Isolation = None
+        self, *, sync: object = None, timeout_s: Timeout = None, isolation: Isolation = None
     ) -> AsyncClusterTransaction:
         """Begin a serializable transaction over all keys and families. An `async with` block commits it.
 
@@ -477,7 +471,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         *,
         attempts_max: int = ATTEMPTS_MAX,
         sync: object = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
         isolation: Isolation = None,
     ) -> _T:
         """Await `function(transaction)`, commit, and return its result.
@@ -485,14 +479,14 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         After a Conflict the function runs again, so it must be safe to repeat. Any other error is raised at once."""
         return await self._run(function, attempts_max, timeout_s, isolation)
 
-    def write_batch(self, sync: object = None, *, timeout_s: float | None = None) -> AsyncClusterBatch:
+    def write_batch(self, sync: object = None, *, timeout_s: Timeout = None) -> AsyncClusterBatch:
         """Collect writes in a `with` block, and apply them atomically at its end. A batch never conflicts."""
         from nokv.client.txn.transaction import AsyncClusterBatch
 
         return AsyncClusterBatch(self.backend, timeout_s)
 
     async def write(
-        self, batch: WriteBatch, *, sync: object = None, log: bool = True, timeout_s: float | None = None
+        self, batch: WriteBatch, *, sync: object = None, log: bool = True, timeout_s: Timeout = None
     ) -> None:
         """Apply the operations of a `nokv.WriteBatch` atomically, in their order. `sync` and `log` are ignored."""
         if not isinstance(batch, WriteBatch):
@@ -513,7 +507,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
                     txn.delete_range(key, value[1:] if bounded else None, space)
 
     # -- families -----------------------------------------------------------------------------------------------------
-    async def family(self, name: str, *, create: bool = False, timeout_s: float | None = None) -> AsyncClusterFamily:
+    async def family(self, name: str, *, create: bool = False, timeout_s: Timeout = None) -> AsyncClusterFamily:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""
         backend, deadline = self.backend, self.backend.deadlines.deadline(timeout_s)
         check_family_name(name)
@@ -521,13 +515,13 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         backend.family_names[space.id] = name
         return AsyncClusterFamily(backend, self.reads_from_follower, space)
 
-    async def families(self, *, timeout_s: float | None = None) -> dict[str, int]:
+    async def families(self, *, timeout_s: Timeout = None) -> dict[str, int]:
         """Return the id of each family by its name, including the plain one."""
         ids = (await self.backend.catalog(0, self.backend.deadlines.deadline(timeout_s))).ids
         self.backend.family_names.update((number, name) for name, number in ids.items())
         return {PLAIN_NAME: 0, **ids}
 
-    async def drop_family(self, name: str, *, timeout_s: float | None = None) -> None:
+    async def drop_family(self, name: str, *, timeout_s: Timeout = None) -> None:
         """Delete a family and all its keys atomically. Its handles raise NotFound afterwards."""
         deadline = self.backend.deadlines.deadline(timeout_s)
         await fix_read_points(self.backend)
@@ -579,7 +573,7 @@ class AsyncClusterClient(AsyncClient):
         self,
         coordinators: str | Sequence[str],
         *,
-        timeout_s: float = 5.0,
+        timeout_s: float | timedelta = 5.0,
         tls_dir: str | os.PathLike[str] | Tls | None = None,
         read: ReadFrom = "leader",
         versions: Versions = "counted",

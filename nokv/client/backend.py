@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from nokv._ext.base.batch import expiry_after
+from nokv.api.types import Timeout
 from nokv.client.arguments import Write, check_step_sizes
 from nokv.client.forks import register
 from nokv.client.hold import Hold
@@ -107,7 +108,7 @@ class Backend(ABC):
         self.task_queues, self.thread_queues = KeyQueues(), KeyQueues()
         """The queues in which calls of `run` wait after a conflict: one set for tasks, and one for blocking callers."""
         self.counters: Counters | None = None
-        """The increments that wait for a transaction. The first one makes it."""
+        """The increments that wait for a transaction. The first increment creates this object."""
         self.unique_versions = False
         """True if versions are numbers that never come back, instead of counts that begin again after a delete."""
         self._successors: list[Backend] = []
@@ -198,7 +199,7 @@ class Backend(ABC):
         )
 
     # -- reads --------------------------------------------------------------------------------------------------------
-    async def get(self, key: bytes, timeout_s: float | None, follower: bool) -> bytes | None:
+    async def get(self, key: bytes, timeout_s: Timeout, follower: bool) -> bytes | None:
         """Return the newest value of one key."""
         return (await self.read_keys([key], 0, self.deadlines.deadline(timeout_s), follower))[0]
 
@@ -207,7 +208,7 @@ class Backend(ABC):
         """Return the values at `read_ts`, or the newest values if that is 0."""
 
     @abstractmethod
-    def pages(self, scan: Scan, hold: Hold, timeout_s: float | None) -> AsyncIterator[list[Pair]]:
+    def pages(self, scan: Scan, hold: Hold, timeout_s: Timeout) -> AsyncIterator[list[Pair]]:
         """Yield the pairs of a range. The caller stops at `scan.limit` pairs. `timeout_s` bounds each request."""
 
     @abstractmethod
@@ -253,7 +254,7 @@ class Backend(ABC):
         return NotSupported(f"watch() is not supported on {self.mode}", hint="read the keys again from time to time")
 
     # -- writes -------------------------------------------------------------------------------------------------------
-    async def write_one(self, key: bytes, value: bytes | None, timeout_s: float | None) -> None:
+    async def write_one(self, key: bytes, value: bytes | None, timeout_s: Timeout) -> None:
         """Put one key, or delete it if `value` is None."""
         await self.write([(key, value)], self.deadlines.deadline(timeout_s))
 
@@ -310,7 +311,7 @@ class Backend(ABC):
 
         await self.deadlines.repeat(attempt, Conflict, deadline)
 
-    async def delete_range(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
+    async def delete_range(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         """Delete the keys of [low, high). This default finds them with a scan and deletes them in groups."""
         hold = await self.hold(self.deadlines.deadline(timeout_s))
         async for page in self.pages(Scan(low, high, values=False), hold, timeout_s):
@@ -318,11 +319,11 @@ class Backend(ABC):
                 deletes = [(key, None) for key, _ in page[at : at + DELETED_AT_ONCE]]
                 await self.write(deletes, self.deadlines.deadline(timeout_s))
 
-    async def compact(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
+    async def compact(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         """Ask the servers to compact [low, high)."""
         raise NotSupported(f"compact() is not supported on {self.mode}", hint="the servers compact by themselves")
 
-    async def scan(self, scan: Scan, hold: Hold | None, timeout_s: float | None) -> AsyncIterator[Pair]:
+    async def scan(self, scan: Scan, hold: Hold | None, timeout_s: Timeout) -> AsyncIterator[Pair]:
         """Yield at most `scan.limit` pairs, at the timestamp of `hold` or else at a new one."""
         left = scan.limit
         if left == 0 or (scan.high and scan.low >= scan.high):

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from nokv._ext.base.batch import checked_pairs, checked_slices, expiry_after
 from nokv.api.derived import update_batches
-from nokv.api.types import Pairs
+from nokv.api.types import Pairs, Timeout
 from nokv.client.backend import Backend, Pair
 from nokv.client.txn.readpoint import fix_read_points
 from nokv.errors import Indeterminate, NoKVError
@@ -55,7 +55,7 @@ class BulkLoad:
 
     `timeout_s` bounds the whole load. If it is None, each slice gets the client's timeout."""
 
-    def __init__(self, backend: Backend, space: Keyspace, ttl_ms: int | None, timeout_s: float | None) -> None:
+    def __init__(self, backend: Backend, space: Keyspace, ttl_ms: int | None, timeout_s: Timeout) -> None:
         if ttl_ms is not None:
             expiry_after(0, ttl_ms)  # raises for an invalid ttl
         self._backend = backend

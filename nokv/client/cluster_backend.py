@@ -14,6 +14,7 @@ from nokv._ext.base.batch import expiry_after
 from nokv._ext.cluster.calls import ALONE, TOGETHER_KEYS_MAX, Call, CallKind, read_call
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv._ext.cluster.transaction import done_ts
+from nokv.api.types import Timeout, timedelta
 from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_sizes, coordinator_addresses, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
@@ -88,7 +89,7 @@ class ClusterBackend(Backend):
         self,
         coordinators: str | Sequence[str],
         *,
-        timeout_s: float = 5.0,
+        timeout_s: float | timedelta = 5.0,
         tls_dir: str | os.PathLike[str] | Tls | None = None,
         randrange: Callable[[int], int] = random.randrange,
         control: Coordinators | None = None,
@@ -170,7 +171,7 @@ class ClusterBackend(Backend):
         return await self.oracle.commit_id(deadline)
 
     # -- reads --------------------------------------------------------------------------------------------------------
-    async def get(self, key: bytes, timeout_s: float | None, follower: bool) -> bytes | None:
+    async def get(self, key: bytes, timeout_s: Timeout, follower: bool) -> bytes | None:
         deadline, keys = self.deadlines.deadline(timeout_s), [key]
         call = read_call(_FOLLOWER_READ if follower else _READ, self._find, keys, deadline)
         if call is not None and (values := await self.waves.send(call)) is not ALONE:
@@ -184,7 +185,7 @@ class ClusterBackend(Backend):
                 return values  # type: ignore[no-any-return]
         return await self.reader.read_keys(keys, read_ts, deadline, follower)
 
-    def pages(self, scan: Scan, hold: Hold, timeout_s: float | None) -> AsyncIterator[list[Pair]]:
+    def pages(self, scan: Scan, hold: Hold, timeout_s: Timeout) -> AsyncIterator[list[Pair]]:
         return self.reader.pages(scan, hold, timeout_s)
 
     async def get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]:
@@ -327,7 +328,7 @@ class ClusterBackend(Backend):
         await self.sender.everywhere(writes, write, deadline)
 
     # -- ranges and families ------------------------------------------------------------------------------------------
-    async def delete_range(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
+    async def delete_range(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         """Delete a range atomically. The transaction reads nothing, so any recent id serves as its start."""
         deadline = self.deadlines.deadline(timeout_s)
 
@@ -337,7 +338,7 @@ class ClusterBackend(Backend):
 
         await self.deadlines.repeat(attempt, Conflict, deadline)
 
-    async def compact(self, low: bytes, high: bytes, timeout_s: float | None) -> None:
+    async def compact(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         """Ask every store with a replica in the range, and raise the first error after all have answered."""
         from nokv.client.txn.ranges import in_each_region
 
@@ -368,7 +369,7 @@ class ClusterBackend(Backend):
         await remove_family(self, name, deadline)
 
     # -- calls that share a request -----------------------------------------------------------------------------------
-    async def write_one(self, key: bytes, value: bytes | None, timeout_s: float | None) -> None:
+    async def write_one(self, key: bytes, value: bytes | None, timeout_s: Timeout) -> None:
         deadline, size, route = self.deadlines.deadline(timeout_s), len(key), self._find(key)
         if route is not None and size <= WRITE_KEY_MAX and route.leader_address:
             size += len(value or b"")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, cast
 
+from nokv.api.types import timedelta
+from nokv.api.units import seconds
 from nokv.client.address import Address, AddressLike, locate
 
 if TYPE_CHECKING:
@@ -19,7 +21,7 @@ def connect_async(
     addresses: AddressLike,
     *,
     shared: bool = False,
-    timeout_s: float = 5.0,
+    timeout_s: float | timedelta = 5.0,
     tls_dir: str | os.PathLike[str] | Tls | None = None,
     read: ReadFrom = "leader",
     versions: Versions = "counted",
@@ -41,7 +43,7 @@ def connect_async(
     if address.scheme == "tikv":
         from nokv.client.engines.tikv import TikvBackend
 
-        return AsyncClient(TikvBackend(address, timeout_s, tls_dir), read, versions)
+        return AsyncClient(TikvBackend(address, seconds(timeout_s, "timeout_s"), tls_dir), read, versions)
     from nokv.client.engines.etcd import EtcdBackend
 
-    return AsyncClient(EtcdBackend(address, timeout_s, tls_dir), read, versions)
+    return AsyncClient(EtcdBackend(address, seconds(timeout_s, "timeout_s"), tls_dir), read, versions)

@@ -32,7 +32,7 @@ class WaitClock:
         self._timer: asyncio.TimerHandle | None = None
         self._runs_until_s = -math.inf  # the time of the loop at which a pause begins, unless the timer fires first
         self._stopped_s = -math.inf  # the time of the loop at which the timer was last stopped
-        self._is_sparse = False  # the timer has not fired yet, and had been stopped for more than a tick
+        self._is_sparse = False  # True from a start after more than a tick of rest until the timer fires or stops
 
     def now(self) -> float:
         self._was_read = True

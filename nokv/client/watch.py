@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Self
 
 from nokv.api.changes import Change
+from nokv.api.types import Timeout
 from nokv.api.units import seconds
 from nokv.client.forks import notice_fork
 from nokv.client.loop_thread import LoopThread
@@ -85,7 +86,7 @@ class ClusterWatcher:
         """Every change up to this sequence has been returned. `watch(after=sequence)` continues from here."""
         return self._feed.sequence
 
-    def poll(self, timeout_s: float | None = 0) -> Change | None:
+    def poll(self, timeout_s: Timeout = 0) -> Change | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`. Raises FellBehind, Closed."""
         feed = self._feed
         notice_fork()

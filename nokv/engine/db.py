@@ -349,7 +349,7 @@ class DB(Core, DirectoryMapping):
         from nokv.engine.watch import Watcher
 
         self._check_open()
-        check_sequence(after)
+        after = check_sequence(after)
         number, prefix = self._family_number(family), as_bytes(prefix, "prefix")
         handle = self._find_family(family if isinstance(family, str) else number)
         if handle is None:

@@ -8,7 +8,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 from nokv._ext.db import db as compiled
-from nokv.api.arguments import as_bytes, missing_key, several
+from nokv.api.arguments import as_bytes, missing_key
 from nokv.api.derived import MISSING, count_rows, update_batches
 from nokv.api.merging import copies, drop_copy, pair_for_copy
 from nokv.api.typed_method import blocking_typed
@@ -250,8 +250,7 @@ class DirectoryMapping(StoredMapping):
         """Delete these keys atomically. They need not exist."""
         db, family = self._place()
         batch = db._new_batch()
-        for key in several(keys):
-            batch.delete(key, family)
+        batch.delete_many(keys, family)
         db.write(batch, sync=sync)
 
     def get_versioned(self, key: Buffer) -> tuple[bytes | None, int]:

@@ -39,7 +39,7 @@ def write_expecting(
 ) -> int:
     """Put or delete `key` if it has the expected version, and return its new version. Otherwise raise Conflict."""
     db._check_open()
-    check_version(expected)
+    expected = check_version(expected)
     batch = db._new_batch()
     if value is None:
         batch.delete(key, family)

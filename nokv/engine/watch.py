@@ -18,6 +18,7 @@ from nokv._ext.shared.db import read_changes
 from nokv._ext.wal.segment import LiveSegmentReader
 from nokv.api.arguments import successor
 from nokv.api.changes import Change
+from nokv.api.types import Timeout
 from nokv.api.units import seconds
 from nokv.engine.background.signal import Signal
 from nokv.engine.directory.contents import WAL_DIRECTORY
@@ -171,7 +172,7 @@ class Watcher:
         cursor = self._cursor
         return cursor.pending[0][0] - 1 if cursor.pending else cursor.sequence
 
-    def poll(self, timeout_s: float | None = 0) -> Change | None:
+    def poll(self, timeout_s: Timeout = 0) -> Change | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`.
 
         Raises FellBehind, Closed, and NotFound if the family was dropped."""

@@ -14,7 +14,8 @@ from nokv._ext.base.codec cimport Reader, left, put_fixed32, put_fixed64, read_b
 from nokv._ext.base.codec cimport reader
 from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
 
-from nokv.api.arguments import buffer_of
+from nokv.api.arguments import buffer_of, several
+from nokv.api.numeric import python_scalar
 from nokv.api.ttl import milliseconds
 from nokv.errors import BytesRequired, Corruption, NotFound, UsageError
 
@@ -126,6 +127,8 @@ cdef bytes range_end(int family, object end):
 
 cdef uint64_t expiry_of(object ttl, object now_ms) except 0:
     """Return the Unix millisecond at which a value expires that is put at `now_ms` and lives for `ttl` milliseconds."""
+    if type(ttl) is not int:
+        ttl = python_scalar(ttl)
     if type(ttl) is not int or not 0 < ttl <= TTL_MS_LIMIT:
         raise UsageError(f"the ttl {ttl!r} is not a valid time to live",
                          hint="give ttl a datetime.timedelta, or ttl_ms 1 to 2**48 milliseconds; None: the value does not expire")
@@ -278,6 +281,8 @@ cdef class WriteBatch:
         if ttl_ms is None and expires_at_ms is None:
             self.add(KIND_PUT, number, as_bytes(key, "key"), as_bytes(value, "value"))
             return
+        if expires_at_ms is not None and type(expires_at_ms) is not int:
+            expires_at_ms = python_scalar(expires_at_ms)
         if expires_at_ms is None:
             if self.now_ms is None:
                 raise UsageError("this batch does not know the time", hint="use db.write_batch(), or expires_at_ms")
@@ -293,6 +298,15 @@ cdef class WriteBatch:
     def delete(self, key, family=None):
         """Add a delete. The key need not exist."""
         self.add(KIND_DELETE, 0 if family is None else self.family_id(family), as_bytes(key, "key"), None)
+
+    def delete_many(self, keys, family=None):
+        """Add a delete for each key. If one is invalid, raise UsageError and add none."""
+        cdef int number = 0 if family is None else self.family_id(family)
+        cdef list checked = [as_bytes(key, "key") for key in several(keys)]
+        for key in checked:
+            check_sizes(key, 0)
+        for key in checked:
+            self.add(KIND_DELETE, number, key, None)
 
     def delete_range(self, start=None, end=None, family=None, *, prefix=None):
         """Delete every key in start <= key < end, or with this prefix. A bound of None is open. Later puts of the batch are kept."""

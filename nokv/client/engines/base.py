@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 from nokv._ext.base.batch import expiry_after
+from nokv.api.types import Timeout
 from nokv.client.address import Address
 from nokv.client.arguments import Write
 from nokv.client.backend import Backend, Pair, Scan, warn_not_atomic
@@ -110,12 +111,12 @@ class EngineBackend(Backend):
             at += len(group)
         return [found.get(key) for key in keys]
 
-    async def pages(self, scan: Scan, hold: Hold, timeout_s: float | None) -> AsyncIterator[list[Pair]]:
+    async def pages(self, scan: Scan, hold: Hold, timeout_s: Timeout) -> AsyncIterator[list[Pair]]:
         walk = self._backwards if scan.reverse else self._forwards
         async for page in walk(scan, hold.timestamp, timeout_s):
             yield [entry[:2] for entry in page]
 
-    async def _forwards(self, scan: Scan, timestamp: int, timeout_s: float | None) -> AsyncIterator[list[Entry]]:
+    async def _forwards(self, scan: Scan, timestamp: int, timeout_s: Timeout) -> AsyncIterator[list[Entry]]:
         """Yield pages in key order.
 
         The servers limit an answer only by its number of rows, so the size of each page determines the next row count.
@@ -137,7 +138,7 @@ class EngineBackend(Backend):
             count = max(1, min(4 * count, PAGE_ROWS_MAX, count * PAGE_BYTES // (size + 1)))
             scan = scan._replace(low=page[-1][0] + b"\0")
 
-    async def _backwards(self, scan: Scan, timestamp: int, timeout_s: float | None) -> AsyncIterator[list[Entry]]:
+    async def _backwards(self, scan: Scan, timestamp: int, timeout_s: Timeout) -> AsyncIterator[list[Entry]]:
         """Yield pages in reverse key order, by cutting the range into parts in one forward pass and reading those.
 
         TiKV's package cannot scan backwards, and etcd would load and sort the whole range for every page.

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Generator
 from threading import get_ident
 from typing import TypeVar
 
+from nokv.api.types import Timeout, timedelta
 from nokv.api.units import seconds
 from nokv.client.routing.retry import Backoff
 from nokv.errors import Closed, DeadlineExceeded, Forked, KeyLocked, NoKVError, Overloaded, Unavailable, UsageError
@@ -34,18 +35,20 @@ class Deadlines:
     Code that they reach must await `on_loop` before it uses the event loop or anything that belongs to it.
     """
 
-    def __init__(self, timeout_s: float, randrange: Callable[[int], int], servers: tuple[str, ...], hint: str) -> None:
+    def __init__(
+        self, timeout_s: float | timedelta, randrange: Callable[[int], int], servers: tuple[str, ...], hint: str
+    ) -> None:
         self.closed = False
         self.forked = False
         """True in the child of a fork, where the connections are the parent's. `closed` is then set too."""
-        self.timeout_s = timeout_s
+        self.timeout_s = seconds(timeout_s, "timeout_s")
         self.randrange = randrange
         self.servers = servers
         self.loop_thread = 0
         """The id of the event loop's thread if calls may begin on other threads, or else 0."""
         self._is_monotonic = False  # The event loop's time is known to be `time.monotonic`.
         self._hint = hint
-        self.timeout_s = self.timeout(timeout_s)
+        self.timeout(None)  # raises unless the default is positive
 
     def now(self) -> float:
         if self._is_monotonic or self.loop_thread:
@@ -64,7 +67,7 @@ class Deadlines:
         if self.off_loop():
             yield
 
-    def timeout(self, timeout_s: float | None) -> float:
+    def timeout(self, timeout_s: Timeout) -> float:
         """Return the timeout of a call that was given `timeout_s`. Raise Closed if the client is closed."""
         self.check_open()
         timeout = self.timeout_s if timeout_s is None else timeout_s
@@ -74,7 +77,7 @@ class Deadlines:
             raise UsageError(f"timeout_s must be positive, not {timeout!r}")
         return timeout
 
-    def deadline(self, timeout_s: float | None) -> float:
+    def deadline(self, timeout_s: Timeout) -> float:
         """Return the deadline of a call that begins now."""
         if timeout_s is None and self.timeout_s > 0 and not self.closed:
             return self.now() + self.timeout_s

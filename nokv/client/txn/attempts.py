@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from nokv.api.derived import run_async_transaction, run_transaction
-from nokv.api.types import Isolation
+from nokv.api.types import Isolation, Timeout
 from nokv.client.backend import Backend
 from nokv.client.routing.retry import Backoff
 from nokv.client.txn.transaction import AsyncClusterTransaction
@@ -33,7 +33,7 @@ class Attempts:
     _backoff: Backoff | None = None
 
     def __init__(
-        self, backend: Backend, queues: KeyQueues, attempts_max: int, timeout_s: float | None, isolation: Isolation
+        self, backend: Backend, queues: KeyQueues, attempts_max: int, timeout_s: Timeout, isolation: Isolation
     ) -> None:
         self._backend = backend
         self._queues = queues

@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable
 
+from nokv.api.types import Timeout
 from nokv.client.backend import Backend
 from nokv.client.hold import Hold
 from nokv.errors import NoKVError, Unavailable
@@ -34,7 +35,7 @@ class ReadPoint:
     def __init__(
         self,
         backend: Backend,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
         *,
         hold: Hold | None = None,
         take: Callable[[float], Awaitable[Hold]] | None = None,

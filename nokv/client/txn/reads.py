@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from nokv._ext.cluster.calls import TOGETHER_KEYS_MAX
 from nokv._ext.cluster.command import pack_gets, pack_scan
+from nokv.api.types import Timeout
 from nokv.client.backend import Pair, Scan
 from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Overtaking, results_of
@@ -94,7 +95,7 @@ class Reader:
         """Return True if a scan with a limit will probably need the next region too, as the last one there did."""
         return not scan.reverse and self.tail.low <= scan.low < self.tail.end and (scan.limit or 0) > self.tail.pairs
 
-    async def pages(self, scan: Scan, hold: Hold, timeout_s: float | None) -> AsyncIterator[list[Pair]]:
+    async def pages(self, scan: Scan, hold: Hold, timeout_s: Timeout) -> AsyncIterator[list[Pair]]:
         low, high, _, left, _, _ = scan
         done, families = bool(high and low >= high), in_area(low)
         ahead: _Page | None = None

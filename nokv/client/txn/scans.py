@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from nokv.api.arguments import as_bytes
 from nokv.api.buffer import PAUSE
-from nokv.api.types import Buffer, Range, Row
+from nokv.api.types import Buffer, Range, Row, Timeout
 from nokv.client.backend import Backend, Pair, Scan
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, raw_range, resolve
@@ -53,7 +53,7 @@ class Pages:
         family: Family,
         keys: Range,
         options: Scan,
-        timeout_s: float | None,
+        timeout_s: Timeout,
         *,
         grows: bool = False,
         reads: ReadSet | None = None,
@@ -260,7 +260,7 @@ class AsyncClusterIterator:
     It reads ahead in the direction of the last move. `owner` is the snapshot that it ends with, if any."""
 
     def __init__(
-        self, backend: Backend, point: ReadPoint, family: Family, keys: Range, timeout_s: float | None, owner: Any
+        self, backend: Backend, point: ReadPoint, family: Family, keys: Range, timeout_s: Timeout, owner: Any
     ) -> None:
         self._backend = backend
         self._point: ReadPoint | None = point

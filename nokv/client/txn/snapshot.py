@@ -8,7 +8,7 @@ from typing import Any, Self, TypeVar, overload
 
 from nokv.api.arguments import as_bytes, range_after, scan_range
 from nokv.api.typed_method import async_typed
-from nokv.api.types import Buffer
+from nokv.api.types import Buffer, Timeout
 from nokv.client.arguments import ReadFrom, from_follower
 from nokv.client.backend import Backend, Scan
 from nokv.client.hold import Hold
@@ -42,22 +42,20 @@ class AsyncReads:
         return None if self._snapshot is None else self._snapshot._fixed_point()
 
     @overload
-    async def get(
-        self, key: Buffer, *, timeout_s: float | None = None, read: ReadFrom | None = None
-    ) -> bytes | None: ...
+    async def get(self, key: Buffer, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> bytes | None: ...
     @overload
     async def get(
-        self, key: Buffer, default: _D, *, timeout_s: float | None = None, read: ReadFrom | None = None
+        self, key: Buffer, default: _D, *, timeout_s: Timeout = None, read: ReadFrom | None = None
     ) -> bytes | _D: ...
     async def get(
-        self, key: Buffer, default: Any = None, *, timeout_s: float | None = None, read: ReadFrom | None = None
+        self, key: Buffer, default: Any = None, *, timeout_s: Timeout = None, read: ReadFrom | None = None
     ) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
         (value,) = await self.get_many([key], timeout_s=timeout_s, read=read)
         return default if value is None else value
 
     async def get_many(
-        self, keys: Iterable[Buffer], *, timeout_s: float | None = None, read: ReadFrom | None = None
+        self, keys: Iterable[Buffer], *, timeout_s: Timeout = None, read: ReadFrom | None = None
     ) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
         point, follower = self._fixed_point(), from_follower(read, self.reads_from_follower)
@@ -84,7 +82,7 @@ class AsyncReads:
             values += await backend.read_keys(keys[at : at + READ_AT_ONCE], hold.timestamp, until, follower)
         return values
 
-    async def contains(self, key: Buffer, *, timeout_s: float | None = None, read: ReadFrom | None = None) -> bool:
+    async def contains(self, key: Buffer, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> bool:
         """Return True if `key` has a value."""
         return await self.get(key, timeout_s=timeout_s, read=read) is not None
 
@@ -99,7 +97,7 @@ class AsyncReads:
         limit: int | None = None,
         keys: bool = True,
         values: bool = True,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
         read: ReadFrom | None = None,
     ) -> AsyncClusterScan:
         """Iterate over the (key, value) pairs with start <= key < end and this prefix, as they are at the call.
@@ -120,7 +118,7 @@ class AsyncReads:
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
         read: ReadFrom | None = None,
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
@@ -129,7 +127,7 @@ class AsyncReads:
             timeout_s,
         )
 
-    async def _unambiguous(self, read: Callable[[], Awaitable[_D]], timeout_s: float | None) -> _D:
+    async def _unambiguous(self, read: Callable[[], Awaitable[_D]], timeout_s: Timeout) -> _D:
         """Await `read()`, which takes its own timestamp, again whenever a region refuses that as ambiguous."""
         deadlines = self.backend.deadlines
         deadline = deadlines.deadline(timeout_s)
@@ -141,7 +139,7 @@ class AsyncReads:
         end: Buffer | None = None,
         *,
         prefix: Buffer | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Timeout = None,
     ) -> AsyncClusterIterator:
         """Return a cursor over start <= key < end that can seek and step in both directions.
 

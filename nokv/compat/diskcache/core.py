@@ -16,6 +16,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from nokv._ext.shared.cacheget import FrontCore
+from nokv.api.units import byte_count
 from nokv.cache import cache as native
 from nokv.cache.codec import PICKLE, Pickled, Record, encode_key, make_serializer, stable_repr
 from nokv.cache.directory import DirectoryStore
@@ -722,6 +723,7 @@ def _checked(settings: dict[str, Any]) -> dict[str, Any]:
     if settings.get("eviction_policy", "none") not in EVICTION_POLICY:
         raise UsageError(f"unknown eviction_policy {settings['eviction_policy']!r}", hint=" | ".join(EVICTION_POLICY))
     if (limit := settings.get("size_limit")) is not None:
+        limit = byte_count(limit, "size_limit")
         return settings | {"size_limit": None if limit == float("inf") else int(limit)}
     return settings
 

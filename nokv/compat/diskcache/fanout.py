@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from nokv.api.units import byte_count
 from nokv.compat.diskcache.core import ENOVAL, Cache, Disk
 from nokv.compat.diskcache.persistent import Deque, Index
 
@@ -27,7 +28,7 @@ class FanoutCache(Cache):
         """As `Cache.reset`. The constructor takes the whole size limit, and this method that of one shard."""
         if key != "size_limit" or value is None:
             return super().reset(key, value, update)
-        whole = super().reset(key, value if value is ENOVAL else value * self._shards, update)
+        whole = super().reset(key, value if value is ENOVAL else byte_count(value, key) * self._shards, update)
         return None if whole is None else whole // self._shards
 
     def cache(self, name: str, timeout: float = 60, disk: type[Disk] | None = None, **settings: Any) -> Cache:

@@ -1,11 +1,11 @@
 """Decides whether a close surveys the garbage of its directory, which costs more than a short run does.
 
-The rule is that a run pays in proportion to its own writes. It *earns* a part of a survey:
+The rule is that a run pays in proportion to its own writes. It *earns* a fraction of a survey in these ways:
 
-- the bytes that its writes hide, as a share of a *step*, which is 1/32 of the stored bytes;
-- 1/32 for each write, while the tables' properties suggest that expired values are due. If they prove it, any write
-  earns a whole survey;
-- a whole survey if it has written so much that looking up its keys would cost as much.
+- Overwriting or deleting 1/32 of the stored bytes earns a whole survey, and less than that earns a part of one.
+- If the tables' properties suggest that many values have expired, each write earns 1/32 of a survey. If they prove
+  it, any write earns a whole survey.
+- A run with so many writes that looking up their keys would cost as much as a survey earns a whole one.
 
 A run that has earned a fifth of a survey does one with a chance of a fifth. Many small runs therefore find their
 garbage as soon as one large run would, on average, and none has to read what the others have written. The chance is
@@ -42,7 +42,7 @@ GOLDEN_64 = 0x9E3779B97F4A7C15  # 2**64 divided by the golden ratio
 
 
 class Written(NamedTuple):
-    """The writes of a run: their number, its sorted keys and its deleted ranges, which begin with their family's id."""
+    """The number of a run's writes, its sorted keys, and its deleted ranges. Each key begins with its family's id."""
 
     writes: int
     keys: list[bytes]

@@ -1,6 +1,8 @@
 """numpy's scalars stand for their Python equals, arrays keep their type and shape, and sizes may have units."""
 
 import json
+import time
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
@@ -9,17 +11,20 @@ from typing import NamedTuple
 
 import msgspec
 import numpy
+import pydantic
 import pytest
 from numpy.typing import NDArray
 
 import nokv
 from nokv.api.units import byte_count
+from nokv.compat import diskcache
 
 SCALARS = [
     (numpy.int64(7), 7),
     (numpy.uint8(7), 7),
     (numpy.float64(0.1), 0.1),
     (numpy.float32(0.5), 0.5),
+    (numpy.longdouble(0.5), 0.5),
     (numpy.bool_(True), True),
     (numpy.str_("text"), "text"),
     (numpy.bytes_(b"data"), b"data"),
@@ -42,6 +47,10 @@ class Point(NamedTuple):
     x: int
 
 
+class Model(pydantic.BaseModel):
+    extras: dict
+
+
 @pytest.fixture
 def db(memory_path):
     with nokv.open(memory_path, durability="process") as db:
@@ -60,6 +69,8 @@ def test_a_view_takes_scalars_inside_values(db):
     one = numpy.int32(1)
     for kind, given, plain in [
         (json, {"a": [one], one: numpy.bool_(False)}, {"a": [1], "1": False}),
+        (json, [Counter(a=one), defaultdict(int, b=one)], [{"a": 1}, {"b": 1}]),
+        (Model, Model(extras={"a": one}), Model(extras={"a": 1})),
         (Reading, Reading(one, [numpy.float32(0.5)]), Reading(1, [0.5])),
         (Struct, Struct(one), Struct(1)),
         (Point, Point(one), Point(1)),
@@ -78,6 +89,7 @@ def test_a_view_contains_what_a_dict_contains(db):
     numbers[2] = pairs["a", 2] = ""
     for key in (2.0, numpy.float32(2), Decimal(2), Fraction(2), 2.5, 3.0, "2", None, float("nan"), float("inf")):
         assert (key in numbers) == (("a", key) in pairs) == (key in {2: ""}), key
+        assert ((key, "") in numbers.items()) == (key in {2: ""}) and (key, "other") not in numbers.items(), key
 
 
 @pytest.mark.parametrize("kind", [numpy.ndarray, NDArray[numpy.float32]])
@@ -112,6 +124,24 @@ def test_a_cache_takes_scalars_as_keys_values_and_arguments(memory_path):
             assert len(runs) == 2
 
 
+def test_a_cache_takes_scalars_as_steps_and_times(memory_path):
+    with nokv.Cache(memory_path) as cache:
+        assert cache.decr("n", numpy.uint8(1), expire=numpy.timedelta64(60 * 10**9, "ns")) == -1
+        assert 50 < cache.peek("n")[1] - time.time() < 61
+        with pytest.raises(nokv.UsageError, match="is not a time"):
+            cache.set("k", 1, expire=numpy.timedelta64(1, "ns"))
+        with pytest.raises(nokv.UsageError, match="cannot be stored"):
+            cache["k"] = numpy.longdouble("nan")
+
+
+def test_a_watcher_and_a_batch_take_integers(db):
+    before = numpy.int64(db.sequence)
+    with db.write_batch() as batch:
+        batch.put(b"k", b"", expires_at_ms=numpy.int64(2**45))
+    with db.watch(after=before) as changes:
+        assert changes.poll(numpy.timedelta64(1, "m")).key == b"k"
+
+
 def test_sizes_and_times_in_options(memory_path):
     assert [byte_count(text, "size") for text in ("1GB", "1.5 kb", "64MiB", "100")] == [10**9, 1500, 64 << 20, 100]
     for text in ("", "GB", "1G", "-1MB", "1e3", "1.2.3MB", "nan", "9" * 400):
@@ -124,6 +154,8 @@ def test_sizes_and_times_in_options(memory_path):
         assert cache.size_limit == 10**9 and cache.memoize(wait=timedelta(seconds=1), name="f")(abs)(-1) == 1
         with pytest.raises(nokv.UsageError, match="is not a time"):
             cache.set("k", 1, expire="5m")
+    with diskcache.FanoutCache(memory_path / "fanout", shards=2, size_limit="1GB") as cache:
+        assert cache.size_limit == 10**9 // 2 and cache.reset("size_limit", "2GB") == 2 * 10**9
 
 
 def test_the_name_of_sqlites_database_in_memory_gives_a_warning(tmp_path, monkeypatch):

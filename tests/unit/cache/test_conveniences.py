@@ -62,6 +62,11 @@ def test_ignored_arguments_may_come_by_position_or_by_name(cache, ignore):
     assert runs == [1, 2, 3]
 
 
+def test_ignore_may_be_one_position(cache):
+    key = cache.memoize(ignore=0)(lambda session, number: None).__cache_key__
+    assert key("a", 1) == key("b", 1) != key("a", 2)
+
+
 def test_mistakes_in_ignore_are_refused(cache):
     for options in ({"ignore": ["sesion"]}, {"ignore": [1]}, {"ignore": "session", "key": str}):
         with pytest.raises(nokv.UsageError):
@@ -92,7 +97,9 @@ class Page:
 
 
 @pytest.mark.parametrize("kind", [Document, Page])
-def test_a_set_that_many_objects_share_is_sorted_once(tmp_path, monkeypatch, kind):
+@pytest.mark.parametrize("hashed_from", [100, 101])
+def test_a_set_that_many_objects_share_is_sorted_once(tmp_path, monkeypatch, kind, hashed_from):
+    monkeypatch.setattr(stable_pickle, "HASHED_ITEMS_MIN", hashed_from)
     sizes = []
     for module in (stable_pickle, nokv.cache.codec):
         counting = lambda items, **options: sizes.append(len(found := sorted(items, **options))) or found  # noqa: E731

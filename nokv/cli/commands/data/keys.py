@@ -416,9 +416,8 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
         return shown if keys_only else f"{shown}  {value_text(row['value'], 100)}"
 
     printed = emit_rows("entries", rows(), output, human, tail)
-    if tail["more"] and (
-        printed or output != "table" or not sys.stdout.isatty()
-    ):  # The shell's table has its own line.
+    is_shells_table = not printed and output == "table" and sys.stdout.isatty()  # which ends with its own notice
+    if tail["more"] and not is_shells_table:
         note_more(limit)
     return found
 
