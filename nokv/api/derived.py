@@ -122,9 +122,11 @@ class TransactionMethods:
     def __contains__(self: Any, key: object) -> bool:
         return self.get(key) is not None
 
-    def __iter__(self: Any) -> Iterator[bytes]:
-        """Iterate over the keys."""
+    def keys(self: Any) -> Iterator[bytes]:
+        """Iterate over the keys. Without this method, `dict(txn)` would take each key for a pair."""
         return iter(self.scan(values=False))
+
+    __iter__ = keys
 
 
 def count_rows(scan: Any) -> int:
@@ -162,7 +164,10 @@ def run_transaction(
 
 
 class AsyncTransactionMethods:
-    """The derived methods of an asyncio transaction. The subclass provides the basic ones."""
+    """The derived methods of an asyncio transaction. The subclass provides the basic ones.
+
+    Several tasks may share a transaction, as in `asyncio.gather`, so one may write a key while another waits to read
+    it. Each method therefore passes what it has read through `_latest`, and does not wait again before it writes."""
 
     async def count(
         self: Any,
@@ -182,16 +187,18 @@ class AsyncTransactionMethods:
     async def pop(self: Any, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         key = copied(key)
-        value = await self.get(key, family=family)
+        value = self._latest(key, await self.get(key, family=family), family)
         if value is not None:
             self.delete(key, family=family)
         return popped(key, value, default)
 
     async def popitem(self: Any, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
-        for key, value in await self.scan(limit=1, family=family).fetch(1):
-            self.delete(key, family=family)
-            return key, value
+        while first := await self.scan(limit=1, family=family).fetch(1):
+            ((key, value),) = first
+            if (value := self._latest(key, value, family)) is not None:
+                self.delete(key, family=family)
+                return key, value
         raise NotFound("there is no key left")
 
     async def setdefault(
@@ -205,7 +212,7 @@ class AsyncTransactionMethods:
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
         key, default = copied(key), copied(default)
-        value: bytes | None = await self.get(key, family=family)
+        value: bytes | None = self._latest(key, await self.get(key, family=family), family)
         if value is None:
             value = as_bytes(default, "value")
             self.put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family)
@@ -219,11 +226,13 @@ class AsyncTransactionMethods:
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
         key, ttl_ms = as_bytes(key), milliseconds(ttl, ttl_ms)
         stored = await self.get(key, family=family)
+        expiry = None if stored is None else await self._expiry_of(key, family)
+        stored = self._latest(key, stored, family)
         data, total = addition(by).apply(key, stored)
         if stored is None:
             self.put(key, data, ttl_ms=ttl_ms, family=family)
         else:
-            await self._replace(key, data, family)
+            self._replace(key, data, family, expiry)
         return total
 
     async def touch(
@@ -231,7 +240,7 @@ class AsyncTransactionMethods:
     ) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
         key, ttl_ms = as_bytes(key), milliseconds(ttl, ttl_ms)
-        value = await self.get(key, family=family)
+        value = self._latest(key, await self.get(key, family=family), family)
         if value is not None:
             self.put(key, value, ttl_ms=ttl_ms, family=family)
         return value is not None

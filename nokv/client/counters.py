@@ -59,7 +59,7 @@ class Counters:
                         call.result.set_result(outcome)
                 await asyncio.sleep(0)  # The callers that have just been woken may join the next transaction.
         finally:
-            for call in (*calls, *self._waiting.pop(counter)):  # Any are left only if the event loop shuts down.
+            for call in (*calls, *self._waiting.pop(counter)):  # These are unanswered only at a shutdown.
                 call.result.cancel()
 
 
@@ -71,14 +71,16 @@ async def _outcomes(calls: list[_Call], run: Callable[[Step], Awaitable[Any]]) -
         for call in calls:
             try:
                 outcomes.append(await call.step(txn))
-            except (UsageError, Corruption) as error:  # Its number does not fit, which does not concern the others.
-                outcomes.append(error)
+            except Exception as error:
+                if isinstance(error, NoKVError) and not isinstance(error, UsageError | Corruption):
+                    raise
+                outcomes.append(error)  # Its number or its codec is at fault, which does not concern the others.
         return outcomes
 
     try:
         outcomes: list[Any] = await run(together)
     except NoKVError as error:
         return [copy(error) for _ in calls]
-    except Exception as error:  # A codec may raise anything, and the callers must not wait forever.
+    except Exception as error:  # The callers must not wait forever.
         return [error] * len(calls)
     return outcomes

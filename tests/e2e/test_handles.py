@@ -10,6 +10,7 @@ import itertools
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
+import numpy
 import pytest
 
 import nokv
@@ -207,7 +208,35 @@ def test_a_blocking_transaction_is_indexed_like_a_dict(opener):
                 txn[b"a"]
             with pytest.raises(KeyError):
                 del txn[b"a"]
+            assert dict(txn) == {b"b": b"2", b"c": b"1"}
         assert dict(db) == {b"b": b"2", b"c": b"1"}
+
+
+async def test_a_batch_deletes_many_keys_or_none(db):
+    await result(db.update({b"a": b"", b"b": b"", b"c": b""}))
+    async with contextlib.AsyncExitStack() as stack:
+        block = db.write_batch()
+        batch = await result(
+            (stack.enter_async_context if hasattr(block, "__aenter__") else stack.enter_context)(block)
+        )
+        for refused in (b"c", [b"c", "text"], [b"c", bytes(70_000)]):
+            with pytest.raises(nokv.UsageError):
+                batch.delete_many(refused)
+        batch.delete_many(iter([b"a"]))
+        await result(db.typed(key=str, value=str).within(batch).delete_many(["b"]))
+    assert await listed(db.scan(values=False)) == [b"c"]
+
+
+async def test_arguments_may_be_scalars_of_numpy(db):
+    hour_ms, hour = numpy.int64(HOUR_MS), numpy.timedelta64(1, "h")
+    version = await result(db.put(b"a", b"", ttl_ms=hour_ms, expect=numpy.int64(0)))
+    await result(db.put(b"a", b"", ttl=hour, expect=numpy.uint64(version)))
+    await result(db.put(b"b", b"", ttl_ms=hour_ms))
+    await result(db.put_many({b"c": b""}, ttl_ms=hour_ms))
+    await result(db.put_many(iter([(b"d", b"")]), ttl_ms=hour_ms, atomic=False))
+    await result(db.increment(b"e", ttl_ms=hour_ms))
+    for key in (b"a", b"b", b"c", b"d", b"e"):
+        assert 0.9 * HOUR_MS < await result(db.ttl(key)) < 1.1 * HOUR_MS
 
 
 async def test_concurrent_increments_get_different_sums(db):

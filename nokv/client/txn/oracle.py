@@ -12,11 +12,12 @@ import contextlib
 import copy
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 
 from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS, Hold
 from nokv.client.routing.coordinators import FOR_IDS, Coordinators
 from nokv.client.routing.sender import Sender
-from nokv.errors import DeadlineExceeded, NoKVError, NotTrusted, Unavailable
+from nokv.errors import Closed, DeadlineExceeded, NoKVError, NotTrusted, Unavailable
 from nokv.keyspace import KeyRange
 
 __all__ = ["AHEAD", "FOR_LONG", "IDS_S", "UNREAD_MS", "Oracle"]
@@ -159,7 +160,16 @@ class Timestamps:
             del self._open[hold_ms]
         task = asyncio.get_running_loop().create_task(self._ask(hold_ms, waiting))
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(partial(self._ended, waiting))
+
+    def _ended(self, waiting: list[tuple[asyncio.Future[int], float]], task: asyncio.Task[None]) -> None:
+        """Leave no caller waiting. Only a close cancels the task, possibly before it has begun."""
+        self._tasks.discard(task)
+        error = Closed("the client is closed") if task.cancelled() else task.exception()
+        if error is not None:
+            for future, _ in waiting:
+                if not future.done():
+                    future.set_exception(copy.copy(error))
 
     async def _ask(self, hold_ms: int, waiting: list[tuple[asyncio.Future[int], float]]) -> None:
         timeout_s = min(deadline for _, deadline in waiting) - asyncio.get_running_loop().time()
@@ -169,12 +179,6 @@ class Timestamps:
             for future, _ in waiting:
                 if not future.done():
                     future.set_exception(copy.copy(error))  # each caller adds a traceback
-            return
-        except BaseException as error:  # the client is closing, or this is a bug; no caller may wait forever
-            for future, _ in waiting:
-                future.cancel()
-            if not isinstance(error, asyncio.CancelledError):
-                raise
             return
         for number, (future, _) in enumerate(waiting):
             if not future.done():

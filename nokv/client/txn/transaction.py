@@ -27,7 +27,7 @@ from nokv.api.buffer import ABSENT, PAUSE, PendingWrites, Walk, merge
 from nokv.api.derived import DONE, AsyncTransactionMethods, Done
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
-from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Ttl
+from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl
 from nokv.client.arguments import check_step_sizes, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on, is_too_old
 from nokv.client.hold import Hold
@@ -66,7 +66,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     _has_read = False
 
     def __init__(
-        self, backend: Backend, timeout_s: float | None, isolation: Isolation = None, *, lazy: bool = False
+        self, backend: Backend, timeout_s: Timeout, isolation: Isolation = None, *, lazy: bool = False
     ) -> None:
         """A `lazy` transaction takes no timestamp until it needs one. Its caller must repeat it if it is `outdated`."""
         backend.deadlines.timeout(timeout_s)
@@ -328,9 +328,18 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Delete these keys at the commit. If one is malformed, raise UsageError and delete none."""
         self._write([(as_bytes(key), None) for key in several(keys)], family, None)
 
-    async def _replace(self, key: bytes, value: bytes, family: FamilyLike) -> None:
-        """Give a key that has been read a new value. It keeps the time at which it expires."""
-        self._write([(key, value)], family, await self._expiry_of(key, family))
+    def _latest(self, key: Buffer, value: bytes | None, family: FamilyLike) -> Any:
+        """Return the `value` that was read for `key`, or the one that another task has written in the meantime."""
+        own = self._writes.get(self._name(family))
+        written = ABSENT if own is None else own.get(as_bytes(key))
+        return value if written is ABSENT else written
+
+    def _replace(self, key: bytes, value: bytes, family: FamilyLike, expiry: int | None) -> None:
+        """Give a key a new value. It keeps the `expiry` that was read, or the one that has been written since."""
+        own = self._writes.get(self._name(family))
+        if own is not None and key in own.values:
+            expiry = own.expiries.get(key)
+        self._write([(key, value)], family, expiry)
 
     def delete_range(
         self,

@@ -91,12 +91,17 @@ async def test_no_caller_waits_for_a_timestamp_after_a_bug_or_a_close():
     source = Timestamps(Coordinator(ZeroDivisionError()))
     taking = asyncio.create_task(source.take(5, 7))
     await asyncio.sleep(0.01)
-    assert await results(taking, *source._tasks) == [asyncio.CancelledError, ZeroDivisionError]
+    assert await results(taking, *source._tasks) == [ZeroDivisionError, ZeroDivisionError]
     taking = asyncio.create_task(source.take(5, 7))
     await asyncio.sleep(0.01)
     (asking,) = source._tasks
     await source.close()
-    assert asking.done() and await results(taking) == [asyncio.CancelledError]
+    assert asking.done() and await results(taking) == [nokv.Closed]
+    taking = asyncio.create_task(source.take(5, 7))
+    while not source._tasks:
+        await asyncio.sleep(0)
+    await source.close()  # before the request has begun
+    assert await results(taking) == [nokv.Closed]
 
 
 @virtual
@@ -153,7 +158,7 @@ async def test_the_oracle_repeats_only_what_may_succeed():
     taking = asyncio.create_task(oracle.timestamp(now() + 5, 1))
     await asyncio.sleep(0.01)
     await oracle.close()
-    assert await results(taking) == [asyncio.CancelledError] and len(control.renewed) == len(asyncio.all_tasks()) == 1
+    assert await results(taking) == [nokv.Closed] and len(control.renewed) == len(asyncio.all_tasks()) == 1
 
 
 @virtual
@@ -364,6 +369,30 @@ async def test_families_in_a_transaction(t):
     await t.db.drop_family("users")
     with pytest.raises(nokv.NotFound, match="dropped"):
         txn.put(b"k", b"", await t.db.family("users", create=True))
+
+
+@on_a_cluster
+async def test_tasks_that_share_a_transaction_see_each_others_writes(t):
+    await t.db.put_many({b"a": b"1", b"b": b"2", b"c": b"3"})
+    await t.db.put(b"old", b"10", ttl_ms=60_000)
+    async with t.db.transaction() as txn:
+        assert sorted(await results(txn.pop(b"c", b""), txn.pop(b"c", b""))) == [b"", b"3"]
+        assert sorted(await results(txn.popitem(), txn.popitem())) == [(b"a", b"1"), (b"b", b"2")]
+        assert len(set(await results(txn.setdefault(b"d", b"1"), txn.setdefault(b"d", b"2")))) == 1
+        for key, before in ((b"new", 0), (b"old", 10)):
+            sums = await results(*(txn.increment(key, ttl_ms=9000) for _ in range(3)))
+            assert sorted(sums) == [before + 1, before + 2, before + 3]
+    assert 8000 < await t.db.ttl(b"new") < 10_000 and 50_000 < await t.db.ttl(b"old") < 61_000
+    async with t.db.transaction() as txn:
+        assert await results(txn.increment(b"old"), txn.touch(b"old")) == [14, True]
+    assert await t.db.get(b"old") == b"14" and await t.db.ttl(b"old") is None
+
+
+@on_a_cluster
+async def test_a_codec_that_fails_spoils_no_other_increment(t):
+    codec = SimpleNamespace(dumps=lambda _: 1 / 0, loads=int)
+    failing = t.db.typed(key=str, value=codec).increment("n")
+    assert await results(t.db.increment(b"n"), failing, t.db.increment(b"n")) == [1, ZeroDivisionError, 2]
 
 
 @on_a_cluster
