@@ -319,7 +319,18 @@ def _is_coming(region: Region, peer: Peer, facts: Facts) -> bool:
     store = facts.stores.get(peer.store_id)
     if store is None or store.error or store.state != "up":
         return False
-    return region.region_id in store.waiting or not store.problems
+    return region.region_id in store.waiting or (not store.problems and _has_source(region, facts))
+
+
+def _has_source(region: Region, facts: Facts) -> bool:
+    """Return True if a running store has a replica from which a split or a snapshot can create one of `region`.
+
+    After a recovery that was interrupted, only the rooted log has the region, and waiting does not help.
+    """
+    if any(_is_unreachable(facts, peer.store_id) for peer in region.peers):
+        return True
+    hosted = (one for store in facts.stores.values() if not store.error for one in store.regions.values())
+    return any(one.overlaps(region) and not region.epoch.is_recovered_since(one.epoch) for one in hosted)
 
 
 def _inspection(store: StoreFacts, note: str = "") -> Hint:
@@ -646,7 +657,9 @@ def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:
         return True  # The store runs, so its replicas must not be taken for lost.
     store = facts.stores.get(peer.store_id)
     hosted = store.regions.get(region.region_id) if store is not None and not store.error else None
-    return hosted is not None and hosted.peer(peer.peer_id) is not None
+    if hosted is None or region.epoch.is_recovered_since(hosted.epoch):  # It still waits for the lost members.
+        return False
+    return hosted.peer(peer.peer_id) is not None
 
 
 def _behind(status: RegionStatus | None) -> dict[int, int]:

@@ -65,7 +65,7 @@ class RecoveryPlan:
     skipped: list[PreconditionFailed]
     """The reasons why further regions without a majority are left to other stores."""
     gone: list[Region]
-    """Further regions without a majority, for which neither this directory nor a running store has all keys."""
+    """Further regions without a majority, with keys that neither this directory nor any running store has."""
 
 
 class Recovery:
@@ -147,11 +147,14 @@ class Recovery:
             lacks.append(f"{share} of region {region.region_id}")
         stores = sorted({peer.store_id for region in regions for peer in region.peers} - {self._store_id})
         others = ", ".join(map(str, stores))
+        condition = f"if the disks of the stores {others} are lost too; otherwise recover on one of them"
+        if len(stores) < 2:
+            condition = f"if the disk of store {others} is lost too; otherwise recover there" if stores else ""
         hint = Hint(
             "region recover --db {} --recreate-empty",
             self._db.path,
             needs=Needs.NOTHING,
-            condition=f"if the disks of the stores {others} are lost too; otherwise recover on one of them",
+            condition=condition,
             loses_data=True,
         ).followed_by([*(word for region in regions for word in ("--region", region.region_id)), *self._options])
         return PreconditionFailed(
@@ -213,12 +216,18 @@ class Recovery:
     def _named(
         self, region_id: int, regions: list[Region], evidence: _Evidence, *, recreate_empty: bool
     ) -> list[Region]:
-        """Return the region `region_id` and those that share a local replica with it, if they have no majority."""
-        replicas = [one for one in self.replicas if one.region.region_id == region_id]
-        replicas += [one for region in regions if region.region_id == region_id for one in self.sources(region)]
-        meant = [
-            one for one in regions if one.region_id == region_id or any(one.overlaps(it.region) for it in replicas)
-        ]
+        """Return the region `region_id` and those that share a local replica with it, if they have no majority.
+
+        A recovery uses up a whole replica, but takes only its own keys from an outdated range. The other regions in
+        that range are therefore left alone, because other stores may have newer data of them.
+        """
+        named = [region for region in regions if region.region_id == region_id]
+        replicas = [*self._replicas_of(region_id), *(one for region in named for one in self.sources(region))]
+        used = [one.region for one in replicas if not one.is_outdated]
+        if not named and not used:  # The region has been merged away, and only its outdated data still has its id.
+            replicas = [one for one in self.replicas if one.region.region_id == region_id]
+            used = [one.region for one in replicas]
+        meant = [one for one in regions if one in named or any(map(one.overlaps, used))]
         lost = [region for region in meant if not self._why_alive(region, evidence)]
         if not lost and not replicas:
             raise UsageError(f"{self._db.path} has no replica of region {region_id}")

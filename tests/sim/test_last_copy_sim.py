@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
+import nokv
 from nokv.keyspace import family_prefix
+from nokv.operator.recovery import Recovery
+from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, LastCopySim
+from tests.sim.cluster.status import status
 from tests.sim.seeds import first_found, run_seed
 
 CI_SEEDS = 5 * len(PROCEDURES)
@@ -53,3 +58,69 @@ def test_families_that_are_created_after_the_loss_of_the_catalog_get_new_ids() -
 
     with sim.founded():
         sim.finish("the recovery", script(), 120)
+
+
+def after_the_first_part(script) -> None:
+    """Lose the other stores while the survivor has most keys only as an outdated range, and run `script(sim)`."""
+    sim = LastCopySim(0)
+    sim.borders = []
+
+    async def story() -> None:
+        sim.db = sim._client()
+        await sim._fill()
+        sim.survivor.kill()
+        for key in (b"3-", b"4-"):
+            await sim._patiently(key, partial(sim.operator.split, key=key))
+        await sim._outrun_the_logs()
+        sim.survivor.start()
+        while not (sim.survivor.serves and sim.survivor.node.store.storage.outdated):
+            await asyncio.sleep(0.001)
+        await sim._lose_all_others()
+        await sim.operator_life.spawn(script(sim))
+
+    with sim.founded():
+        sim.finish("the recovery", story(), 300)
+
+
+def open_stopped(store):
+    options = {"files": store.files, "clock": store.clock, "executor": StepExecutor(inline=True)}
+    return nokv.open("store", mode="cluster", wal_retainers=("raft",), **options)
+
+
+@pytest.mark.long(ci=True)
+def test_naming_one_region_of_an_outdated_range_recovers_no_other() -> None:
+    """Another store may have newer data of the others, and only --all looks for that."""
+
+    async def script(sim: LastCopySim) -> None:
+        with open_stopped(sim.survivor) as db:
+            (outdated,) = (one.region for one in Recovery(db, sim.survivor.node_id).replicas if one.is_outdated)
+            inside = [region.region_id for region in sim._regions() if region.overlaps(outdated)]
+            assert len(inside) > 1
+            for region_id in reversed(inside):
+                recovery = Recovery(db, sim.survivor.node_id)
+                plan = await recovery.plan(sim._witness(), [region_id])
+                assert [region.region_id for region in plan.regions] == [region_id]
+                await recovery.carry_out(sim._witness(), plan)
+        await sim._recover_everything()
+        await sim._check_keys()
+
+    after_the_first_part(script)
+
+
+@pytest.mark.long(ci=True)
+def test_the_status_advises_a_recovery_again_if_the_store_was_started_after_an_interrupt() -> None:
+    async def script(sim: LastCopySim) -> None:
+        with open_stopped(sim.survivor) as db, patch("nokv.operator.recovery.adopt_regions"):
+            recovery = Recovery(db, sim.survivor.node_id)
+            await recovery.carry_out(sim._witness(), await recovery.plan(sim._witness()))
+        sim.survivor.start()
+        await asyncio.sleep(10)  # In this virtual time, everything that heals by itself does so.
+        found = await status(sim, sim.coordinator_addresses)
+        assert not [text for text in found["problems"] if "electing" in text or "yet" in text]
+        assert ("region", "recover") in [hint.words[:2] for hint in found["next"]]
+        sim.survivor.kill()
+        await asyncio.sleep(10)
+        await sim._recover_everything()
+        await sim._check_keys()
+
+    after_the_first_part(script)

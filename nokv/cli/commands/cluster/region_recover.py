@@ -147,6 +147,8 @@ def _named_regions(
         return tuple(dict.fromkeys(region_ids))
     if not replicas:
         raise UsageError(f"{workdir} has no replica of any region", hint="--all names the regions without a majority")
+    if all(one.is_outdated for one in replicas):  # Their keys may belong to any number of regions by now.
+        raise UsageError(f"{workdir} has only outdated data", hint="name the regions to recover: --region N, or --all")
     if len(replicas) > 1:
         raise UsageError(
             f"{workdir} has replicas of {len(replicas)} regions",
