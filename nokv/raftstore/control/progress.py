@@ -81,7 +81,10 @@ class CatchUpMonitor:
         return CatchUpProgress(done_bytes, left_bytes, left_s)
 
     def _bytes_behind_first_part(self) -> int:
-        """Estimate the other parts of a divided region, whose leaders get no answer before the first is installed."""
+        """Estimate the size of the later parts of a divided region from the old data that this store has of them.
+
+        Their leaders cannot count them yet, because this store ignores those parts until the first is installed.
+        """
         pairs = self._store.snapshots.replacements()
         rest = without(key_ranges(present for present, _ in pairs), key_ranges(coming for _, coming in pairs))
         return sum(region_size(self._store.storage.db, Region(0, *keys), quick=True).used_bytes for keys in rest)

@@ -305,7 +305,7 @@ class Replicas:
             self.router.remove(region_id)
 
     def leave(self, lost: LostReplica, newer: Sequence[Region] = ()) -> None:
-        """Clean up a lost replica that was removed from its region. `newer` has what is known about its keys now."""
+        """Clean up a lost replica that was removed from its region. `newer` lists known regions that have its keys."""
         region = self._storage.meta.region(lost.region_id)
         if region is not None and self.router.find(lost.region_id) is None:
             self._end_stopped(region, lost.peer_id, self._not_handed_over(region, newer))
@@ -338,13 +338,17 @@ class Replicas:
         return without(key_ranges([region]), key_ranges(elsewhere))
 
     def _set_aside(self, region: Region, keep: Sequence[KeyRange]) -> OutdatedChange | None:
-        """Make the data of a replica that ends durable without its log, and plan to keep these ranges of it."""
+        """Plan to keep the ranges `keep` of a replica that ends. Return None if there is nothing to keep.
+
+        Its log is about to be removed, so this first applies the rest of that log, and flushes.
+        """
         storage = self._storage
         own = region.peer_on(storage.store_id)
         state = storage.meta.applied(region.region_id) if keep else None
         if own is None or state is None:
             return None
-        # Release 0.8.0 has let new replicas overwrite parts of a lost one. The old log must not touch those.
+        # In release 0.8.0, a new replica could overwrite a part of a lost one. The old log must not be applied then,
+        # because it would change the new replica's data.
         others = [one for one in storage.meta.regions() if one.region_id != region.region_id and one.overlaps(region)]
         if others:
             left = OutdatedRange(region, state, read_collected(storage.db, region.region_id))

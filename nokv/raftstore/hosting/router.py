@@ -75,10 +75,10 @@ class Router:
         return found
 
     def _split_off(self, region: Region, version: int) -> list[Region]:
-        """Return hosted regions that may have the other keys of a caller who knows `region` at an earlier `version`.
+        """Return the hosted regions that may have been split off `region` since it had the earlier `version`.
 
-        The store may not remember every split since then, because it was restarted or has installed a snapshot. Keys
-        that are split off always lie above a region, in regions of a later version, so it then names the next of those.
+        The store may not remember every split, because it was restarted or has installed a snapshot. It then returns
+        the nearest regions above `region` that have a later version, because a split always gives up the upper keys.
         """
         if region.epoch.version - version <= len(self._children.get(region.region_id, ())):
             return self.out_of(region.region_id)
