@@ -24,6 +24,7 @@ __all__ = [
     "AREA_END",
     "AREA_START",
     "CATALOG_KEY",
+    "FIRST_CREATED_ID",
     "FIRST_PROMOTED_ID",
     "ID_MAX",
     "PLAIN",

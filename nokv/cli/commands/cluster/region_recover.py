@@ -16,7 +16,19 @@ from nokv.cli.progress import seconds_text
 from nokv.cli.target import POSITIVE, coordinators_of, current_tls, current_tls_dir, db_option, tls_option
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.hints import Hint, Needs, Target
-from nokv.keyspace import AREA_END, AREA_START, CATALOG_KEY, KeyRange, intersection, outside_area
+from nokv.keyspace import (
+    AREA_END,
+    AREA_START,
+    CATALOG_KEY,
+    FIRST_CREATED_ID,
+    FIRST_PROMOTED_ID,
+    ID_MAX,
+    PREFIX_BYTES,
+    RESERVED,
+    KeyRange,
+    intersection,
+    outside_area,
+)
 from nokv.keytext import format_key
 from nokv.region import Region
 from nokv.timestamps import physical_ms
@@ -209,18 +221,60 @@ def _fill_steps(emptied: list[KeyRange], cluster: Target) -> list[Hint]:
         return []
     steps = [Hint("backup restore BACKUP --workdir restored", needs=Needs.NOTHING, note="BACKUP is your repository")]
     plain = [part for keys in emptied for part in _plain_keys(keys)]
-    for number, (low, high) in enumerate(plain, 1):
-        bounds = [
-            word for option, key in (("--start", low), ("--end", high)) if key for word in (option, format_key(key))
-        ]
+    for number, keys in enumerate(plain, 1):
         file = f"lost-{number}.jsonl"
-        steps.append(Hint("export {} --db restored", file, needs=Needs.NOTHING).followed_by(bounds))
+        steps.append(Hint("export {} --db restored", file, needs=Needs.NOTHING).followed_by(_bound_options(keys)))
         steps.append(Hint("import {}", file, target=cluster))
-    if any(intersection(*keys, AREA_START, AREA_END) for keys in emptied):
-        condition = "for each family whose keys are lost"
-        steps.append(Hint("export NAME.jsonl --db restored --family NAME", needs=Needs.NOTHING, condition=condition))
-        steps.append(Hint("import NAME.jsonl --family NAME", target=cluster, condition=condition))
+    for number, (condition, keys) in enumerate(_lost_in_families(emptied), 1):
+        file = f"NAME-{number}.jsonl"
+        export = Hint("export {} --db restored --family NAME", file, needs=Needs.NOTHING, condition=condition)
+        steps.append(export.followed_by(_bound_options(keys)))
+        steps.append(Hint("import {} --family NAME", file, target=cluster, condition=condition))
     return steps
+
+
+def _bound_options(keys: KeyRange) -> list[str]:
+    given = [(option, key) for option, key in zip(("--start", "--end"), keys, strict=True) if key]
+    return [word for option, key in given for word in (option, format_key(key))]
+
+
+def _lost_in_families(emptied: list[KeyRange]) -> list[tuple[str, KeyRange]]:
+    """Return the lost keys of the families, each range with the words that say to which families it applies.
+
+    A family may continue in a region that has survived, where an import of all of it would overwrite newer values.
+    """
+    lost_catalog = any(Region(0, *keys).contains(CATALOG_KEY) for keys in emptied)
+    id_max = FIRST_CREATED_ID - 1 if lost_catalog else ID_MAX  # Only the promoted families outlive the catalog.
+    found = []
+    for first, last, keys in (part for raw in emptied for part in _family_ranges(raw)):
+        first, last = max(first, FIRST_PROMOTED_ID), min(last, id_max)
+        if first == last:
+            found.append((f"for the family with the id {first} in db.families()", keys))
+        elif first < last:
+            ids = f"of {first} or more" if last == ID_MAX else f"from {first} to {last}"
+            found.append((f"for each family with an id {ids} in db.families()", keys))
+    if lost_catalog:
+        found.append(("for each family that was created in the cluster", (b"", b"")))
+    return found
+
+
+def _family_ranges(raw: KeyRange) -> list[tuple[int, int, KeyRange]]:
+    """Divide a range of raw keys into parts of the form (first family id, last family id, keys in each family)."""
+    inside = intersection(*raw, AREA_START, AREA_END)
+    if inside is None:
+        return []
+    first, start = _family_and_key(inside[0])
+    last, end = (ID_MAX + 1, b"") if inside[1] == AREA_END else _family_and_key(inside[1])
+    if first == last:
+        return [(first, last, (start, end))] if end else []
+    head = [(first, first, (start, b""))] if start else []
+    tail = [(last, last, (b"", end))] if end else []
+    return [*head, (first + len(head), last - 1, (b"", b"")), *tail]
+
+
+def _family_and_key(bound_key: bytes) -> tuple[int, bytes]:
+    """Take a region's bound apart. A split may have shortened it to a part of the family's id."""
+    return int.from_bytes(bound_key[len(RESERVED) : PREFIX_BYTES].ljust(4, b"\0")), bound_key[PREFIX_BYTES:]
 
 
 def _plain_keys(keys: KeyRange) -> list[KeyRange]:
