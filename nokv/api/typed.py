@@ -69,8 +69,11 @@ class View(Generic[K, V]):
 
     def _key_if_possible(self, key: object) -> bytes | None:
         """Encode a key, or return None if the view cannot have such a key. As in a dict, 2.0 finds the key 2."""
-        with contextlib.suppress(UsageError):
+        try:
             return as_bytes(self.key_bytes(cast(K, key)))
+        except UsageError:
+            if type(key) in (str, bytes, int):  # It has no other form.
+                return None
         with contextlib.suppress(UsageError, RecursionError):
             return as_bytes(self.key_bytes(converted(key, whole_number)))
         return None

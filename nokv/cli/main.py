@@ -98,7 +98,7 @@ class LazyGroup(click.Group):
 
             word = args[0]
             near = nearest(word, self.lazy) if ctx.parent else suggested_command(word, self.lazy, self.inner_paths())
-            hint = f" Did you mean `{near}`?" if near else ""
+            hint = f" Did you mean `{near.replace(', or ', '` or `')}`?" if near else ""
             raise click.UsageError(f"no such command `{args[0]}`.{hint}", ctx)
         return super().resolve_command(ctx, args)
 
