@@ -30,13 +30,18 @@ def test_the_shell_and_nokv_suggest_the_same(line, suggestion):
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize(
     ("word", "suggestion"),
-    [("restore", "backup restore"), ("drain", "store drain"), ("promote", "migrate run"), ("gte", "get")],
+    [
+        ("restore", "backup restore, or cluster restore"),
+        ("drain", "store drain"),
+        ("promote", "migrate run"),
+        ("gte", "get"),
+    ],
 )
 def test_a_guessed_verb_leads_to_its_command(word, suggestion):
     with pytest.raises(UsageError) as raised:
         parse(word)
     assert raised.value.hint == f"did you mean {suggestion}?"
-    assert f"Did you mean `{suggestion}`?" in call(word).stderr
+    assert f"Did you mean `{suggestion.replace(', or ', '` or `')}`?" in call(word).stderr
 
 
 def test_each_word_is_unknown_and_each_suggestion_is_a_command():
