@@ -77,8 +77,8 @@ $(VENV)/.test: $(VENV)/.runtime requirements/test.txt requirements/peers.txt
 	  done
 	touch $@
 
-$(VENV)/.lint: $(VENV)/.test requirements/lint.txt
-	$(PIP) install -r requirements/lint.txt
+$(VENV)/.lint: $(VENV)/.test requirements/lint.txt requirements/adapters.txt
+	$(PIP) install -r requirements/lint.txt -r requirements/adapters.txt
 	touch $@
 
 $(VENV)/.docs: $(VENV)/.runtime requirements/docs.txt

@@ -38,6 +38,7 @@ nav:
           - docs/guide/cache.md
           - docs/guide/client.md
           - docs/guide/web.md
+          - docs/guide/machine_learning.md
           - docs/guide/testing.md
           - examples/README.md
       - Move and protect data:

@@ -5,6 +5,7 @@
 `--no-processes` skips a test as soon as it tries to start a process.
 `--gate` leaves out the long tests, except those whose closest mark with a `ci` argument says `long(ci=True)`.
 `--nightly` keeps the tests that `--gate` leaves out, and the counted ones, which do more at night.
+`--adapters` also collects tests/adapters, which needs requirements/adapters.txt.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--no-processes", action="store_true", help="Skip the tests that start processes.")
     group.addoption("--gate", action="store_true", help="Leave out the long tests that run only at night.")
     group.addoption("--nightly", action="store_true", help="Leave out the tests that would only repeat the gate.")
+    group.addoption("--adapters", action="store_true", help="Also collect the tests of zarr and LangGraph.")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -49,6 +51,12 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(StrictSkips())
     if config.getoption("no_processes"):
         config.pluginmanager.register(NoProcesses())
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if collection_path == Path(__file__).with_name("adapters") and not config.getoption("adapters"):
+        return True
+    return None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

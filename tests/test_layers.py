@@ -116,6 +116,8 @@ NETWORK_FILES = frozenset(
         "nokv/client/txn/steps.py",
         "nokv/client/txn/versions.py",
         "nokv/coordinator/discovery.py",
+        "nokv/compat/langgraph.py",
+        "nokv/compat/zarr.py",
         "nokv/coordinator/introductions.py",
         "nokv/coordinator/node.py",
         "nokv/coordinator/service.py",

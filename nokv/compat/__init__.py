@@ -2,4 +2,6 @@
 
 A directory that is created through such an interface is an ordinary NoKV directory, which the other library cannot
 read. Read plyvel/database.py or diskcache/core.py first.
+
+zarr.py and langgraph.py work the other way round: they let those libraries keep their data in any NoKV store.
 """

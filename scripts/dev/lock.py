@@ -67,6 +67,7 @@ def locks() -> dict[str, str]:
         "test": groups["test"] + extras["parquet"],
         "peers": groups["peers"],
         "lint": groups["lint"] + groups["proto"],
+        "adapters": groups["adapters"],
         "bench": groups["bench"],
         "docs": groups["docs"],
         "wheel": groups["wheel"],

@@ -16,6 +16,7 @@ LAST_LINES = {
     "cache.py": "after it expired",
     "event_log.py": "720 events without those before Wednesday",
     "prefix_index.py": "['The Tombs of Atuan']",
+    "training_set.py": "forked workers have read 512 images, and spawned ones 512",
 }
 
 

@@ -1,0 +1,217 @@
+"""A checkpointer for LangGraph in a directory, a shared directory or a cluster. It needs the extra `langgraph`.
+
+    with nokv.open("data", shared=True) as db:
+        graph = builder.compile(checkpointer=NoKVSaver(db))
+
+Each record is a line of JSON, which begins with the serializer's type, and then the serialized value:
+
+    (HEAD, thread, namespace, checkpoint, "", 0)         the parent's id; the metadata
+    (STATE, thread, namespace, checkpoint, "", 0)        the whole checkpoint
+    (WRITE, thread, namespace, checkpoint, task, index)  the channel and the task's path; a pending write
+
+The metadata is separate from the state, so that a filtered listing does not read the states that it leaves out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    WRITES_IDX_MAP,
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    get_checkpoint_id,
+    get_checkpoint_metadata,
+)
+from langgraph.checkpoint.serde.base import SerializerProtocol
+
+from nokv.compat.blobs import Blobs
+
+__all__ = ["NoKVSaver"]
+
+_HEAD, _STATE, _WRITE = "head", "state", "write"
+_NO_TASK = ("", 0)
+
+_Place = tuple[str, str, str]
+"""The thread, the namespace and the id of a checkpoint."""
+
+
+class NoKVSaver(BaseCheckpointSaver[int]):
+    """Keeps checkpoints in one family of `db`, which `nokv.open` or `nokv.connect` has returned.
+
+    The same object serves blocking graphs and those that run on asyncio, whose calls it makes on threads. Each call
+    that writes is one transaction. A state is stored in pieces, so it may be larger than a cluster's longest value.
+    """
+
+    def __init__(self, db: Any, family: str = "langgraph", *, serde: SerializerProtocol | None = None) -> None:
+        super().__init__(serde=serde)
+        self.db = db
+        # A handle that is read-only refuses `create=True` even if the family exists.
+        self._blobs = Blobs(db.family(family, create=family not in db.families()), str, str, str, str, str, int)
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        thread, namespace = _thread_of(config), config["configurable"].get("checkpoint_ns", "")
+        with self.db.snapshot() as snapshot:
+            blobs = self._blobs.within(snapshot)
+            if checkpoint_id := get_checkpoint_id(config):
+                return self._load(blobs, (thread, namespace, checkpoint_id), {})
+            for key, _size in blobs.sizes((_HEAD, thread, namespace), reverse=True, limit=1):
+                return self._load(blobs, key[1:4], {})
+        return None
+
+    def list(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        """Yield the matching checkpoints, the newest first."""
+        only_id = None if config is None else get_checkpoint_id(config)
+        before_id = None if before is None else get_checkpoint_id(before)
+
+        def matching() -> Iterator[CheckpointTuple]:
+            for place in self._places(config):
+                if (only_id and place[2] != only_id) or (before_id and place[2] >= before_id):
+                    continue
+                with self.db.snapshot() as snapshot:
+                    found = self._load(self._blobs.within(snapshot), place, filter or {})
+                if found is not None:
+                    yield found
+
+        return islice(matching(), None if limit is None else max(limit, 0))
+
+    def _places(self, config: RunnableConfig | None) -> Iterable[_Place]:
+        """Return the checkpoints in the thread and the namespace that `config` names, if any, the newest first."""
+        prefix = [_HEAD] if config is None else [_HEAD, _thread_of(config)]
+        namespace = None if config is None else config["configurable"].get("checkpoint_ns")
+        if namespace is not None:  # Ids rise with time, so the checkpoints of one namespace are already in order.
+            return (key[1:4] for key, _size in self._blobs.sizes((*prefix, namespace), reverse=True))
+        places = [key[1:4] for key, _size in self._blobs.sizes(tuple(prefix))]
+        return sorted(places, key=lambda place: place[2], reverse=True)
+
+    def _load(self, blobs: Blobs, place: _Place, wanted: dict[str, Any]) -> CheckpointTuple | None:
+        """Return a checkpoint, or None if it does not exist or if its metadata differs from `wanted`."""
+        head = blobs.read((_HEAD, *place, *_NO_TASK))
+        if head is None:
+            return None
+        metadata, (parent_id,) = self._decode(head)
+        if any(metadata.get(name) != value for name, value in wanted.items()):
+            return None
+        state = blobs.read((_STATE, *place, *_NO_TASK))
+        assert state is not None, "the head and the state are written together"
+        writes = []
+        for (*_, task_id, _index), record in blobs.items((_WRITE, *place)):
+            value, (channel, _task_path) = self._decode(record)
+            writes.append((task_id, channel, value))
+        parent = _config_of((*place[:2], parent_id)) if parent_id else None
+        return CheckpointTuple(_config_of(place), self._decode(state)[0], metadata, parent, writes)
+
+    # -- writing ------------------------------------------------------------------------------------------------------
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        place = _thread_of(config), config["configurable"].get("checkpoint_ns", ""), checkpoint["id"]
+        head = self._encode(get_checkpoint_metadata(config, metadata), get_checkpoint_id(config))
+        state = self._encode(checkpoint)
+
+        def write(transaction: object) -> None:
+            blobs = self._blobs.within(transaction)
+            blobs.write((_HEAD, *place, *_NO_TASK), head)
+            blobs.write((_STATE, *place, *_NO_TASK), state)
+
+        self.db.run(write)
+        return _config_of(place)
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        settings = config["configurable"]
+        place = _thread_of(config), settings.get("checkpoint_ns", ""), settings["checkpoint_id"]
+        records = {
+            WRITES_IDX_MAP.get(channel, index): self._encode(value, channel, task_path)
+            for index, (channel, value) in enumerate(writes)
+        }
+
+        def write(transaction: object) -> None:
+            blobs = self._blobs.within(transaction)
+            for index, record in records.items():
+                # A task that is repeated keeps its first results. Errors and interrupts have negative indexes, and
+                # replace the earlier ones.
+                key = (_WRITE, *place, task_id, index)
+                if index < 0 or blobs.size(key) is None:
+                    blobs.write(key, record)
+
+        self.db.run(write)
+
+    def delete_thread(self, thread_id: str) -> None:
+        def delete(transaction: object) -> None:
+            for kind in (_HEAD, _STATE, _WRITE):
+                self._blobs.within(transaction).delete_range((kind, str(thread_id)))
+
+        self.db.run(delete)
+
+    def _encode(self, value: object, *fields: str | None) -> bytes:
+        kind, data = self.serde.dumps_typed(value)
+        return json.dumps([kind, *fields]).encode() + b"\n" + data
+
+    def _decode(self, record: bytes) -> tuple[Any, Sequence[Any]]:
+        line, _, data = record.partition(b"\n")
+        kind, *fields = json.loads(line)
+        return self.serde.loads_typed((kind, data)), fields
+
+    # -- asyncio ------------------------------------------------------------------------------------------------------
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return await asyncio.to_thread(self.get_tuple, config)
+
+    async def alist(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        found = self.list(config, filter=filter, before=before, limit=limit)
+        while (one := await asyncio.to_thread(next, found, None)) is not None:
+            yield one
+
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        return await asyncio.to_thread(self.put, config, checkpoint, metadata, new_versions)
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        await asyncio.to_thread(self.put_writes, config, writes, task_id, task_path)
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        await asyncio.to_thread(self.delete_thread, thread_id)
+
+
+def _thread_of(config: RunnableConfig) -> str:
+    return str(config["configurable"]["thread_id"])  # Programs also pass numbers and UUIDs.
+
+
+def _config_of(place: _Place) -> RunnableConfig:
+    thread, namespace, checkpoint_id = place
+    return {"configurable": {"thread_id": thread, "checkpoint_ns": namespace, "checkpoint_id": checkpoint_id}}
