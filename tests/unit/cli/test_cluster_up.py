@@ -19,7 +19,7 @@ from tests.support.waiting import until
 @pytest.mark.e2e
 @pytest.mark.parametrize(("was_running", "options"), [(False, []), (False, ["--detach"]), (True, ["--detach"])])
 def test_ctrl_c_while_the_cluster_settles(tmp_path, monkeypatch, was_running, options):
-    def start_all(cluster):
+    def start_all(cluster, **_options):
         record = cluster.get("meta-root-1")
         record.pid, record.identity = server.pid, processes.identify(server.pid)
         cluster.save()
