@@ -34,6 +34,7 @@ _MAGIC = b"NoKVKEY\0"
 _KEY_OBJECT = struct.Struct(f"<8sB{_HEADER_BYTES + KEY_BYTES + _TAG_BYTES}s")  # a CRC-32C follows
 _KEY_CONTEXT, _FILE_CONTEXT = b"nokv backup key 1", b"nokv backup file 1\0"
 _GUARD = "00000000T000000000Z-00000000"
+_NO_DATA = ("STARTED", "RUNNING", "ABANDONED")  # the markers of a backup that has failed at its start
 _GUARD_TEXT = b"This repository is encrypted. It needs a release of NoKV after 0.8.0, and --key-file.\n"
 
 
@@ -143,8 +144,10 @@ class EncryptedStorage:
         """Return the repository's key, or None if the repository is empty."""
         found = [*listing]
         folders = {stored.path.partition("/")[0] for stored in found}
+        # An interrupted backup exposes its rows too. One that the guard has stopped has stored only markers.
+        paths = (stored.path.partition("/") for stored in found)
         self.plain_backups = {
-            s.path.partition("/")[0] for s in found if ID.fullmatch(s.path.removesuffix("/COMMITTED"))
+            folder for folder, _, name in paths if ID.fullmatch(folder) and folder != _GUARD and name not in _NO_DATA
         }
         if names := _key_objects(found):
             # A follower keeps its key when the user's key is changed, but not when the repository is replaced.
@@ -167,9 +170,8 @@ class EncryptedStorage:
             try:
                 if key := unwrap_key(self._user_key, b"".join(self._inner.read(name)), f"{self.name}/{name}"):
                     return key
-                errors.insert(
-                    0, NotAllowed(f"this key does not unlock {self.name}", hint="give its own with --key-file")
-                )
+                hint = "give the repository's key with --key-file; after nokv backup rekey, that is the new one"
+                errors.insert(0, NotAllowed(f"this key does not unlock {self.name}", hint=hint))
             except Corruption as error:
                 errors.append(error)
         raise errors[0]

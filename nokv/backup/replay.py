@@ -91,16 +91,17 @@ def locate(storage: Storage, catalog: Catalog, backup_id: str | None, source: st
         backups = sources.get(catalog.find_source(source), []) if source and sources else catalog.backups
         if at is None or backup_id is not None or not catalog.followed(backups):
             raise
-        raise _gap(at, summarise(storage, catalog.followed(backups))) from None
+        raise _gap(at, summarise(storage, catalog.followed(backups)), backups) from None
     if catalog.keep_s(chosen.id) is None and backup_id is None:
         _check_unfollowed(storage, chosen)
-    bases = catalog.followed(catalog.sources().get(chosen.name, []) if backup_id is None else [chosen])
+    backups = catalog.sources().get(chosen.name, []) if backup_id is None else [chosen]
+    bases = catalog.followed(backups)
     if not bases or (backup_id is not None and at is None):
         point = Point(chosen)
     elif at is None:
         point = _newest(storage, chosen, bases)
     else:
-        point = _at(storage, chosen, bases, at)
+        point = _at(storage, chosen, bases, backups, at)
     point.notes += [f"skipped {other}: {why}" for other, why in catalog.not_whole().items() if other != point.backup.id]
     return point
 
@@ -120,7 +121,10 @@ def _newest(storage: Storage, chosen: Backup, bases: list[Backup]) -> Point:
     if chain.ending is None and chain.until < best.until:
         raise NotFound(f"backup {chain.base.id} has just been pruned", hint="run the command again")
     _check_complete(storage, chain)
-    return Point(chain.base, chain.links, chain.until)
+    point = Point(chain.base, chain.links, chain.until)
+    if chain.ending is not None and chain.ending not in (Ending.STOPPED, Ending.CONTINUED):
+        point.notes.append(f"any writes after {format_time(point.data_ms)} are missing, because {chain.ending.value}")
+    return point
 
 
 def _last_position(storage: Storage, chain: Chain) -> int:
@@ -131,20 +135,25 @@ def _first_position(base: Backup) -> int:
     return base.timestamp or base.sequence
 
 
-def _at(storage: Storage, chosen: Backup, bases: list[Backup], at: int) -> Point:
+def _at(storage: Storage, chosen: Backup, bases: list[Backup], backups: list[Backup], at: int) -> Point:
+    """Return the state at `at`. `backups` are the source's, `bases` those of them that a follower has made, and
+    `chosen` is the newest one up to `at`."""
     summaries = summarise(storage, bases)
     covering = [one for one in summaries if any(span.covers(at) for span in one.spans)]
     if not covering:
+        if chosen not in bases and chosen.data_ms == physical_ms(at):
+            return Point(chosen)
         is_between_chains = summaries[0].chain.since < at < summaries[-1].chain.since
-        if chosen in bases or (is_between_chains and chosen.data_ms != physical_ms(at)):
-            raise _gap(at, summaries)
-        # The follower's last state may be newer than the newest backup, and is then the nearest time.
-        if any(chosen.data_ms < physical_ms(one.chain.until) and one.chain.since <= at for one in summaries):
-            raise _gap(at, summaries)
-        return Point(chosen)
+        is_outdated = any(chosen.data_ms < physical_ms(one.chain.until) and one.chain.since <= at for one in summaries)
+        if chosen in bases or is_between_chains or is_outdated:
+            raise _gap(at, summaries, backups)
+        # Before the first follower and after the last one, --at selects a backup as in any other repository. The user
+        # may not know that the follower has died, so this is pointed out.
+        wanted, found = format_time(physical_ms(at)), format_time(chosen.data_ms)
+        return Point(chosen, notes=[f"no follower has stored the state at {wanted}, so this is the backup of {found}"])
     chain = read_chain(storage, covering[-1].chain.base)
     if not any(span.covers(at) for span in chain.spans()):  # it has just been pruned, or has taken this time back
-        raise _gap(at, summarise(storage, bases))
+        raise _gap(at, summarise(storage, bases), backups)
     at = min(at, chain.until)
     count = 0 if at <= chain.since else next(n for n, link in enumerate(chain.links, 1) if link.until >= at)
     point = Point(chain.base, chain.links[:count], at)
@@ -153,16 +162,25 @@ def _at(storage: Storage, chosen: Backup, bases: list[Backup], at: int) -> Point
     return point
 
 
-def _gap(at: int, summaries: list[Summary]) -> NotFound:
-    spans = joined_spans(summaries)
+def _gap(at: int, summaries: list[Summary], backups: list[Backup]) -> NotFound:
+    """Return the error for a time that cannot be restored. A backup of `create` may be nearer to it than any span."""
+    spans, at_ms = joined_spans(summaries), physical_ms(at)
     earlier = [span for span in spans if span.until < at]
-    nearest = [span.until_ms for span in earlier[-1:]]
-    nearest += [span.since_ms for span in spans if span.since > at][:1]
+    bases = {one.chain.base.id for one in summaries}
+    singles_ms = [backup.data_ms for backup in backups if backup.id not in bases]
+    before_ms = [span.until_ms for span in earlier] + [ms for ms in singles_ms if ms < at_ms]
+    after_ms = [span.since_ms for span in spans if span.since > at] + [ms for ms in singles_ms if ms > at_ms]
+    nearest = sorted(before_ms)[-1:] + sorted(after_ms)[:1]
+    hint = "the nearest times that work: " + " and ".join(f"--at {format_time(ms)}" for ms in nearest)
+    if earlier and not after_ms and summaries[-1].chain.ending is None:
+        # An idle follower and a dead one look the same until the next heartbeat.
+        return NotFound(
+            f"{format_time(at_ms)} is later than the last stored change: "
+            "either the source has been idle since, or the follower is behind or has died",
+            hint=f"leave out the time for the newest state; {hint}",
+        )
     why = earlier[-1].why if earlier else "no earlier base is kept"
-    return NotFound(
-        f"the state at {format_time(physical_ms(at))} is in a gap of the backups, because {why}",
-        hint="the nearest times that work: " + " and ".join(f"--at {format_time(ms)}" for ms in nearest),
-    )
+    return NotFound(f"the state at {format_time(at_ms)} is in a gap of the backups, because {why}", hint=hint)
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------

@@ -164,6 +164,19 @@ def test_of_two_founders_only_one_key_stays(folder):
     assert len(list(folder.glob("place/KEY-*"))) == 1 and verify(open_storage("place", key_file="key")).whole
 
 
+def test_plain_rows_of_an_interrupted_backup_are_pointed_out(folder):
+    ok("backup", "create", "secret", "--db", "data", "--key-file", "key")
+    ok("backup", "create", "plain", "--db", "data")
+    (backup,) = (folder / "plain").iterdir()
+    (backup / "COMMITTED").unlink()
+    moved = backup.rename(folder / "secret" / backup.name)
+    assert f"{moved.name} without encryption" in call("backup", "list", "secret", "--key-file", "key").stderr
+    for path in moved.iterdir():
+        if path.name != "STARTED":
+            path.unlink()
+    assert not call("backup", "list", "secret", "--key-file", "key").stderr
+
+
 @pytest.mark.long(ci=True)
 def test_what_release_0_8_0_does_with_the_new_repositories(folder, monkeypatch):
     def old(*words):

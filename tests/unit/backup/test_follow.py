@@ -20,7 +20,7 @@ from nokv.backup.create import create_from_database
 from nokv.backup.prune import expire, prune
 from nokv.backup.restore import verify
 from nokv.backup.storage import FolderStorage
-from nokv.backup.times import parse_timestamp
+from nokv.backup.times import format_time, parse_timestamp
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, ModeError, NotFound, NotSupported, Unavailable
@@ -582,6 +582,45 @@ def test_backups_after_a_retired_follower_are_chosen_as_ever(data, place):
         assert restored(place, parse_timestamp("2100-01-01")) == restored(place) == content(db)
     storage = FolderStorage(str(place))
     assert read_chain(storage, read_catalog(storage).backups[0]).ending is Ending.STOPPED
+
+
+def test_an_older_backup_never_stands_in_silently_for_a_followed_time(data, place, tmp_path):
+    with following(data, place):
+        pass
+    with nokv.open(data) as db:
+        nightly = create_from_database(db, place).backup
+        expected = content(db)
+        db.put(b"not followed", b"1")
+        wanted = now()
+        said = call("backup", "restore", place, "--workdir", tmp_path / "new", "--at", wanted).stderr
+        assert "no follower has stored" in said and format_time(nightly.data_ms) in said
+        # Once a follower runs again, the time is in a gap, and that backup is the nearest state before it.
+        with following(data, place):
+            pass
+        assert assert_gap(place, wanted, "the follower was stopped") == [expected, content(db)]
+
+
+def test_a_time_after_the_last_change_of_an_idle_source(data, place):
+    with following(data, place) as running, nokv.open(data) as db:
+        db.put(b"last", b"1")
+        running.catch_up()
+        with pytest.raises(NotFound, match="is later than the last stored change") as refusal:
+            restored(place, parse_timestamp("2100-01-01"))
+        assert "for the newest state" in refusal.value.hint and restored(place) == content(db)
+
+
+def test_a_restore_of_the_newest_state_names_writes_that_are_known_to_be_missing(data, place, tmp_path, monkeypatch):
+    monkeypatch.setattr(follow, "STOP_S", 0.1)
+    with nokv.open(data) as db:
+        with pytest.raises(Unavailable), following(data, place) as running:
+            batch = nokv.WriteBatch()
+            batch.put(b"unlogged", b"1")
+            db.write(batch, log=False)
+            db.put(b"logged", b"1")
+            running.said("waiting to make a base")
+            until(lambda: spans(place)[-1].why == Ending.UNLOGGED.value)
+        said = call("backup", "restore", place, "--workdir", tmp_path / "new").stderr
+    assert "are missing, because some writes were not logged" in said
 
 
 def test_versions_from_before_a_restore_never_come_back(data, place):
