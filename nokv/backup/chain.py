@@ -87,7 +87,9 @@ class Changes(NamedTuple):
 
 
 class Link(NamedTuple):
-    """The name of an object. With the earlier ones, it restores the times from `since` to `until`, if any."""
+    """The name of an object. Together with the earlier objects, it restores the times from `since` to `until`.
+
+    That range is empty if the follower was too far behind to know the times of the object's writes."""
 
     number: int
     since: int
@@ -109,7 +111,7 @@ class Span(NamedTuple):
 
     @property
     def since_ms(self) -> int:
-        """The first Unix millisecond that --at accepts. It stands for the last timestamp within it."""
+        """The first Unix millisecond that --at accepts. --at reads a millisecond as its last timestamp."""
         return physical_ms(self.since)
 
     @property

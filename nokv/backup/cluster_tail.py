@@ -142,10 +142,10 @@ class ClusterTail:
 
 
 class Translator:
-    """Turns a cluster's raw changes into the write batches of a directory, one for each commit. Each value
-    begins with its expiry time.
+    """Turns a cluster's raw changes into the write batches of a directory, one for each commit.
 
-    The catalog of families is a key like any other, so its changes arrive in order with the rest."""
+    Each raw value begins with its expiry time. The catalog of families is a key like any other, so its changes arrive
+    in order with the rest."""
 
     def __init__(self, catalog: Catalog, families: dict[str, int]) -> None:
         self._catalog = catalog
@@ -160,14 +160,10 @@ class Translator:
                     self._delete_range(batch, change.key, change.end)
                 elif change.key != CATALOG_KEY:
                     self._write(batch, change)
-                else:  # what came before it is of the earlier families
+                else:  # the writes so far use the ids of the previous catalog, so they end their batch
                     entries += [Entry(commit_ts, batch.payload(1))] if len(batch) else []
-                    entries.append(
-                        Entry(
-                            commit_ts,
-                            self._change_families(decode_catalog(change.value and change.value[EXPIRY.size :])),
-                        )
-                    )
+                    catalog = decode_catalog(change.value and change.value[EXPIRY.size :])
+                    entries.append(Entry(commit_ts, self._change_families(catalog)))
                     batch = WriteBatch()
             if len(batch):
                 entries.append(Entry(commit_ts, batch.payload(1)))

@@ -45,8 +45,8 @@ CHAIN_BYTES_MIN = 256 << 20  # the changes may also grow as large as the base's 
 RECORDINGS_MAX = 3  # each has an outbox, and those that have ended may still be waiting for the bucket
 PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 4.0  # between bases that follow each other quickly, and between failed attempts
 CALM_S = 10.0  # after a recording that has lasted this long, the next one begins at once
-STALL_S = 10.0  # a larger lag is reported,
-REMIND_S = 60.0  # and then again this often
+STALL_S = 10.0  # a larger lag is reported as a stall
+REMIND_S = 60.0  # a stall that lasts is reported again this often
 STOP_S = 20.0  # a follower that is stopped waits this long for the repository
 
 

@@ -54,11 +54,13 @@ class ChainWriter:
 
     @property
     def has_news(self) -> bool:
-        """True if the objects so far cannot restore the last entry. It may be in one that ends at an earlier time."""
+        """True if another object is needed to restore the newest entry.
+
+        That is also the case if the entry has been stored, but in an object whose span ends before its time."""
         return self.pending_bytes > 0 or self._covered < self._newest
 
     def must_cut_before(self, reading: Reading) -> bool:
-        """Return True if a gap begins with this reading, because the times that one object covers have none."""
+        """Return True if this reading begins a gap. It then needs a new object, because each covers one span."""
         return reading.is_blurred and self._since is not None
 
     def add(self, reading: Reading) -> None:
@@ -89,7 +91,7 @@ class ChainWriter:
 class _Object(NamedTuple):
     path: str
     data: bytes
-    current_s: float  # with it, the repository has every write from before this monotonic time
+    current_s: float  # once it is stored, the repository has every write from before this monotonic time
 
 
 class _Cancelled(Exception):
@@ -151,7 +153,7 @@ class Recording:
                     upload.mark(f"{FOLLOWED}{keep_s}")
                     self._read_s = self._stored_s = time.monotonic()
                     self.chain = chain = ChainWriter(upload.id, tail.begin())
-                    first = chain.cut()  # every committed base has it, which shows if a whole chain is lost
+                    first = chain.cut()  # every committed base has this object, so an empty chain is a lost one
                     threads.append(self._start(lambda: self._read(chain)))
                     self._storage.write(*first, private=tail.private)
                     threads.append(self._start(self._send))

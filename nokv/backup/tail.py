@@ -119,8 +119,9 @@ class DirectoryTail:
         snapshot = nokv.open(self._path, read_only=True, block_cache_bytes=0)
         if has_holes(snapshot):
             snapshot.close()
-            hint = "a base needs them in tables, so let the program call flush() after such writes"
-            raise Busy(f"{self._path} has writes with log=False that are only in the program's memory", hint=hint)
+            # The hole in the log outlasts the program that has left it, until the next flush.
+            hint = f"let the program call flush() after such writes. If it has ended: nokv compact --db {quoted}"
+            raise Busy(f"{self._path} has had writes with log=False, and no flush since", hint=hint)
         return snapshot
 
     def begin(self) -> Start:

@@ -224,7 +224,7 @@ def test_unlogged_writes_need_a_base_after_their_flush(data, place, is_followed_
         unknown = running.moment()  # the follower cannot know of the write yet, and takes this time back later
         if is_followed_by_a_logged_write:
             db.put(b"after", b"1")
-            assert "flush()" in running.said("only in the program's memory")[0]
+            assert "flush()" in running.said("and no flush since")[0]
             assert running.follower.bases == 1
         db.flush()
         running.moment()
@@ -621,6 +621,22 @@ def test_a_restore_of_the_newest_state_names_writes_that_are_known_to_be_missing
             until(lambda: spans(place)[-1].why == Ending.UNLOGGED.value)
         said = call("backup", "restore", place, "--workdir", tmp_path / "new").stderr
     assert "are missing, because some writes were not logged" in said
+
+
+def test_the_hint_cures_unlogged_writes_that_a_program_has_taken_with_it(data, place):
+    with nokv.open(data) as db:
+        batch = nokv.WriteBatch()
+        batch.put(b"lost", b"1")
+        db.write(batch, log=False)
+        db.put(b"logged", b"1")
+    with following(data, place, wait=False) as running:
+        (line,) = running.said("waiting to make a base")
+        try:
+            assert f"nokv compact --db {data}" in line
+        finally:
+            ok("compact", "--db", data)
+        running.catch_up()
+    assert [key for key, _, _ in restored(place)["plain"]] == [b"first", b"logged"]
 
 
 def test_versions_from_before_a_restore_never_come_back(data, place):
