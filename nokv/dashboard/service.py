@@ -24,6 +24,7 @@ from nokv.dashboard.drills import DrillRunner
 from nokv.dashboard.model import Cursor, Model
 from nokv.dashboard.tokens import Token, find_token
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
+from nokv.hints import Hint
 from nokv.local.drills import HOLD_S, Drill
 from nokv.rpc.roles import Role, Rule
 
@@ -140,10 +141,10 @@ class DashboardService:
         drills = "off" if self._drills is None else "allowed" if allowed else "forbidden"
 
         async def lines() -> AsyncIterator[bytes]:
-            yield msgspec.json.encode({"session": {"name": token.name, "role": token.role, "drills": drills}}) + b"\n"
+            yield _encode({"session": {"name": token.name, "role": token.role, "drills": drills}}) + b"\n"
             cursor = Cursor()
             while not self._closed:
-                yield msgspec.json.encode(self._model.frame(cursor)) + b"\n"
+                yield _encode(self._model.frame(cursor)) + b"\n"
                 await self._updated.wait()
 
         return StreamingResponse(lines(), media_type="application/x-ndjson", headers={"X-Accel-Buffering": "no"})
@@ -191,8 +192,19 @@ async def _file(content: bytes, media_type: str, _request: Request) -> Response:
     return Response(content, media_type=media_type)
 
 
+def _encode(value: object) -> bytes:
+    return msgspec.json.encode(value, enc_hook=_text_of_hint)
+
+
+def _text_of_hint(value: object) -> str:
+    """Return a hint as a plain string, because msgspec encodes no subclass of str."""
+    if not isinstance(value, Hint):
+        raise NotImplementedError(f"{type(value).__name__} has no JSON form")
+    return str(value)
+
+
 def _json(value: object, status_code: int = 200) -> Response:
-    return Response(msgspec.json.encode(value), status_code, media_type="application/json")
+    return Response(_encode(value), status_code, media_type="application/json")
 
 
 def _refusal(status_code: int, error: str, hint: str = "") -> Response:

@@ -70,6 +70,20 @@ def test_only_the_files_of_the_page_are_public(url: str) -> None:
     assert statuses == [200, 200, 404, 404]
 
 
+@pytest.mark.parametrize("path", ["/api/state", "/api/stream"])
+def test_the_state_of_a_cluster_with_problems_has_its_commands(path: str) -> None:
+    responses = healthy(1)
+    responses.of("store")[0].error = "connection refused"
+    with (
+        serving(responses) as server,
+        contextlib.closing(http.client.HTTPConnection(server.url.removeprefix("http://"))) as connection,
+    ):
+        connection.request("GET", path, headers={"Authorization": f"Bearer {TOKENS[Role.READER].secret}"})
+        answer = connection.getresponse()
+        assert answer.status == 200
+        assert any(b'"next":["nokv ' in answer.readline() for _ in range(2))
+
+
 def test_drills_are_off_unless_asked_for() -> None:
     with serving(healthy(1)) as server:
         assert "drills are off" in ask(server.url, "POST", "/api/drill/start")[1]
