@@ -278,8 +278,9 @@ def _check_blank(found: _FoundFiles, chain: list[SegmentInfo]) -> None:
             # A header is durable before its segment is used, and a freed one is zeroed only when its name is gone.
             raise Corruption("segment header is damaged, and so is every record", path=path, offset=0)
         size = memoryview(found.data[number]).nbytes
-        # A process may die between creating a file and giving it its size; any other short file had been longer.
-        if 0 < size < DATA_START or (size == 0 and chain and number < chain[-1].number):
+        # A file is empty if its process has died before giving it its size, or if its first sync has failed. The log
+        # then passes over it. Any other short file had been longer.
+        if 0 < size < DATA_START or (size == 0 and chain and number < chain[0].previous):
             raise Corruption("segment is cut short", path=path, offset=size)
 
 

@@ -173,6 +173,18 @@ def test_a_segment_whose_records_are_all_bad_is_missed(what: str) -> None:
         assert caught.value.path == path
 
 
+def test_an_empty_file_that_the_chain_of_segments_passes_over_is_no_damage(place: tuple[Files, str]) -> None:
+    """The sync of a new segment has failed, and a power loss has kept its name beside a later segment."""
+    files, directory = place
+    wal = Wal(files, directory, 1024, ("test",))
+    wal.append(16, b"before")
+    wal._highest = skipped = wal._highest + 1
+    wal.append(16, bytes(2000))
+    wal.close()
+    files.create(f"{directory}/{skipped:010}.wal").close()
+    assert contents(Wal(files, directory, 1024, ("test",))) == [(16, b"before"), (16, bytes(2000))]
+
+
 @pytest.mark.long(ci=True)
 def test_a_freed_segment_is_zeroed_only_after_its_old_name_is_durably_gone() -> None:
     """Otherwise a power loss could bring back the old name with zeroed contents, which looks like damage."""
