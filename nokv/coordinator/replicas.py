@@ -35,7 +35,7 @@ from nokv.coordinator.placement import (
 from nokv.coordinator.relief import Relief
 from nokv.coordinator.repairs import RepairRequest, ReplicaCount, voter_counts, wanted_replicas
 from nokv.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
-from nokv.region import SMALL_REGION_BYTES, Boundary, Region, StoreState
+from nokv.region import SMALL_REGION_BYTES, Boundary, Region, RegionEpoch, StoreState
 
 __all__ = ["PlannedStep", "ReplicaPlanner"]
 
@@ -254,6 +254,8 @@ class ReplicaPlanner:
             beside = now.stores_below(region) | chosen if region.region_id in now.lower else ()
             is_ours = self._ours.get(region.region_id) == region.epoch.conf_version
             idle_ns = self._unchanged_ns(region, now.now_ns)
+            # The lost stores may have started again already, and then only the epoch shows the recovery.
+            is_last_copy = len(region.peers) == 1 and region.epoch.is_recovered_since(RegionEpoch())
             move = needed_move(
                 region,
                 now.candidates,
@@ -263,7 +265,7 @@ class ReplicaPlanner:
                 preferred={store_id for store_id in beside if now.candidates[store_id].load < mean},
                 automatic=self._is_automatic,
                 settled=is_ours or idle_ns >= self.hands_off_ns,
-                abandoned=was_recovered or is_ours or idle_ns >= self.grace_ns,
+                abandoned=was_recovered or is_last_copy or is_ours or idle_ns >= self.grace_ns,
             )
             chosen = chosen if move is None else move.stores
             self._begin(now, move)

@@ -16,6 +16,7 @@ from nokv.coordinator.view import ClusterView
 from nokv.metaroot.events import (
     ClusterNamed,
     RegionBootstrapped,
+    RegionPublished,
     RootEvent,
     StoreJoined,
     StoreLeft,
@@ -23,7 +24,7 @@ from nokv.metaroot.events import (
     StoreStarted,
 )
 from nokv.raftstore.plans import membership
-from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
+from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch, Store
 from tests import counts
 from tests.counts import sampled
 
@@ -509,6 +510,23 @@ def test_a_lost_store_is_replaced_without_a_grace_period() -> None:
     world.truth(StoreStarted(1, 1, "token", world.store(1).address), StoreLost(1, 2))
     world.settle(500)
     assert all({peer.store_id for peer in region.peers} == {2, 3, 4} for region in world.regions())
+
+
+def test_a_recovered_region_is_replicated_at_once_when_the_lost_stores_have_returned() -> None:
+    world = PlacementWorld(random.Random(2))
+    world.scheduler = Scheduler(replicas=3, grace_ms=3_600_000)
+    for _ in range(3):
+        world.join()
+    world.bootstrap(1, 60 * MB)
+    (region,) = world.regions()
+    epoch = RegionEpoch(1 + EPOCH_JUMP, 1 + EPOCH_JUMP)
+    world.truth(RegionPublished(replace(region, peers=region.peers[:1], epoch=epoch)))
+    for number in (2, 3):
+        address = world.store(number).address
+        world.truth(StoreStarted(number, 1, "old", address), StoreLost(number, 2))
+        world.truth(StoreStarted(number, 3, "new", address))
+    world.settle(500)
+    assert world.regions()[0].voter_stores() == {1, 2, 3}
 
 
 def manual_world(*, format_v4: bool = True) -> PlacementWorld:
