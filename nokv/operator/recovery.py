@@ -26,9 +26,17 @@ from nokv.rpc.regions import region_from_pb
 if TYPE_CHECKING:
     from nokv.engine.db import DB
 
-__all__ = ["Recovery", "RecoveryPlan"]
+__all__ = ["NoCopyLeft", "NothingToRecover", "Recovery", "RecoveryPlan"]
 
 REGIONS_PER_BATCH = 100
+
+
+class NothingToRecover(PreconditionFailed):
+    """Every region has a majority, or would have one after a start of the store."""
+
+
+class NoCopyLeft(PreconditionFailed):
+    """Neither the directory nor a running store has all keys of some regions, so they can only be recreated."""
 
 
 @dataclass(slots=True)
@@ -134,12 +142,12 @@ class Recovery:
         if skipped and not chosen:
             raise skipped[0]
         if not chosen:
-            raise PreconditionFailed(f"{self._db.path} has no region that needs a recovery", hint="start this store")
+            raise NothingToRecover(f"{self._db.path} has no region that needs a recovery", hint="start this store")
         lost = {peer.store_id for region in chosen for peer in region.peers} - evidence.running - {self._store_id}
         neighbours = self._neighbours(chosen, regions, evidence)
         return RecoveryPlan(evidence.state, chosen, neighbours, sorted(lost), skipped, gone)
 
-    def nothing_left(self, regions: Sequence[Region]) -> PreconditionFailed:
+    def nothing_left(self, regions: Sequence[Region]) -> NoCopyLeft:
         """Return the error which says that neither this directory nor a running store has all keys of `regions`."""
         lacks = []
         for region in regions:
@@ -157,9 +165,7 @@ class Recovery:
             condition=condition,
             loses_data=True,
         ).followed_by([*(word for region in regions for word in ("--region", region.region_id)), *self._options])
-        return PreconditionFailed(
-            f"{self._db.path} has {' and '.join(lacks)}, and no running store has more", hint=hint
-        )
+        return NoCopyLeft(f"{self._db.path} has {' and '.join(lacks)}, and no running store has more", hint=hint)
 
     async def carry_out(self, witness: Witness, plan: RecoveryPlan) -> None:
         """Record the recovery in the rooted log, change the directory, and read from each recovered region."""

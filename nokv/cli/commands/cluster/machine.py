@@ -26,9 +26,6 @@ from nokv.rpc.tls import load_tls
 
 __all__ = ["install", "recover", "reset"]
 
-NOTHING_TO_RECOVER = "no region that needs a recovery"
-"""The words with which `nokv region recover --all` refuses if it has nothing to do."""
-
 
 @click.command()
 @dir_option
@@ -142,7 +139,10 @@ def _check_owner(found: LocalCluster) -> None:
 
 @contextmanager
 def _stopped(found: LocalCluster, *records: ProcessRecord, restarts: bool = True) -> Iterator[None]:
-    """Stop these processes, which a supervisor then leaves alone. If it `restarts`, those that ran do so afterwards."""
+    """Keep these processes stopped during the block, even beside a supervisor.
+
+    With `restarts`, those that were running are started again afterwards.
+    """
     with found.locked(wait=True):
         running = [record.name for record in records if found.get(record.name).state == "running"]
         for record in records:
@@ -193,6 +193,7 @@ def _recover_regions(found: LocalCluster, *, recreate_empty: bool, dry_run: bool
     """
     from nokv.cli.commands.cluster.region_recover import recover as region_recover
     from nokv.local.changes import SiteCluster
+    from nokv.operator.recovery import NoCopyLeft, NothingToRecover
 
     nothing: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
     cluster, (store,) = SiteCluster(found.directory), found.role("store")
@@ -207,12 +208,12 @@ def _recover_regions(found: LocalCluster, *, recreate_empty: bool, dry_run: bool
     try:
         with _stopped(found, store, restarts=dry_run), redirect_stdout(StringIO()) as printed:
             region_recover.main(words, standalone_mode=False)
+    except NothingToRecover:
+        return nothing
     except PreconditionFailed as refusal:
-        if NOTHING_TO_RECOVER in str(refusal):
-            return nothing
         with found.locked(wait=True):
             found.start_all(without=() if was_running else [store.name])  # A refusal comes before any change.
-        if "--recreate-empty" in refusal.hint:
+        if isinstance(refusal, NoCopyLeft):
             raise PreconditionFailed(str(refusal), hint=_recreate_hint(found)) from None
         raise
     return dict(json.loads(printed.getvalue()))
