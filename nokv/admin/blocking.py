@@ -20,7 +20,7 @@ import grpc
 
 from nokv.admin.coordinator import CoordinatorCalls
 from nokv.admin.store import StoreCalls
-from nokv.errors import DeadlineExceeded, InvariantError, NoKVError, NotLeader, Unavailable
+from nokv.errors import DeadlineExceeded, InvariantError, NoKVError, NotLeader, Unavailable, WrongCluster
 from nokv.metaroot.client import RootCalls
 from nokv.pb import admin_pb2_grpc, coordinator_pb2, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.region import Region
@@ -207,7 +207,8 @@ class AdminClient(_BlockingClient[StoreCalls]):
 def first_answer(addresses: Iterable[str], ask: Callable[[str], _T]) -> _T:
     """Return the first result of the blocking `ask(address)`, for which a `Failover` chooses the servers.
 
-    If no server answers, raise the last error that says more than who the leader is.
+    If no server answers, raise the last error that says more than who the leader is. `WrongCluster` comes before all
+    others, because the advice for a silent server would mislead the user then.
     """
 
     async def attempt(address: str, _timeout_s: float, _is_first: bool) -> _T | NoKVError:
@@ -224,7 +225,8 @@ def first_answer(addresses: Iterable[str], ask: Callable[[str], _T]) -> _T:
     except NoAnswer as failed:
         refusals = failed.refusals
     causes = [error for error in refusals if not (isinstance(error, NotLeader) and error.address)]
-    raise (causes or refusals)[-1]
+    strangers = [error for error in refusals if isinstance(error, WrongCluster)]
+    raise (strangers or causes or refusals)[-1]
 
 
 def ask_coordinators(

@@ -9,15 +9,38 @@ from nokv.hints import Hint, Needs, Target, aimed
 from nokv.local.cluster import LocalCluster
 from nokv.local.departures import departed
 from nokv.local.reports import ClusterStatus
-from nokv.operator.health import IF_LOST, NEW_STORE, START_IT, disruptions
+from nokv.operator.health import (
+    IF_LOST,
+    NEW_STORE,
+    RECOVER_REGIONS,
+    RECOVER_ROOT,
+    RECREATE_REGIONS,
+    START_IT,
+    disruptions,
+)
 from nokv.operator.views import cluster
-from nokv.rpc.folder import OWN_FOLDER, SiteFolder
+from nokv.rpc.folder import OWN_FOLDER, SiteFolder, Standing, read_members
 from nokv.rpc.tls import load_tls
 
 __all__ = ["cluster_status", "settled_status"]
 
 SETTLE_S = 10.0
 POLL_S = 0.1
+
+RECOVER_MACHINE = Hint(
+    "cluster recover --db FOLDER",
+    needs=Needs.NOTHING,
+    condition="if the missing machines never come back",
+    note="on a machine that is left",
+    loses_data=True,
+)
+RECREATE_ON_MACHINE = Hint(
+    "cluster recover --db FOLDER --recreate-empty",
+    needs=Needs.NOTHING,
+    condition=RECREATE_REGIONS.condition,
+    note=RECREATE_REGIONS.note,
+    loses_data=True,
+)
 
 
 def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterStatus:
@@ -46,10 +69,7 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
             if isinstance(error, NotTrusted) or found.outside.tls_dir != OWN_FOLDER:
                 raise
             folder = SiteFolder(found.directory, found.outside.coordinators)
-            # The error is the text of the first coordinator's, which names the folder if that is of another cluster.
-            is_refused = f"{found.directory} belongs to" in str(error)
-            hint = folder.wrong_cluster_hint if is_refused else f"start the machines. {folder.silence_hint}"
-            raise Unavailable(str(error), hint=hint) from None
+            raise Unavailable(str(error), hint=f"start the machines. {folder.silence_hint}") from None
         payload = {**payload, **overview, "coordinators": found.coordinator_addresses}
         if found.promotion is None:  # The source of a move does not know how the other machines are run.
             is_site = found.outside.tls_dir == OWN_FOLDER
@@ -71,7 +91,10 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         payload["problems"] += problems
         payload["healthy"] = payload.get("healthy", True) and not problems
     states = {record.name: record.state for record in members}
-    if "running" in states.values():
+    if found.machine is not None and read_members(found.directory).standing is Standing.LEFT:
+        down = Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")
+        payload["next"] = [down] if "running" in states.values() else payload["next"]
+    elif "running" in states.values():
         starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in states if states[name] == "dead"]
         payload["next"] = aimed(starts, target) or payload.get("next", [])
     elif found.outside is not None:
@@ -86,6 +109,10 @@ def _for_machines(command: Hint, *, is_site: bool) -> Hint:
     """Replace advice about single servers, if `nokv cluster up` runs the machines, or `init` has prepared them."""
     if is_site and command == NEW_STORE:
         return Hint("cluster add SITE --host NEW_HOST", needs=Needs.NOTHING, note="add a machine")
+    if is_site and command.words in (RECOVER_ROOT.words, RECOVER_REGIONS.words):
+        return RECOVER_MACHINE
+    if is_site and command.words == RECREATE_REGIONS.words:
+        return RECREATE_ON_MACHINE
     if is_site and command.condition == IF_LOST:
         return Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, condition=IF_LOST)
     if command.note == START_IT:

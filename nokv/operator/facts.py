@@ -14,7 +14,7 @@ from nokv.control import CatchUpProgress, Reach
 from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import Candidate, host_of
 from nokv.coordinator.wire import reach_from_pb
-from nokv.errors import DeadlineExceeded, NoKVError, Unavailable
+from nokv.errors import DeadlineExceeded, NoKVError, Unavailable, WrongCluster
 from nokv.metaroot.client import RootCalls
 from nokv.operator.connections import TIMEOUT_S, Connections, connected
 from nokv.operator.probes import LedRegion, Probes, run_probes
@@ -73,6 +73,7 @@ class OperationFacts:
 class CoordinatorFacts:
     address: str
     error: str = ""  # set if it did not answer
+    wrong_cluster: WrongCluster | None = None  # that error, if it belongs to another cluster than the caller's folder
     holder: str = ""  # the lease holder that it knows of
     holder_address: str = ""
     holds: bool = False
@@ -242,6 +243,8 @@ async def collect(
     await connections.each(asked)
     errors = [one.error for found in (facts.coordinators, living, facts.meta_roots) for one in found]
     if stores is None and all(errors):
+        if wrong := next((one.wrong_cluster for one in facts.coordinators if one.wrong_cluster), None):
+            raise wrong
         hint = "start a coordinator; `nokv execution HOST:PORT` asks a store without one"
         raise Unavailable(errors[0] if errors else "no address to ask", hint=hint)
     if meta_roots is None and roots_out_of_reach(facts):
@@ -516,6 +519,8 @@ async def _ask_coordinator(
             status = await coordinator.status_message()
             stores = [store_facts(view) for view in (await coordinator.stores_message()).stores]
             routes = await coordinator.all_routes()
+    except WrongCluster as error:
+        return CoordinatorFacts(address, str(error), wrong_cluster=error), None
     except NoKVError as error:
         return CoordinatorFacts(address, str(error)), None
     meta_roots = [RootFacts(root.node_id, root.address) for root in status.meta_roots]

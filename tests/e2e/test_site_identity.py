@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ import nokv
 from nokv._platform import LINUX
 from nokv.errors import Unavailable, WrongCluster
 from nokv.local.cluster import LocalCluster
-from nokv.rpc.folder import read_members
+from nokv.rpc.folder import read_members, write_members
 from tests.e2e.commands import call, follow_hint, ok
 from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import until
@@ -108,6 +109,18 @@ def test_a_folder_never_founds_or_accepts_a_second_cluster(site: LoopbackSite) -
     with nokv.connect("app") as db, pytest.raises(WrongCluster):
         db.count()
     assert "nokv cluster reset" in call("status", "--db=admin").stderr
+
+    # A machine that does not answer must not hide the other cluster. Copying the folder again would accept that one.
+    for name in ("app", "admin"):
+        known = read_members(Path(name))
+        write_members(Path(name), replace(known, coordinators=(f"{site.net}.2:2379", *known.coordinators)))
+    with nokv.connect("app", timeout_s=0.5) as db, pytest.raises(Unavailable) as mixed:
+        db.get(b"key")
+    assert "nokv cluster reset" in mixed.value.hint
+    for words in (["status"], ["regions"], ["store", "list"], ["region", "split", "--key=k"]):
+        refused = call(*words, "--db=admin")
+        assert (refused.returncode, "nokv cluster reset" in refused.stderr) == (WrongCluster.exit_code, True), words
+
     follow_hint("get", "key", "--db=app")
     assert ok("get", "key", "--db=app").strip() == "second"
 

@@ -1,7 +1,7 @@
 """The calls of a client to the coordinators, for routes, timestamps and holds. They belong to one event loop.
 
 A program may run for longer than any machine of its cluster. The answers therefore name the present coordinators, and
-a client that has nothing else to ask does so every REFRESH_S.
+the client asks for them every REFRESH_S, even while it is idle.
 """
 
 from __future__ import annotations
@@ -181,6 +181,9 @@ class Coordinators:
             return DeadlineExceeded(f"no coordinator answered within {timeout_s:.3g} s: {addresses}", hint=hint)
         if all(isinstance(refusal, (NotTrusted, WrongCluster)) for refusal in refusals):
             return refusals[0]
+        # The client's own coordinators may still come back, so this is not final. But the user must hear of the other
+        # cluster first: a folder that is copied from the site again may have no id, and would accept it.
+        hint = next((refusal.hint for refusal in refusals if isinstance(refusal, WrongCluster)), hint)
         return Unavailable("; ".join(map(str, refusals)), hint=hint or "is a coordinator running at this address?")
 
     async def _ask(self, name: str, request: Any, address: str, timeout_s: float, is_first: bool) -> Any:

@@ -14,10 +14,12 @@ from pathlib import Path
 import pytest
 
 from nokv.errors import UsageError, WrongCluster
-from nokv.local import units
-from nokv.local.cluster import LocalCluster
+from nokv.hints import Target, aimed
+from nokv.local import status, units
+from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.machine import plan_machine
 from nokv.operator.facts import CoordinatorFacts, Facts, expiring_clients
+from nokv.operator.health import RECOVER_REGIONS, RECOVER_ROOT, RECREATE_REGIONS
 from nokv.rpc import expiries
 from nokv.rpc.certificates import issue
 from nokv.rpc.folder import SiteFolder, Standing, read_members, write_members
@@ -68,6 +70,26 @@ def test_a_folder_keeps_its_first_cluster_and_tells_its_site() -> None:
         assert learned_options(f"site/{name}", "coordinator")[:2] == ["--cluster-id", "first"]
     ok("cluster", "reset", "--db=site", "--confirm=site")
     assert learned_options("site/node-1", "meta-root") == []
+
+
+def test_the_status_of_a_site_suggests_its_own_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    by_hand = aimed([RECOVER_ROOT, RECOVER_REGIONS, RECREATE_REGIONS], Target("site/admin", "site/admin"))
+    monkeypatch.setattr(status, "cluster", lambda *_, **__: {"next": by_hand})
+    suggested = status.cluster_status(LocalCluster.load("site/admin"))["next"]
+    assert [(" ".join(hint.words), hint.loses_data) for hint in suggested] == [
+        ("cluster recover --db FOLDER", True),
+        ("cluster recover --db FOLDER --recreate-empty", True),
+    ]
+
+
+def test_the_status_of_a_machine_that_has_left_suggests_no_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = plan_machine("site/node-1", {}, print)
+    write_members(found.directory, replace(read_members(found.directory), standing=Standing.LEFT))
+    monkeypatch.setattr(status, "cluster", lambda *_, **__: {"next": []})
+    assert status.cluster_status(found)["next"] == []
+
+    monkeypatch.setattr(ProcessRecord, "state", property(lambda one: "dead" if one.role == "store" else "running"))
+    assert [hint.words for hint in status.cluster_status(found)["next"]] == [("cluster", "down")]
 
 
 def test_an_edited_record_is_refused() -> None:
