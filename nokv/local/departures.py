@@ -34,7 +34,7 @@ def departed(found: LocalCluster) -> set[str]:
 
 
 def start_members(found: LocalCluster, say: Callable[[str], None]) -> None:
-    """Start the stopped processes of a locked cluster. One that refuses to run because it has left is no failure."""
+    """Start the stopped processes of a locked cluster. A process that exits because it was removed is skipped."""
     left: set[str] = set()
     while True:
         try:

@@ -241,7 +241,7 @@ def _members(directory: Path, before: Site, site: Site, earlier: Path | None) ->
     for name, (_, machine) in site.folders.items():
         number, standing = machine.number if machine else 0, present[name].standing
         is_new = not any((directory / name / file).exists() for file in (MEMBERS_FILE, CERTIFICATE_FILE))
-        # The first machine still founds if the first call was interrupted. It then counts the others in.
+        # Machine 1 may always found, in case the first call was interrupted. The others take part in its founding.
         if number > 1 and (number in joining or (is_new and before.nodes)):
             standing = Standing.JOINS
         members[name] = Members(cluster_id, coordinators, meta_roots, standing)

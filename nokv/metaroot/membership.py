@@ -231,7 +231,7 @@ class MemberNode:
         elif found.verdict is Verdict.WAIT:
             self._set_standing("founding" if not self._host.local_member().last_index else "checking", found.reason)
         elif found.verdict is Verdict.FOUND and (self._joins or self._has_joined()) and all(r.empty for r in reports):
-            # It may follow a founder that has counted it in, but it never begins.
+            # A joining member may take part in a founding that others have begun, but it never begins one.
             self._set_standing("checking", "it was started to join, and no member answered yet")
         elif found.verdict is Verdict.REFUSE:
             member = f"{self._node.node_id}={self._address}"

@@ -89,7 +89,7 @@ def decode_members(data: bytes, path: str) -> Members:
 
 
 def read_members(folder: Path) -> Members:
-    """Return what the folder knows. That is nothing if release 0.8.0 has made it, until it meets its cluster."""
+    """Return what the folder knows. A folder of release 0.8.0 has no such file until it first reaches its cluster."""
     try:
         with open(folder / MEMBERS_FILE, "rb") as file:
             return decode_members(file.read(MEMBERS_BYTES_MAX + 1), file.name)
