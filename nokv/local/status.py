@@ -93,12 +93,12 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
     states = {record.name: record.state for record in members}
     if found.machine is not None and read_members(found.directory).standing is Standing.LEFT:
         down = Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")
-        payload["next"] = [down] if "running" in states.values() else payload["next"]
+        payload["next"] = [down] if "running" in states.values() else payload.get("next", [])
     elif "running" in states.values():
         starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in states if states[name] == "dead"]
         payload["next"] = aimed(starts, target) or payload.get("next", [])
     elif found.outside is not None:
-        payload["next"] = [Hint("cluster up", needs=Needs.FOLDER, target=target)] if states else payload["next"]
+        payload["next"] = [Hint("cluster up", needs=Needs.FOLDER, target=target)] if states else payload.get("next", [])
     else:
         payload["problems"] = ["no process of this cluster runs"]
         payload["next"] = [Hint("cluster up", needs=Needs.FOLDER, target=target)]
