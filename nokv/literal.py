@@ -118,6 +118,8 @@ def quote_bytes(data: bytes) -> str:
 def _is_bare(text: str) -> bool:
     if not _BARE.fullmatch(text) or not text.isprintable() or text.startswith(("0x", "0X")) or has_form(text):
         return False
+    if not text.strip("#"):  # At the shell's prompt, such a word would begin a comment.
+        return False
     # An unclosed bracket could be read as JSON that continues in the next word.
     return text[0] not in "[{" or text.count("[") + text.count("{") <= text.count("]") + text.count("}")
 

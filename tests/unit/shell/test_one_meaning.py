@@ -161,6 +161,7 @@ def test_all_commands_select_the_same_rows(route, family):
 @settings(max_examples=40, deadline=None)
 @given(families().filter(has_one_shape))
 @example(({b"text": b"hex", b"int(5)": b"int(5)"}, b""))
+@example(({b"#": b"##", b"##": b"sam"}, b""))
 def test_what_is_printed_can_be_written_back(route, family):
     check_writing_back(route, family[0])
 
