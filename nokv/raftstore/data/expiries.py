@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from nokv._ext.cluster.mvcc import TS_MAX, encode_key, split_versioned_key, write_extras
 from nokv._ext.cluster.walk import Walk
 from nokv.engine.db import DB
 from nokv.engine.handles import Snapshot
 from nokv.mvcc import FAMILY_WRITE
-from nokv.mvcc.view import ReadView
+from nokv.mvcc.view import FamilyView, Pair, ReadView
 from nokv.raftstore.data.views import promoted_data
 
 __all__ = ["expiries"]
@@ -16,6 +18,9 @@ ROWS_MAX = 50_000
 """Maximum number of records that one call reads of each promoted family, and of the commit records."""
 FOUND_MAX = 5_000
 READ_BYTES_MAX = 32 << 20
+OLD_VERSIONS_MAX = 8
+"""After this many older versions of one key, a seek to the next key is cheaper than stepping over the rest."""
+_AFTER_ALL_VERSIONS = b"\xff" * 9
 
 Found = list[tuple[bytes, int]]
 
@@ -59,7 +64,7 @@ def _written(view: ReadView, low: bytes, high: bytes, ts: int) -> tuple[Found, s
     decided: set[bytes] = set()
     place = ~ts & TS_MAX
     first = encode_key(low)
-    rows = view.family(FAMILY_WRITE).scan(first, encode_key(high) if high else None)
+    rows = _without_long_histories(view.family(FAMILY_WRITE), first, encode_key(high) if high else None, decided)
     for looked_at, (versioned, record) in enumerate(rows):
         key = versioned[:-8]
         if key in decided or int.from_bytes(versioned[-8:], "big") < place or record[0] & 15 > 2:
@@ -70,3 +75,17 @@ def _written(view: ReadView, low: bytes, high: bytes, ts: int) -> tuple[Found, s
         if record[1] & 2:
             found.append((split_versioned_key(versioned)[0], write_extras(record)[0]))
     return found, decided, high
+
+
+def _without_long_histories(writes: FamilyView, start: bytes, end: bytes | None, decided: set[bytes]) -> Iterator[Pair]:
+    """Yield the commit records in [start, end), except most of those whose key the caller has added to `decided`.
+
+    A hot key, such as a counter, has thousands of versions until they are swept."""
+    rows, passed = writes.scan(start, end), 0
+    while (row := next(rows, None)) is not None:
+        key = row[0][:-8]
+        passed = passed + 1 if key in decided else 0
+        if passed <= OLD_VERSIONS_MAX:
+            yield row
+        else:
+            rows = writes.scan(key + _AFTER_ALL_VERSIONS, end)
