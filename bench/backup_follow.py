@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import random
 import subprocess
 import sys
@@ -59,6 +60,17 @@ def write_directory(db: nokv.DB, seconds: float) -> int:
     while time.monotonic() < ends_s:
         for number in range(count, count + 1000):
             db.put(KEYS[number % len(KEYS)], VALUES[number % len(VALUES)])
+        count += 1000
+    return count
+
+
+def write_records(db: nokv.DB, seconds: float) -> int:
+    """Like `write_directory`, but encode a small record for each put, as the leanest application would."""
+    count, ends_s = 0, time.monotonic() + seconds
+    while time.monotonic() < ends_s:
+        for number in range(count, count + 1000):
+            record = {"id": number, "token": VALUES[number % len(VALUES)][:30].hex(), "paid": True}
+            db.put(KEYS[number % len(KEYS)], json.dumps(record).encode())
         count += 1000
     return count
 
@@ -142,6 +154,8 @@ def main() -> None:
             with nokv.open(folder / "data") as db:
                 write = partial(write_directory, db, options.seconds)
                 compare("directory", write, db.path, folder / "from-directory", options.rounds)
+                write = partial(write_records, db, options.seconds)
+                compare("directory, JSON records", write, db.path, folder / "from-records", options.rounds)
                 with follower(folder / "idle", db.path) as pid:
                     used_s = process_seconds([pid])
                     time.sleep(options.seconds)
