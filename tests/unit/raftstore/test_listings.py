@@ -182,9 +182,9 @@ def test_a_scan_of_keys_reads_no_promoted_value(reverse):
 def test_expiry_times_do_not_step_over_the_history_of_a_hot_key(db, monkeypatch):
     monkeypatch.setattr(expiries, "ROWS_MAX", 50)
     for ts in range(2, 500):
-        record(db, b"hot", ts, expires_at_ms=FAR_MS + ts)
+        record(db, b"hot", ts, expires_ms=FAR_MS + ts)
     for key in (b"hot\0", b"later"):
-        record(db, key, 7, expires_at_ms=FAR_MS)
+        record(db, key, 7, expires_ms=FAR_MS)
     assert expiries.expiries(db, b"", b"", 490) == (
         [(b"hot", FAR_MS + 490), (b"hot\0", FAR_MS), (b"later", FAR_MS)],
         b"",
