@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import shutil
+import socket
 import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -23,6 +25,7 @@ import pytest
 import nokv
 from nokv.compat import plyvel
 from nokv.control import FORMATS
+from nokv.local.cluster import _reserve
 from nokv.local.site import decode_site
 from nokv.migrate.rollback import rollback
 from nokv.operator import boundaries
@@ -31,6 +34,7 @@ from tests.compat.surface import broken, surface
 from tests.e2e.commands import ROOT, call, ok
 from tests.support.addresses import free_addresses
 from tests.support.archives import extract
+from tests.support.waiting import until
 
 RELEASES = sorted((Path(__file__).parents[1] / "data" / "released").iterdir())
 CASES = [
@@ -154,6 +158,17 @@ def test_the_package_declares_the_version_that_it_reports() -> None:
     assert declared == nokv.__version__
 
 
+def wait_for_port(port: int) -> None:
+    """Wait until no server of a concurrent test has this port, which a stored cluster cannot change, and reserve it."""
+
+    def is_free() -> bool:
+        socket.create_server(("127.0.0.1", port)).close()
+        return True
+
+    until(is_free, f"port {port} is free", limit_s=300, retry_on=OSError)
+    _reserve(port)  # This fails if the port is reserved already.
+
+
 @contextmanager
 def served(path: Path, want: dict[str, Any], top: Path) -> Iterator[list[str]]:
     """Start a local cluster on the unpacked data, and yield its coordinators' addresses."""
@@ -164,6 +179,8 @@ def served(path: Path, want: dict[str, Any], top: Path) -> Iterator[list[str]]:
         directory = path
         description = directory / "cluster.json"
         description.write_text(description.read_text().replace("@DIR@", str(directory)))
+        for port in set(re.findall(r"127\.0\.0\.1:(\d+)", description.read_text())):
+            wait_for_port(int(port))
         start = ("cluster", "up", "--dir", directory, "--detach")
     try:
         ok(*start)
