@@ -7,6 +7,11 @@ import pytest
 import nokv
 
 
+def pytest_configure(config):
+    # zarr's testing package uses this mark. Its own plugin, which would declare it, is not loaded.
+    config.addinivalue_line("markers", "gpu: a test of zarr that needs a GPU")
+
+
 @pytest.fixture(params=["directory", "shared", "cluster"])
 def db(request, tmp_path):
     """An empty store of each kind."""
