@@ -119,7 +119,7 @@ test: build $(VENV)/.test
 
 QUICK_ENGINE := db delete_range iterator manifest mapping put_many ranges scan transaction ttl typed wal
 QUICK_TESTS := $(QUICK_ENGINE:%=tests/unit/engine/test_%.py) \
-  $(addprefix tests/unit/,aio compat env histories mvcc operator raft raftstore)
+  $(addprefix tests/unit/,aio compat env histories mvcc maintenance raft raftstore)
 test-quick: build $(VENV)/.test
 	$(PY) $(PYTEST) -n $(JOBS) --dist loadfile -m "not long and not e2e and not counted" --no-processes $(QUICK_TESTS) $(PYTEST_ARGS)
 

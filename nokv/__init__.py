@@ -10,12 +10,14 @@ This module is the public API. Importing it loads only the error classes, and ev
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 from nokv._source import package_folder
 
 __path__ = [package_folder(__path__[0])]  # before anything else is loaded from it
 
+from nokv._moved import FormerNames
 from nokv._version import __version__ as __version__
 from nokv.errors import (
     AmbiguousTimestamp,
@@ -52,6 +54,8 @@ from nokv.errors import (
     UsageError,
     WrongCluster,
 )
+
+sys.meta_path.append(FormerNames())
 
 if TYPE_CHECKING:
     from nokv import aio, api

@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 ROWS: tuple[frozenset[str], ...] = (
     frozenset(
         {
+            "_moved",
             "_platform",
             "_source",
             "_version",
@@ -45,14 +46,14 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"multiraft", "mvcc"}),
     frozenset({"metaroot"}),
     frozenset({"coordinator"}),
-    frozenset({"admin"}),
+    frozenset({"control_clients"}),
     frozenset({"raftstore"}),
-    frozenset({"client", "operator", "histories"}),
+    frozenset({"client", "maintenance", "histories"}),
     frozenset({"cache"}),
-    frozenset({"transfer", "migrate", "testing", "compat"}),
+    frozenset({"transfer", "promotion", "testing", "compat"}),
     frozenset({"dataservice", "redis", "etcd"}),
     frozenset({"backup", "local"}),  # copies of data; a cluster of processes on this machine
-    frozenset({"dashboard", "promotion"}),  # both start and stop the processes of `local`
+    frozenset({"dashboard"}),  # starts and stops the processes of `local`
     frozenset({"cli"}),  # the leaf that wires everything together
     frozenset({"nokv_shell"}),  # runs the commands of `cli`, so that both give one answer
 )
@@ -66,10 +67,10 @@ SIDEWAYS = {("literal", "errors")}
 NETWORK = frozenset({"grpc", "asyncio"})
 NETWORK_FILES = frozenset(
     {
-        "nokv/admin/blocking.py",
-        "nokv/admin/coordinator.py",
-        "nokv/admin/dating.py",
-        "nokv/admin/reachability.py",
+        "nokv/control_clients/blocking.py",
+        "nokv/control_clients/coordinator.py",
+        "nokv/control_clients/dating.py",
+        "nokv/control_clients/reachability.py",
         "nokv/aio/opening.py",
         "nokv/aio/scan.py",
         "nokv/aio/threads.py",
@@ -148,7 +149,7 @@ NETWORK_FILES = frozenset(
         "nokv/etcd/services/watch.py",
         "nokv/local/etcd.py",
         "nokv/local/etcd_status.py",
-        "nokv/promotion/destination.py",
+        "nokv/local/promote/destination.py",
         "nokv/metaroot/client.py",
         "nokv/metaroot/membership.py",
         "nokv/metaroot/node.py",

@@ -25,8 +25,8 @@ from bench.harness.manual import machine
 from nokv.client.loop_thread import LoopThread
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
-from nokv.operator.leader import Waiter
-from nokv.operator.split import split_region
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
 
 DELAY_S = 0.03
 WARM_UP, CALLS = 6, 11

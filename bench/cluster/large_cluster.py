@@ -43,7 +43,7 @@ from typing import Any
 import nokv
 from bench.cluster.promotion import FAMILIES, NOKV, RUN_KEYS, TTL, Promoted, family, key, promoted, value
 from bench.harness.manual import machine, markdown
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin
+from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.keyspace import Keyspace
 from nokv.local.cluster import ProcessRecord
 from nokv.local.processes import sigterm_is_interrupt

@@ -32,9 +32,9 @@ from bench.harness.nokv_cluster import promoted_cluster
 from nokv.client import connect_async
 from nokv.local.cluster import LocalCluster
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.operator.check import check_regions
-from nokv.operator.facts import gather
-from nokv.operator.leader import Waiter
+from nokv.maintenance.check import check_regions
+from nokv.maintenance.facts import gather
+from nokv.maintenance.leader import Waiter
 from nokv.region import PART_BYTES
 
 TASKS = 8

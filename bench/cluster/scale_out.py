@@ -43,14 +43,14 @@ from bench.cluster.shapes import VALUE, check
 from bench.cluster.throughput import leaders
 from bench.harness.manual import machine, markdown, publish
 from bench.harness.processor import process_seconds
-from nokv.admin.blocking import AdminClient
-from nokv.admin.store import RegionStatus
+from nokv.control_clients.blocking import AdminClient
+from nokv.control_clients.store import RegionStatus
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
-from nokv.operator import views
-from nokv.operator.leader import Waiter, with_leader
-from nokv.operator.move import move_region
-from nokv.operator.split import split_region
+from nokv.maintenance import views
+from nokv.maintenance.leader import Waiter, with_leader
+from nokv.maintenance.move import move_region
+from nokv.maintenance.split import split_region
 
 KEYS = 48_000
 REPLICAS = 3

@@ -35,10 +35,10 @@ from bench.cluster.joining import DATA_OVER_PART, QUIET_S
 from bench.cluster.scale_out import KEYS, key, operate, run_callers, sleep_until
 from bench.cluster.shapes import VALUE, check
 from bench.harness.manual import machine, markdown
-from nokv.admin.blocking import AdminClient
+from nokv.control_clients.blocking import AdminClient
 from nokv.local.cluster import LocalCluster
-from nokv.operator import views
-from nokv.operator.move import disk_of
+from nokv.maintenance import views
+from nokv.maintenance.move import disk_of
 
 WORKS = ("put", "txn2", "get", "scan10")
 CLIENTS, WARM_UP_S = 4, 0.7

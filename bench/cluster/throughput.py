@@ -38,6 +38,8 @@ from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import local_cluster, promoted_cluster
 from bench.harness.processor import process_seconds
 from nokv.local.cluster import LocalCluster
+
+# bench.compare also runs this file on earlier releases, so it uses the former name of nokv.maintenance.
 from nokv.operator import views
 from nokv.operator.leader import Waiter
 from nokv.operator.split import split_region

@@ -9,10 +9,10 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from nokv.admin.blocking import RootAdmin, ask_coordinators, first_answer
 from nokv.backup.bulk import directory_ids
 from nokv.client.hold import HOLD_MS
 from nokv.client.loop_thread import LoopThread
+from nokv.control_clients.blocking import RootAdmin, ask_coordinators, first_answer
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
 from nokv.keyspace import Keyspace, in_area
 from nokv.rpc.tls import load_tls

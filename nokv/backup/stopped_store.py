@@ -28,12 +28,12 @@ from nokv.keyspace import (
     intersection,
     own_ranges,
 )
-from nokv.migrate.inspect import open_for_reading
-from nokv.migrate.original import has_original, open_original
-from nokv.migrate.plan import family_in_use, named_families
 from nokv.mvcc import MvccReader
 from nokv.mvcc.leftover_locks import commit_leftover_locks
 from nokv.mvcc.locks import LockedKeys
+from nokv.promotion.inspect import open_for_reading
+from nokv.promotion.original import has_original, open_original
+from nokv.promotion.plan import family_in_use, named_families
 from nokv.raftstore.data.expiries import expiries
 from nokv.raftstore.data.views import promoted_families, region_view
 from nokv.raftstore.offline.recover import replay_logs

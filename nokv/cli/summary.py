@@ -12,7 +12,7 @@ from nokv.cli.output import json_text, table
 from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way, read_part
 from nokv.env.whole import replace_file
-from nokv.promotion.summary import Summary
+from nokv.local.promote.summary import Summary
 
 __all__ = ["KIND", "artifacts_option", "check_artifacts", "summary_text", "write_summary"]
 

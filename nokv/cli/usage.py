@@ -65,7 +65,7 @@ def estimate(
         return list(found.values())
     if store.mode != "cluster":
         raise NotSupported(f"{store.mode} does not estimate sizes")
-    from nokv.operator.usage import cluster_usage
+    from nokv.maintenance.usage import cluster_usage
 
     spaces = {space.prefix: space for space in map(Keyspace, families, families.values())}
     spans = [span for space in spaces.values() for span in own_ranges(*space.bounds(start, end or b""))]

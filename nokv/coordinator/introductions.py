@@ -1,7 +1,7 @@
 """Introduces a coordinator to the stores that send it no heartbeats, because they may not know its address.
 
 The rooted log has the address of every store, so this works even if all the coordinators that a store was started with
-are gone. `nokv/admin/learning.py` is the store's side. One event loop.
+are gone. `nokv/control_clients/learning.py` is the store's side. One event loop.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nokv.dashboard.responses import Json, Route
 from nokv.errors import NoKVError
-from nokv.migrate.status import status
+from nokv.promotion.status import status
 
 __all__ = ["Migration"]
 

@@ -6,8 +6,8 @@ from nokv.coordinator.disks import Disk
 from nokv.dashboard.regions import RegionTable
 from nokv.dashboard.responses import Json, Process, Responses
 from nokv.hints import Hint, Needs, Target, aimed
-from nokv.operator.facts import Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
-from nokv.operator.health import LAG_ENTRIES, Finding, Severity, cluster_findings, next_commands
+from nokv.maintenance.facts import Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
+from nokv.maintenance.health import LAG_ENTRIES, Finding, Severity, cluster_findings, next_commands
 
 __all__ = ["planes"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from nokv.operator.facts import HEARTBEAT_DUE_MS, CoordinatorFacts, coordinator_facts
-from nokv.operator.probes import Probes
+from nokv.maintenance.facts import HEARTBEAT_DUE_MS, CoordinatorFacts, coordinator_facts
+from nokv.maintenance.probes import Probes
 
 __all__ = ["Json", "Process", "Responses", "Route"]
 

@@ -13,17 +13,17 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from nokv.admin.blocking import CoordinatorAdmin, RootAdmin
 from nokv.client.routing.coordinators import REFRESH_S
+from nokv.control_clients.blocking import CoordinatorAdmin, RootAdmin
 from nokv.errors import DeadlineExceeded, NoKVError, NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine
 from nokv.local.plan import REPLICAS
 from nokv.local.site import FORMAT, TOPOLOGY_FILE, Node, Site
+from nokv.maintenance.repair import Goal, Repair
+from nokv.maintenance.root_members import change_member, members_now
+from nokv.maintenance.witness import POLL_S, ClusterState, Witness, with_witness
 from nokv.metaroot.events import StoreLeft
-from nokv.operator.repair import Goal, Repair
-from nokv.operator.root_members import change_member, members_now
-from nokv.operator.witness import POLL_S, ClusterState, Witness, with_witness
 from nokv.rpc.tls import Tls, load_tls, split_address
 
 __all__ = ["SiteCluster", "has_store", "root_answers"]

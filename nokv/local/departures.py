@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from nokv.admin.blocking import RootAdmin
+from nokv.control_clients.blocking import RootAdmin
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.metaroot.wire import state_from_pb

@@ -16,7 +16,7 @@ from pathlib import Path
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
-from nokv.operator.leader import Waiter
+from nokv.maintenance.leader import Waiter
 from nokv.server.partition import HEAL_SIGNAL, PARTITION_SIGNAL
 
 __all__ = ["FAULTS", "check_fault", "inflict"]

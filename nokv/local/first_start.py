@@ -8,10 +8,10 @@ from functools import partial
 import nokv
 from nokv.local.cluster import START_ORDER, LocalCluster
 from nokv.local.readiness import awaited_format
-from nokv.migrate.expand import expand
-from nokv.migrate.init import init
-from nokv.migrate.rollout import Target
-from nokv.operator.leader import Waiter
+from nokv.maintenance.leader import Waiter
+from nokv.promotion.expand import expand
+from nokv.promotion.init import init
+from nokv.promotion.rollout import Target
 from nokv.rpc.tls import load_tls
 
 __all__ = ["first_start"]

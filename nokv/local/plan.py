@@ -12,7 +12,7 @@ from nokv.env.paths import local_path
 from nokv.errors import UsageError
 from nokv.local.cluster import DASHBOARD, LocalCluster, Options, Promotion
 from nokv.local.topology import first_region, load_topology, process_specs
-from nokv.migrate.status import status as migrate_status
+from nokv.promotion.status import status as migrate_status
 from nokv.rpc.tls import load_tls
 
 __all__ = [

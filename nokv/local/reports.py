@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypedDict, cast
 
 from nokv.hints import Hint
-from nokv.operator.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict
+from nokv.maintenance.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict
 
 if TYPE_CHECKING:
-    from nokv.migrate.reports import Member
+    from nokv.promotion.reports import Member
 
 
 class ProcessRow(TypedDict):

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from nokv.local.cluster import LocalCluster
 from nokv.local.departures import departed
 from nokv.local.processes import uninterrupted
-from nokv.operator.leader import Waiter
-from nokv.operator.reports import UpgradeStatus
-from nokv.operator.upgrade import Upgrade
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.reports import UpgradeStatus
+from nokv.maintenance.upgrade import Upgrade
 from nokv.rpc.tls import load_tls
 
 __all__ = ["rolling_restart"]

@@ -9,7 +9,7 @@ from nokv.hints import Hint, Needs, Target, aimed
 from nokv.local.cluster import LocalCluster
 from nokv.local.departures import departed
 from nokv.local.reports import ClusterStatus
-from nokv.operator.health import (
+from nokv.maintenance.health import (
     IF_LOST,
     NEW_STORE,
     RECOVER_REGIONS,
@@ -18,7 +18,7 @@ from nokv.operator.health import (
     START_IT,
     disruptions,
 )
-from nokv.operator.views import cluster
+from nokv.maintenance.views import cluster
 from nokv.rpc.folder import OWN_FOLDER, SiteFolder, Standing, read_members
 from nokv.rpc.tls import load_tls
 

@@ -1,5 +1,6 @@
-"""Runs a whole promotion: from a directory to a verified cluster, on this machine or on others.
+"""The steps that promote a standalone directory into a cluster, with one module for each subcommand of `nokv migrate`.
 
-This package combines the single steps of `nokv.migrate` with the processes of `nokv.local`. Read `run.py` first.
-`source.py` and `destination.py` prepare a move to other machines, and `demo.py` is a promotion beside a writer.
+This package owns the order of the steps and the checkpoint file (docs/internals/formats/migration_checkpoint.md). The
+mode file belongs to the engine, regions to raftstore, and processes to `nokv.local`. Read `plan.py`, then `init.py`,
+then `expand.py`. `nokv.local.promote` starts the processes and joins the steps into one procedure.
 """

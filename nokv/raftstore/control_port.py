@@ -1,7 +1,7 @@
 """The interface through which a store talks to the coordinator. It uses plain values instead of protobuf.
 
-`nokv.admin.coordinator` implements it over gRPC. The data path does not need it: a store whose coordinator is down
-keeps serving, and its events wait in a visible retry queue (`topology/outbox.py`). All methods are called from the
+`nokv.control_clients.coordinator` implements it over gRPC. The data path does not need it: a store whose coordinator is
+down keeps serving, and its events wait in a visible retry queue (`topology/outbox.py`). All methods are called from the
 store's event loop. `Unavailable`, its subclasses and `RetryError` mean that the call can be retried later. Any other
 NoKVError is a final refusal.
 """

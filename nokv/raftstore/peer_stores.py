@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from nokv.admin.store import StoreCalls
+from nokv.control_clients.store import StoreCalls
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.pb import admin_pb2_grpc, kv_pb2, kv_pb2_grpc
 from nokv.region import Region

@@ -231,7 +231,7 @@ class AsyncClusterRows:
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> int:
         """See `BulkRows.estimate_bytes`. This blocks, so do not call it on the event loop."""
-        from nokv.operator.usage import cluster_usage  # imported late, because it loads grpcio
+        from nokv.maintenance.usage import cluster_usage  # imported late, because it loads grpcio
 
         backend, spans = self._backend, own_ranges(*self._space.bounds(*key_range(start, end, prefix)))
         if isinstance(backend, EngineBackend):

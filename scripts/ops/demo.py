@@ -1,4 +1,4 @@
-"""Run the end-to-end demo on real input, for `make demo`. See nokv/promotion/demo.py, and `--help` for options."""
+"""Run the end-to-end demo on real input, for `make demo`. See nokv/local/promote/demo.py, and `--help` for options."""
 
 from __future__ import annotations
 

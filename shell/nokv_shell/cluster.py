@@ -55,7 +55,7 @@ class ClusterTarget:
         from nokv.local.cluster import LocalCluster
         from nokv.local.reports import as_status
         from nokv.local.status import cluster_status
-        from nokv.operator import views
+        from nokv.maintenance import views
 
         if self._directory:
             return cluster_status(LocalCluster.load(self._directory), self._tls_dir)

@@ -27,9 +27,9 @@ from nokv.compat import plyvel
 from nokv.control import FORMATS
 from nokv.local.cluster import _reserve
 from nokv.local.site import decode_site
-from nokv.migrate.rollback import rollback
-from nokv.operator import boundaries
-from nokv.operator.facts import gather
+from nokv.maintenance import boundaries
+from nokv.maintenance.facts import gather
+from nokv.promotion.rollback import rollback
 from tests.compat.surface import broken, surface
 from tests.e2e.commands import ROOT, call, ok
 from tests.support.addresses import free_addresses

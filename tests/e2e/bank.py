@@ -30,9 +30,9 @@ from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 from nokv.local.readiness import probe
-from nokv.operator.check import check_regions
-from nokv.operator.leader import Waiter
-from nokv.operator.split import split_region
+from nokv.maintenance.check import check_regions
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
 from tests.e2e import isolated
 from tests.e2e.appends import judged
 from tests.e2e.changes import RegionChanges

@@ -10,14 +10,14 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
-from nokv.admin.blocking import AdminClient
-from nokv.admin.store import RegionStatus
+from nokv.control_clients.blocking import AdminClient
+from nokv.control_clients.store import RegionStatus
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster, ProcessRecord
-from nokv.operator.leader import Waiter
-from nokv.operator.merge import merge_regions, regions_at
-from nokv.operator.move import move_region
-from nokv.operator.split import split_region
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.merge import merge_regions, regions_at
+from nokv.maintenance.move import move_region
+from nokv.maintenance.split import split_region
 
 WAIT_S = 10.0
 PAUSE_S = 1.0

@@ -25,8 +25,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from nokv.admin.blocking import CoordinatorAdmin, RootAdmin
-from nokv.admin.coordinator import CoordinatorClient
+from nokv.control_clients.blocking import CoordinatorAdmin, RootAdmin
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.errors import NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord

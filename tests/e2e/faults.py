@@ -27,17 +27,17 @@ from functools import partial
 from pathlib import Path
 
 import nokv
-from nokv.admin.blocking import AdminClient, RootAdmin
-from nokv.admin.store import RegionStatus
 from nokv.client import AsyncClusterClient
+from nokv.control_clients.blocking import AdminClient, RootAdmin
+from nokv.control_clients.store import RegionStatus
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
-from nokv.migrate.expand import expand
-from nokv.migrate.peer_changes import PeerRequest, remove_peer
-from nokv.migrate.rollout import Target
-from nokv.operator.leader import Waiter
+from nokv.maintenance.leader import Waiter
+from nokv.promotion.expand import expand
+from nokv.promotion.peer_changes import PeerRequest, remove_peer
+from nokv.promotion.rollout import Target
 from nokv.testing.history import History
 from tests.support.machine_time import MachineTime
 

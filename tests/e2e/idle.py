@@ -17,13 +17,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin
-from nokv.admin.store import RegionStatus
+from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin
+from nokv.control_clients.store import RegionStatus
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.operator.leader import Waiter, with_leader
+from nokv.maintenance.leader import Waiter, with_leader
 from nokv.region import Region
 
 SPLITTERS = 12

@@ -24,7 +24,7 @@ from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.operator import views
+from nokv.maintenance import views
 
 VALUE_BYTES = 8_000
 BATCH = 64

@@ -19,8 +19,8 @@ from nokv.cli.main import run
 from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.migrate.init import init
-from nokv.migrate.status import status
+from nokv.promotion.init import init
+from nokv.promotion.status import status
 from tests.e2e.commands import call
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]

@@ -19,11 +19,11 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.operator.leader import Waiter
+from nokv.maintenance.leader import Waiter
 from tests.e2e.browser import (
     NARROW,
     SCREENSHOTS,

@@ -20,7 +20,7 @@ import pytest
 
 import nokv
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.operator.facts import gather
+from nokv.maintenance.facts import gather
 from tests.e2e.commands import call, ok
 from tests.support.waiting import until
 

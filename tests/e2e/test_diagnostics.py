@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.admin.blocking import AdminClient, CoordinatorAdmin, run_blocking
 from nokv.client.unlocking import Unlocker
+from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, run_blocking
 from nokv.errors import Conflict, NoKVError, PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.mvcc.requests import Prewrite, RollBack, Step

@@ -19,7 +19,7 @@ from nokv.local.dashboard import tokens_file
 from nokv.local.drills import Drill
 from nokv.local.faults import FAULTS, inflict
 from nokv.local.status import settled_status
-from nokv.operator.leader import Waiter
+from nokv.maintenance.leader import Waiter
 from tests.e2e.commands import call, ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]

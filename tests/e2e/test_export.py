@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.promotion.goal import MigrationGoal
-from nokv.promotion.run import MigrationRun
-from nokv.promotion.summary import Summary
+from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.run import MigrationRun
+from nokv.local.promote.summary import Summary
 from tests.e2e.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]

@@ -11,8 +11,8 @@ import pytest
 import nokv
 from nokv.keyspace import RESERVED, family_prefix
 from nokv.local.cluster import LocalCluster
-from nokv.operator.leader import Waiter
-from nokv.operator.split import split_region
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
 from tests.e2e.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300), pytest.mark.long(ci=True)]

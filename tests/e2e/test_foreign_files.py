@@ -24,7 +24,7 @@ from nokv.env.files import OsFiles
 from nokv.env.ownership import PARTIAL
 from nokv.local.cluster import LocalCluster
 from nokv.local.etcd import EtcdThread
-from nokv.promotion.demo import clear
+from nokv.local.promote.demo import clear
 from nokv.redis.core.relay import Relay
 from nokv.redis.core.settings import Settings
 from nokv.redis.server.database import DirectoryDatabase

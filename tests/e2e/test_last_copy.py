@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.admin.blocking import AdminClient
+from nokv.control_clients.blocking import AdminClient
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.raftstore.offline.recover import regions_left

@@ -14,11 +14,11 @@ import pytest
 import nokv
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
-from nokv.operator.leader import leader_soon
-from nokv.promotion.demo import Ledger, Writer, verify_entries
-from nokv.promotion.goal import MigrationGoal
-from nokv.promotion.run import MigrationRun
-from nokv.promotion.summary import Summary
+from nokv.local.promote.demo import Ledger, Writer, verify_entries
+from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.run import MigrationRun
+from nokv.local.promote.summary import Summary
+from nokv.maintenance.leader import leader_soon
 from tests.e2e.commands import ok
 from tests.support.waiting import until
 
@@ -38,7 +38,7 @@ def source(tmp_path: Path) -> Path:
 @pytest.fixture
 def job(tmp_path: Path, source: Path) -> Iterator[tuple[MigrationRun, Ledger]]:
     """A promoted directory, served, with two more empty stores running."""
-    from nokv.promotion.demo import load
+    from nokv.local.promote.demo import load
 
     ledger = Ledger()
     summary = Summary("test")

@@ -15,21 +15,21 @@ import pytest
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
-from nokv.admin.blocking import AdminClient
 from nokv.client import AsyncClusterClient
+from nokv.control_clients.blocking import AdminClient
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
+from nokv.local.promote.demo import Ledger, Writer, verify_entries
+from nokv.maintenance import check, views
+from nokv.maintenance.leader import Waiter, route_of, with_leader
+from nokv.maintenance.merge import merge_regions, regions_at
+from nokv.maintenance.truth import read_truth
 from nokv.metaroot.events import TransitionPhase
 from nokv.mvcc import FAMILY_WRITE
 from nokv.mvcc.requests import (
     Prewrite,
 )
-from nokv.operator import check, views
-from nokv.operator.leader import Waiter, route_of, with_leader
-from nokv.operator.merge import merge_regions, regions_at
-from nokv.operator.truth import read_truth
-from nokv.promotion.demo import Ledger, Writer, verify_entries
 from tests.e2e.commands import call, ok
 from tests.e2e.test_splits import KEYS, leader_of, split
 from tests.support.waiting import async_until, until

@@ -19,7 +19,7 @@ import pytest
 
 import nokv
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.promotion.demo import Ledger, Writer, verify_entries
+from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from tests.e2e.commands import call, ok
 from tests.support.waiting import until
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.admin.blocking import AdminClient
-from nokv.promotion.goal import MigrationGoal
-from nokv.promotion.run import MigrationRun
-from nokv.promotion.summary import Summary
+from nokv.control_clients.blocking import AdminClient
+from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.run import MigrationRun
+from nokv.local.promote.summary import Summary
 from nokv.region import PeerRole
 from tests.e2e.commands import ok
 

@@ -23,12 +23,12 @@ from string import Template
 import pytest
 
 import nokv
-from nokv.admin.blocking import CoordinatorAdmin
+from nokv.control_clients.blocking import CoordinatorAdmin
 from nokv.keyspace import RESERVED
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.operator.check import check_regions
-from nokv.operator.leader import Waiter
-from nokv.operator.upgrade import Upgrade
+from nokv.maintenance.check import check_regions
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.upgrade import Upgrade
 from nokv.rpc.tls import load_tls
 from tests.e2e.commands import ROOT, call, ok
 from tests.support.releases import PREVIOUS, environment_of

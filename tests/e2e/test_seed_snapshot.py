@@ -8,7 +8,7 @@ import pytest
 
 import nokv
 from nokv.local.cluster import free_ports
-from nokv.migrate.rollback import rollback
+from nokv.promotion.rollback import rollback
 from tests.e2e.commands import ROOT, ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True)]

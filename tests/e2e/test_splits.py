@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.admin.blocking import AdminClient
+from nokv.control_clients.blocking import AdminClient
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
+from nokv.local.promote.demo import Ledger, Writer, verify_entries
+from nokv.maintenance import views
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
+from nokv.maintenance.truth import read_truth
 from nokv.metaroot.events import TransitionPhase
-from nokv.operator import views
-from nokv.operator.leader import Waiter
-from nokv.operator.split import split_region
-from nokv.operator.truth import read_truth
-from nokv.promotion.demo import Ledger, Writer, verify_entries
 from tests.e2e.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]

@@ -16,8 +16,8 @@ from hypothesis.stateful import run_state_machine_as_test
 import nokv
 from nokv.keyspace import Keyspace
 from nokv.local.first_start import first_start
-from nokv.operator.leader import Waiter
-from nokv.operator.split import split_region
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
 from nokv.timestamps import physical_ms
 from tests.counts import count
 from tests.e2e.history import ShiftedCluster

@@ -15,7 +15,7 @@ import pytest
 
 import nokv
 from nokv.local.cluster import LocalCluster
-from nokv.migrate.init import init
+from nokv.promotion.init import init
 from tests.e2e.commands import ROOT, call, ok
 from tests.e2e.test_readme import program
 

@@ -21,7 +21,7 @@ import pytest
 import nokv
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.operator.leader import Waiter, leader_soon
+from nokv.maintenance.leader import Waiter, leader_soon
 from tests.e2e.commands import ROOT, call, ok
 from tests.support.waiting import until
 from tests.unit.engine.shared.processes import ENVIRONMENT

@@ -10,7 +10,7 @@ import pytest
 
 import nokv
 from nokv.keyspace import family_prefix
-from nokv.operator.recovery import Recovery
+from nokv.maintenance.recovery import Recovery
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, LastCopySim
 from tests.sim.cluster.status import status
@@ -110,7 +110,7 @@ def test_naming_one_region_of_an_outdated_range_recovers_no_other() -> None:
 @pytest.mark.long(ci=True)
 def test_the_status_advises_a_recovery_again_if_the_store_was_started_after_an_interrupt() -> None:
     async def script(sim: LastCopySim) -> None:
-        with open_stopped(sim.survivor) as db, patch("nokv.operator.recovery.adopt_regions"):
+        with open_stopped(sim.survivor) as db, patch("nokv.maintenance.recovery.adopt_regions"):
             recovery = Recovery(db, sim.survivor.node_id)
             await recovery.carry_out(sim._witness(), await recovery.plan(sim._witness()))
         sim.survivor.start()

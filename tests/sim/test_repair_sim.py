@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from nokv.errors import PreconditionFailed
-from nokv.operator.retire import drain_store, retire_store, retire_unless_back
-from nokv.operator.witness import Witness
+from nokv.maintenance.retire import drain_store, retire_store, retire_unless_back
+from nokv.maintenance.witness import Witness
 from nokv.raftstore.plans.merge import MergePlan
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.world import OPERATOR

@@ -12,8 +12,8 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from nokv.admin.store import StoreCalls
 from nokv.control import ReplicaProblem
+from nokv.control_clients.store import StoreCalls
 from nokv.errors import NoKVError, PreconditionFailed, RegionNotFound, Unavailable
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.hosting.replicas import Replicas

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 
-from nokv.admin.coordinator import CoordinatorClient
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.errors import NoKVError
 from nokv.rpc.callers import Dial, dial_with
 from nokv.rpc.tls import Tls

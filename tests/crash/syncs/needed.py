@@ -41,9 +41,9 @@ BY_SCENARIO = {
         "engine/shared/db.py:SharedDB._sync_alone:1",
     ],
     "migrate": [
-        "migrate/checkpoint.py:remove_checkpoint:1",
-        "migrate/rollback.py:_undo:1",
-        "migrate/seed.py:export_seed:1",
+        "promotion/checkpoint.py:remove_checkpoint:1",
+        "promotion/rollback.py:_undo:1",
+        "promotion/seed.py:export_seed:1",
     ],
     "repair": [
         "engine/tools/repair.py:_Repair._keep_damaged_current:1",
@@ -106,7 +106,7 @@ BY_TEST = {
     "metaroot/checkpoints.py:CheckpointFiles.set_aside:1": (
         f"{RARE}::test_the_checkpoints_of_a_discarded_log_stay_aside"
     ),
-    "migrate/seed.py:export_seed:2": f"{RARE}::test_a_step_is_durable_before_the_next",
+    "promotion/seed.py:export_seed:2": f"{RARE}::test_a_step_is_durable_before_the_next",
     "raftstore/topology/snapshots.py:Staging._open_tables:1": (
         f"{RARE}::test_a_received_table_is_synced_before_its_ingest"
     ),

@@ -13,9 +13,9 @@ import pytest
 
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.migrate.init import init
-from nokv.operator.leader import Waiter
-from nokv.operator.split import split_region
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
+from nokv.promotion.init import init
 from tests.e2e.commands import ROOT
 
 

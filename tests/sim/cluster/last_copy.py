@@ -27,8 +27,8 @@ from typing import Any
 import nokv
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.keyspace import complement
-from nokv.operator.recovery import Recovery
-from nokv.operator.retire import drain_store
+from nokv.maintenance.recovery import Recovery
+from nokv.maintenance.retire import drain_store
 from nokv.raftstore.data.outdated import OutdatedRanges, key_ranges
 from nokv.raftstore.data.views import region_ranges
 from nokv.raftstore.hosting import replicas

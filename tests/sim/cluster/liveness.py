@@ -25,8 +25,8 @@ from nokv.cli.commands.servers import planes
 from nokv.client import AsyncClusterClient
 from nokv.coordinator.fitness import Fitness
 from nokv.errors import NoKVError
-from nokv.operator import health as health_module
-from nokv.operator.reports import Health
+from nokv.maintenance import health as health_module
+from nokv.maintenance.reports import Health
 from nokv.region import PeerRole
 from tests.sim.cluster.checks import confirmed_leaders
 from tests.sim.cluster.clients import SimClient, connect

@@ -20,7 +20,7 @@ from typing import Any
 
 from nokv.coordinator import replicas
 from nokv.errors import Busy, NoKVError
-from nokv.operator.retire import drain_store
+from nokv.maintenance.retire import drain_store
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.topology.swaps import Swaps
 from nokv.region import Region

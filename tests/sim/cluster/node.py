@@ -8,8 +8,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nokv.admin.coordinator import CoordinatorClient
 from nokv.client.unlocking import Unlocker
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.errors import Busy, MemberRefused, NoKVError
 from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotReceiver, SnapshotStaging
 from nokv.multiraft.wire import GroupMessage

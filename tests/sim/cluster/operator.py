@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nokv.admin.coordinator import CoordinatorClient
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.errors import Busy, NoKVError
 from nokv.pb import admin_pb2, admin_pb2_grpc
 from nokv.region import Peer, PeerRole, Region

@@ -26,10 +26,10 @@ import nokv
 from nokv.control import FORMAT_V4
 from nokv.coordinator.node import CoordinatorNode
 from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
-from nokv.operator.recovery import Recovery
-from nokv.operator.repair import Goal, Repair
-from nokv.operator.retire import drain_store, retire_store, retire_unless_back
-from nokv.operator.witness import Witness
+from nokv.maintenance.recovery import Recovery
+from nokv.maintenance.repair import Goal, Repair
+from nokv.maintenance.retire import drain_store, retire_store, retire_unless_back
+from nokv.maintenance.witness import Witness
 from nokv.region import Region, StoreState
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import connect

@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 
-from nokv.admin.coordinator import CoordinatorClient
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.coordinator.node import Freshness
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NotFound, NotLeader, PreconditionFailed, Unavailable
 from nokv.metaroot.client import RootClient

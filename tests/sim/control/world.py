@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from nokv.admin.coordinator import CoordinatorClient
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.coordinator.node import Degraded
 from nokv.coordinator.server import CoordinatorConfig
 from nokv.metaroot.client import RootClient

@@ -16,7 +16,7 @@ from nokv.backup.listing import BackupFile
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.env.whole import json_checksum
-from nokv.migrate.init import init
+from nokv.promotion.init import init
 from tests.e2e.commands import ok
 from tests.support.archives import extract
 

@@ -14,10 +14,10 @@ import nokv
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.keyspace import AREA_END, RESERVED
-from nokv.migrate.init import init
-from nokv.migrate.original import keep_original
 from nokv.mvcc import steps
 from nokv.mvcc.range_steps import lock_ranges
+from nokv.promotion.init import init
+from nokv.promotion.original import keep_original
 from nokv.raftstore.data.views import region_view
 from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.region import Peer, Region

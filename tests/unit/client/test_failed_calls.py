@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from nokv.admin.blocking import RootAdmin
+from nokv.control_clients.blocking import RootAdmin
 from nokv.errors import (
     Busy,
     Corruption,

@@ -5,7 +5,7 @@ from itertools import permutations
 
 import pytest
 
-from nokv.admin.coordinator import CoordinatorCalls
+from nokv.control_clients.coordinator import CoordinatorCalls
 from nokv.pb.coordinator_pb2 import StoreIdentityResponse
 
 ANSWERS = {

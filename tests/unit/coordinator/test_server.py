@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from nokv.admin.coordinator import CoordinatorClient
 from nokv.cli.main import run
 from nokv.control import LeaderReport, StoreReport
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.coordinator.node import Freshness, NotLeaseHolder
 from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
 from nokv.env.ports import Clock

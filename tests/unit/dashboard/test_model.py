@@ -14,8 +14,8 @@ from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
 from nokv.dashboard.regions import UNCLAIMED_MS
 from nokv.dashboard.samples import Sampler
 from nokv.hints import Target
-from nokv.migrate.init import init
 from nokv.pb import admin_pb2, coordinator_pb2
+from nokv.promotion.init import init
 from tests.unit.dashboard.scenes import healthy
 
 

@@ -6,8 +6,8 @@ import pytest
 
 import nokv
 from nokv.errors import NotFound, PreconditionFailed, UsageError
-from nokv.promotion.demo import Ledger, swap_across, verify_entries
-from nokv.promotion.demo_data import VALUE_MAX, Counts, default_source, read_entries
+from nokv.local.promote.demo import Ledger, swap_across, verify_entries
+from nokv.local.promote.demo_data import VALUE_MAX, Counts, default_source, read_entries
 
 
 def test_directory(tmp_path: Path) -> None:

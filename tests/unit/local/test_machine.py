@@ -22,7 +22,7 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.machine import plan_machine
 from nokv.local.status import cluster_status
 from nokv.local.units import refresh_unit
-from nokv.operator.health import IF_LOST, NEW_STORE, START_IT
+from nokv.maintenance.health import IF_LOST, NEW_STORE, START_IT
 from nokv.rpc import certificates
 from nokv.rpc.tls import Tls
 from nokv.server.options import DaemonOptions

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nokv.cli.summary import write_summary
-from nokv.promotion.summary import Summary
+from nokv.local.promote.summary import Summary
 from nokv.transfer.digest import ContentDigest
 
 

@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 
 import nokv
-from nokv.admin.coordinator import CoordinatorClient
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles

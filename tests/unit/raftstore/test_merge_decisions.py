@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.operator.check import diverging_stores
+from nokv.maintenance.check import diverging_stores
 from nokv.raftstore.plans.merge import (
     Frozen,
     LeftBehind,

@@ -14,9 +14,9 @@ from typing import Any
 import grpc
 import pytest
 
-from nokv.admin.coordinator import CoordinatorClient
 from nokv.client.routing.coordinators import Coordinators
 from nokv.control import StoreReport
+from nokv.control_clients.coordinator import CoordinatorClient
 from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
 from nokv.errors import Indeterminate, NotFound, NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.metaroot.client import RootClient

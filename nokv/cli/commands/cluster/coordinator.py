@@ -7,8 +7,8 @@ import click
 from nokv.cli.output import emit, output_option, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
 from nokv.errors import UsageError
-from nokv.operator.reports import CoordinatorStatus, Leases
-from nokv.operator.views import leases
+from nokv.maintenance.reports import CoordinatorStatus, Leases
+from nokv.maintenance.views import leases
 
 __all__ = ["status"]
 

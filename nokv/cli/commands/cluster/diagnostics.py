@@ -31,7 +31,7 @@ from nokv.cli.target import POSITIVE, Target, cluster_options, current_processes
 from nokv.errors import NotSupported
 
 if TYPE_CHECKING:
-    from nokv.operator.diagnostics import Blockers, ElectionRow, Elections, Hot, SafePointRow, Slow, Survey
+    from nokv.maintenance.diagnostics import Blockers, ElectionRow, Elections, Hot, SafePointRow, Slow, Survey
 
 __all__ = ["blockers", "elections", "hot", "release", "slow"]
 
@@ -46,7 +46,7 @@ _Report = TypeVar("_Report", bound=Mapping[str, object])
 
 
 def _survey(target: Target, collect: Callable[[Survey], Awaitable[_Report]]) -> _Report:
-    from nokv.operator.diagnostics import survey
+    from nokv.maintenance.diagnostics import survey
 
     return survey(
         target.coordinators, current_tls(), collect, current_processes("store"), current_processes("meta-root")
@@ -87,7 +87,7 @@ def hot(target: Target, seconds: float, limit: int, output: str) -> None:
             "hot", target.workdir, why, output, seconds=0, reads=[], writes=[], conflicts=[], clients=[]
         )
         return
-    from nokv.operator import diagnostics
+    from nokv.maintenance import diagnostics
 
     if output == "table" and sys.stderr.isatty():
         note(f"counting keys for {seconds:g} s")
@@ -143,7 +143,7 @@ def slow(target: Target, limit: int, output: str) -> None:
         why = "no server times its requests. `explain get KEY` times one read"
         _emit_for_directory("slow", target.workdir, why, output, requests=[], total=0)
         return
-    from nokv.operator import diagnostics
+    from nokv.maintenance import diagnostics
 
     collect = functools.partial(diagnostics.slow, limit=limit)
     _emit("slow", _survey(target, collect), output, _slow_text)
@@ -186,7 +186,7 @@ def blockers(target: Target, limit: int, output: str) -> None:
         empty: dict[str, object] = {"safe_point": None, "locks": [], "snapshots": [], "watchers": []}
         _emit_for_directory("blockers", target.workdir, why, output, writer_pid=pid, **empty)
         return
-    from nokv.operator import diagnostics
+    from nokv.maintenance import diagnostics
 
     report = _survey(target, diagnostics.blockers)
     _emit("blockers", report, output, functools.partial(_blockers_text, limit=limit))
@@ -205,7 +205,7 @@ def _writer_of(workdir: str) -> tuple[str, int | None]:
 
 
 def _blockers_text(report: Blockers, limit: int) -> str:
-    from nokv.operator.health import duration
+    from nokv.maintenance.health import duration
 
     locks = [("lock", row["age_ms"], row["client"], _keys(row["key"], row["keys"])) for row in report["locks"]]
     snapshots = []
@@ -233,7 +233,7 @@ def _blockers_text(report: Blockers, limit: int) -> str:
 
 
 def _safe_point_text(point: SafePointRow | None) -> str:
-    from nokv.operator.health import duration
+    from nokv.maintenance.health import duration
 
     if point is None:
         return "the safe point and the snapshots are unknown without an answer from the lease holder"
@@ -258,8 +258,8 @@ def release(client: str, coordinators: list[str], watchers: bool, dry_run: bool,
     CLIENT is a name that `nokv blockers` shows. Its reads at those snapshots stay correct until the versions are
     removed, and then fail as too old. It can take new snapshots. This needs the role admin.
     """
-    from nokv.operator import diagnostics
-    from nokv.operator.health import duration
+    from nokv.maintenance import diagnostics
+    from nokv.maintenance.health import duration
 
     work = functools.partial(diagnostics.release, client=client, watchers=watchers, dry_run=dry_run)
     oldest = diagnostics.survey(coordinators, current_tls(), work)
@@ -284,7 +284,7 @@ def elections(target: Target, region_id: int | None, limit: int, output: str) ->
     if target.workdir is not None:
         _emit_for_directory("elections", target.workdir, "it has no replicas and no leader", output, elections=[])
         return
-    from nokv.operator import diagnostics
+    from nokv.maintenance import diagnostics
 
     collect = functools.partial(diagnostics.elections, region_id=region_id)
     report = _survey(target, collect)

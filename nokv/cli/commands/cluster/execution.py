@@ -13,7 +13,7 @@ from nokv.cli.target import coordinators_of, current_processes, current_tls, db_
 from nokv.errors import NotFound, Unavailable, UsageError
 
 if TYPE_CHECKING:
-    from nokv.operator.reports import Execution, RegionRow, TopologyRow
+    from nokv.maintenance.reports import Execution, RegionRow, TopologyRow
 
 __all__ = ["execution"]
 
@@ -51,7 +51,7 @@ def execution(
     accepted or refused, its unfinished moves, and its recent splits, merges and membership changes. STORE is an
     address, or with --db a name such as store-1.
     """
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     coordinators = coordinators_of(coordinator, directory)
     if store_id is not None:
@@ -76,7 +76,7 @@ def execution(
 
 
 def _store_addresses(coordinators: list[str]) -> dict[int, str]:
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     stores = views.stores(coordinators, current_tls(), current_processes("store"))["stores"]
     return {one["id"]: one["address"] for one in stores if one["address"]}

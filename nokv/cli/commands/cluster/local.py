@@ -228,9 +228,9 @@ def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: b
 def _promote(found: LocalCluster, seed: str, *, detach: bool) -> None:
     """Replicate and verify the seed, or finish that."""
     from nokv.cli.progress import ProgressLine
-    from nokv.promotion.goal import MigrationGoal
-    from nokv.promotion.run import MigrationRun
-    from nokv.promotion.summary import Summary
+    from nokv.local.promote.goal import MigrationGoal
+    from nokv.local.promote.run import MigrationRun
+    from nokv.local.promote.summary import Summary
 
     command = f"nokv cluster up --db {quoted(found.directory)}" + " --detach" * detach
     with ProgressLine() as line:
@@ -356,7 +356,7 @@ def _replicate(found: LocalCluster, replicas: int) -> None:
     """Expand the regions that have a single replica, because the coordinators leave those alone."""
     from nokv.cli.commands.cluster.stores import run_repair
     from nokv.local.status import settled_status
-    from nokv.operator.repair import Goal
+    from nokv.maintenance.repair import Goal
 
     if replicas > 1 and any(len(region["peers"]) == 1 for region in settled_status(found).get("regions", ())):
         run_repair(load_cluster(str(found.directory)).coordinator_addresses, Goal(replicas=replicas), READY_TIMEOUT_S)
@@ -407,7 +407,7 @@ def status_text(payload: ClusterStatus) -> str:
     """Format a cluster's status, problems first."""
     from nokv.cli.commands.cluster.routes import peer_text
     from nokv.cli.commands.cluster.stores import operations_text
-    from nokv.operator.health import risks
+    from nokv.maintenance.health import risks
 
     text = "\n".join(f"PROBLEM  {problem}" for problem in payload["problems"]) or "healthy"
     text += "".join(f"\n  next   {command}" for command in payload["next"])
@@ -453,7 +453,7 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
     """
     from nokv.local.reports import as_status
     from nokv.local.status import cluster_status
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     if path is not None and directory is None and not coordinator:
         kind, path, _ = use_target(path)

@@ -158,9 +158,9 @@ def _stopped(found: LocalCluster, *records: ProcessRecord, restarts: bool = True
 
 def _root_plan(found: LocalCluster) -> tuple[str, list[str], list[str]]:
     """Return the cluster's id and what a recovery of the meta-root keeps and loses, or nothing if it needs none."""
-    from nokv.admin.blocking import RootAdmin
+    from nokv.control_clients.blocking import RootAdmin
     from nokv.local.changes import root_answers
-    from nokv.operator.lost_truth import plan_from_directory
+    from nokv.maintenance.lost_truth import plan_from_directory
 
     tls = load_tls(found.client_tls_dir)
     for own in found.role("meta-root"):
@@ -193,7 +193,7 @@ def _recover_regions(found: LocalCluster, *, recreate_empty: bool, dry_run: bool
     """
     from nokv.cli.commands.cluster.region_recover import recover as region_recover
     from nokv.local.changes import SiteCluster
-    from nokv.operator.recovery import NoCopyLeft, NothingToRecover
+    from nokv.maintenance.recovery import NoCopyLeft, NothingToRecover
 
     nothing: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
     cluster, (store,) = SiteCluster(found.directory), found.role("store")

@@ -21,7 +21,7 @@ from nokv.cli.target import (
 from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
-    from nokv.operator.reports import Check, RegionRow
+    from nokv.maintenance.reports import Check, RegionRow
 
 __all__ = ["check", "merge", "move", "region", "replicate", "show", "split"]
 
@@ -74,8 +74,8 @@ def split(
     The boundary stays until `nokv region merge` removes it.
     With --family, and with neither --key nor --region, the new region begins where that family begins.
     """
-    from nokv.operator.leader import Waiter
-    from nokv.operator.split import split_region
+    from nokv.maintenance.leader import Waiter
+    from nokv.maintenance.split import split_region
 
     at = _raw_key(coordinators, family, key or "") if key is not None or region_id is None else b""
     if key is not None and not at:
@@ -121,8 +121,8 @@ def merge(
     REGION keeps its id and takes over the range of NEIGHBOUR, which may be on either side. If NEIGHBOUR is on other
     stores, it is first moved to those of REGION. All stores of REGION must be up.
     """
-    from nokv.operator.leader import Waiter
-    from nokv.operator.merge import merge_regions, regions_at
+    from nokv.maintenance.leader import Waiter
+    from nokv.maintenance.merge import merge_regions, regions_at
 
     if key is not None and region_id is None:
         region_id, neighbour_id = regions_at(coordinators, _raw_key(coordinators, family, key), current_tls())
@@ -152,9 +152,9 @@ def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wa
     move. To take it back, name the old stores.
     Coordinators that run with --replicas may move the region again later to balance the stores.
     """
-    from nokv.operator.health import region_json
-    from nokv.operator.leader import Waiter
-    from nokv.operator.move import move_region
+    from nokv.maintenance.health import region_json
+    from nokv.maintenance.leader import Waiter
+    from nokv.maintenance.move import move_region
 
     with ProgressLine() as line:
         moved = move_region(coordinators, region_id, set(store_ids), Waiter(wait_s), current_tls(), line.update)
@@ -172,7 +172,7 @@ def replicate(coordinators: list[str], replicas: int | None, wait_s: float, outp
 
     Without --replicas, each region gets at least three. After an interrupt, the same command resumes.
     """
-    from nokv.operator.repair import Goal
+    from nokv.maintenance.repair import Goal
 
     goal = Goal(replicas=replicas or 0)
     repaired = run_repair(coordinators, goal, wait_s)
@@ -190,7 +190,7 @@ def check(coordinators: list[str], region_id: int | None, output: str) -> None:
     Each replica computes a digest at the same position of the region's log, while clients keep working. The exit code
     is 1 if a replica differs or could not be compared.
     """
-    from nokv.operator.check import check_regions
+    from nokv.maintenance.check import check_regions
 
     with ProgressLine() as line:
         payload = check_regions(coordinators, region_id or 0, current_tls(), line.update)
@@ -222,7 +222,7 @@ def _check_text(payload: Check) -> str:
 @output_option
 def show(coordinators: list[str], region_id: int, output: str) -> None:
     """Show a region's key range, size, load, leader and replicas, with their peer ids."""
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     found = [one for one in views.regions(coordinators, current_tls())["regions"] if one["id"] == region_id]
     if not found:

@@ -34,7 +34,7 @@ from nokv.region import Region
 from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
-    from nokv.operator.recovery import Recovery, RecoveryPlan
+    from nokv.maintenance.recovery import Recovery, RecoveryPlan
     from nokv.raftstore.offline.recover import RegionLeft
 
 __all__ = ["recover"]
@@ -97,8 +97,8 @@ def recover(
     from nokv.engine.directory.contents import require_directory
     from nokv.engine.directory.mode import read_mode
     from nokv.env.files import OsFiles
-    from nokv.operator.recovery import Recovery
-    from nokv.operator.witness import with_witness
+    from nokv.maintenance.recovery import Recovery
+    from nokv.maintenance.witness import with_witness
     from nokv.raftstore.meta.localmeta import LocalMeta
 
     if every_region and region_ids:

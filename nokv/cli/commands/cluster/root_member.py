@@ -10,8 +10,8 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option, table
 from nokv.cli.target import POSITIVE, current_folder, current_tls, parse_peers
 from nokv.errors import UsageError
-from nokv.operator.reports import RootMembers
-from nokv.operator.root_members import change_member, members_now
+from nokv.maintenance.reports import RootMembers
+from nokv.maintenance.root_members import change_member, members_now
 
 __all__ = ["add", "list_", "member", "remove", "replace"]
 

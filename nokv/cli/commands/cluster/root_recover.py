@@ -16,7 +16,7 @@ from nokv.errors import UsageError
 from nokv.hints import Hint, Needs
 
 if TYPE_CHECKING:
-    from nokv.operator.reports import RootRecovery
+    from nokv.maintenance.reports import RootRecovery
 
 __all__ = ["recover"]
 
@@ -61,8 +61,8 @@ def recover(
     root member add`.
     """
     from nokv.env.files import OsFiles
+    from nokv.maintenance.lost_truth import plan_from_directory, plan_from_stores
     from nokv.metaroot import recovery
-    from nokv.operator.lost_truth import plan_from_directory, plan_from_stores
 
     files, now_ms = OsFiles(), time.time_ns() // 1_000_000
     directory = secrets.token_hex(8)

@@ -16,8 +16,8 @@ from nokv.cli.target import POSITIVE, cluster_options, current_processes, curren
 from nokv.errors import NotFound
 
 if TYPE_CHECKING:
-    from nokv.operator.repair import Goal
-    from nokv.operator.reports import Drain, OperationRow, Repaired, Stores
+    from nokv.maintenance.repair import Goal
+    from nokv.maintenance.reports import Drain, OperationRow, Repaired, Stores
 
 __all__ = [
     "drain",
@@ -45,7 +45,7 @@ COMMANDS = {
 @output_option
 def stores(coordinators: list[str], output: str) -> None:
     """List the stores with their address, state (up, silent, unreachable, offline), regions, leaders and size."""
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     emit("stores", views.stores(coordinators, current_tls(), current_processes("store")), output, _text)
 
@@ -97,8 +97,8 @@ def drain(store_id: int, coordinators: list[str], undo: bool, follow: bool, outp
 
     The store keeps serving in the meantime. With --follow, the exit code is 1 if the store cannot become empty.
     """
-    from nokv.operator.retire import drain_store
-    from nokv.operator.witness import with_witness
+    from nokv.maintenance.retire import drain_store
+    from nokv.maintenance.witness import with_witness
 
     payload = with_witness(coordinators, current_tls(), lambda witness: drain_store(witness, store_id, undo=undo))
     if follow and not payload["obstacle"]:
@@ -110,7 +110,7 @@ def drain(store_id: int, coordinators: list[str], undo: bool, follow: bool, outp
 
 def _follow_drain(coordinators: list[str], drain: Drain) -> None:
     """Keep `drain` up to date, until the store is empty or another command has undone the drain."""
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     total, confirmed = 0, False  # The coordinator learns of the drain with the store's next heartbeat.
     with ProgressLine() as line:
@@ -181,9 +181,9 @@ def replace(
     Clients keep working meanwhile. Regions that lack a replica for another reason get one too. After an interrupt, the
     same command resumes. A store that still runs gives its replicas away permanently, but is not removed.
     """
-    from nokv.operator.repair import Goal, Repair
-    from nokv.operator.retire import retire_unless_back
-    from nokv.operator.witness import with_witness
+    from nokv.maintenance.repair import Goal, Repair
+    from nokv.maintenance.retire import retire_unless_back
+    from nokv.maintenance.witness import with_witness
 
     goal = Goal(leaving=store_id, successor=successor or 0, replicas=replicas or 0)
     tls = current_tls()
@@ -231,8 +231,8 @@ def remove(store_id: int, confirm: str, dry_run: bool, coordinators: list[str], 
 
 def run_repair(coordinators: list[str], goal: Goal, wait_s: float) -> Repaired:
     """Run a repair to its end, and show its progress."""
-    from nokv.operator.repair import Repair
-    from nokv.operator.witness import with_witness
+    from nokv.maintenance.repair import Repair
+    from nokv.maintenance.witness import with_witness
 
     with ProgressLine() as line:
         advance = partial(line.update, "copying", unit="regions")
@@ -242,7 +242,7 @@ def run_repair(coordinators: list[str], goal: Goal, wait_s: float) -> Repaired:
 
 
 def _retire(coordinators: list[str], store_id: int, *, dry_run: bool = False) -> None:
-    from nokv.operator.retire import retire_store
-    from nokv.operator.witness import with_witness
+    from nokv.maintenance.retire import retire_store
+    from nokv.maintenance.witness import with_witness
 
     with_witness(coordinators, current_tls(), lambda witness: retire_store(witness, store_id, dry_run=dry_run))

@@ -17,9 +17,9 @@ from nokv.control import FORMAT_V5, FORMATS
 from nokv.hints import Hint, Target
 
 if TYPE_CHECKING:
-    from nokv.operator.leader import Waiter
-    from nokv.operator.reports import UpgradeStatus
-    from nokv.operator.upgrade import Upgrade
+    from nokv.maintenance.leader import Waiter
+    from nokv.maintenance.reports import UpgradeStatus
+    from nokv.maintenance.upgrade import Upgrade
 
 __all__ = ["upgrade"]
 
@@ -52,7 +52,7 @@ def wait_option(function: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(function)
     def collect(wait_s: float, **given: Any) -> None:
-        from nokv.operator.leader import Waiter
+        from nokv.maintenance.leader import Waiter
 
         function(waiter=Waiter(wait_s), **given)
 
@@ -68,7 +68,7 @@ def wait_option(function: Callable[..., None]) -> Callable[..., None]:
 
 
 def _upgrade(coordinators: list[str]) -> Upgrade:
-    from nokv.operator.upgrade import Upgrade
+    from nokv.maintenance.upgrade import Upgrade
 
     return Upgrade(coordinators, current_tls())
 
@@ -162,7 +162,7 @@ def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, wait
     Example:
       nokv upgrade enable cluster-v5 --db 10.0.0.1:2379
     """
-    from nokv.operator.boundaries import Boundaries, keep_boundary
+    from nokv.maintenance.boundaries import Boundaries, keep_boundary
 
     cluster = _upgrade(coordinators)
 

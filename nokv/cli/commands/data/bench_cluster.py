@@ -19,11 +19,11 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from nokv.admin.blocking import AdminClient, ask_coordinators
 from nokv.cli.output import emit, note, table
 from nokv.cli.target import current_tls, current_tls_dir
 from nokv.client.aio import AsyncClusterClient
 from nokv.client.load import ClientTimer, ClusterLoad
+from nokv.control_clients.blocking import AdminClient, ask_coordinators
 from nokv.errors import NoKVError, NotSupported, Unavailable
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from nokv.errors import NoKVError, Unavailable
 
 if TYPE_CHECKING:
     from nokv.local.reports import ClusterStatus
-    from nokv.operator.reports import RootRow, StoreRow
+    from nokv.maintenance.reports import RootRow, StoreRow
 
 __all__ = ["cluster_view", "health_text", "status"]
 
@@ -94,13 +94,13 @@ def cluster_view(target: Target) -> ClusterStatus:
         # Name the directory as the user did.
         return {**view, "next": [hint.at(hint.target._replace(db=target.directory)) for hint in view["next"]]}
     from nokv.local.reports import as_status
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     return as_status(views.cluster(target.coordinators, current_tls()))
 
 
 def _of_coordinator(target: Target) -> dict[str, object]:
-    from nokv.admin.blocking import ask_coordinators
+    from nokv.control_clients.blocking import ask_coordinators
 
     try:
         address, answer = ask_coordinators(target.coordinators, lambda one: (one.address, one.status()), current_tls())
@@ -117,7 +117,7 @@ def _of_coordinator(target: Target) -> dict[str, object]:
 
 def health_text(view: ClusterStatus) -> str:
     """Format the problems, followed by one line for each plane."""
-    from nokv.operator.health import risks
+    from nokv.maintenance.health import risks
 
     def up(members: Sequence[RootRow | StoreRow], noun: str) -> str:
         return f"{sum(member['state'] == 'up' for member in members)} of {counted(len(members), noun)} up"

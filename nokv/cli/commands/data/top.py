@@ -19,7 +19,7 @@ from nokv.errors import NoKVError
 if TYPE_CHECKING:
     from nokv import DB
     from nokv.local.reports import ClusterStatus
-    from nokv.operator.reports import StoreRow
+    from nokv.maintenance.reports import StoreRow
 
 __all__ = ["top"]
 
@@ -113,7 +113,7 @@ class _Cluster:
 
         Return None if the store does not answer, has just started, or runs release 0.1.0.
         """
-        from nokv.admin.blocking import AdminClient
+        from nokv.control_clients.blocking import AdminClient
         from nokv.dashboard.samples import percentile
 
         then, old = self._counters.pop(store["id"], (0.0, None))

@@ -30,10 +30,10 @@ from nokv.errors import NoKVError, NotFound, Unavailable, UsageError
 
 if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
-    from nokv.migrate.failpoints import Failpoints
-    from nokv.migrate.peer_changes import PeerRequest
-    from nokv.migrate.plan import Plan
-    from nokv.migrate.reports import Member, PeerChange
+    from nokv.promotion.failpoints import Failpoints
+    from nokv.promotion.peer_changes import PeerRequest
+    from nokv.promotion.plan import Plan
+    from nokv.promotion.reports import Member, PeerChange
 
 __all__ = ["migrate"]
 
@@ -74,7 +74,7 @@ def migrate() -> None:
 
 
 def failpoints() -> Failpoints:
-    from nokv.migrate.failpoints import parse_failpoints
+    from nokv.promotion.failpoints import parse_failpoints
 
     return parse_failpoints(os.environ.get("NOKV_FAILPOINT", ""))
 
@@ -122,7 +122,7 @@ def _plan_text(payload: Plan) -> str:
 @output_option
 def plan(workdir: str, leave_behind: tuple[str, ...], output: str) -> int:
     """Check whether a directory can be promoted. If not, list the blockers and exit with code 4. Changes nothing."""
-    from nokv.migrate.plan import plan as make_plan
+    from nokv.promotion.plan import plan as make_plan
 
     with ProgressLine() as line:
         line.update("plan")
@@ -141,7 +141,7 @@ def rename_family(old: str, new: str, workdir: str) -> None:
     A directory with data in a family named default, lock, write or local needs this before its promotion. If the
     command is interrupted, run it again.
     """
-    from nokv.migrate.families import rename_family as rename
+    from nokv.promotion.families import rename_family as rename
 
     click.echo(f"moved {counted(rename(workdir, old, new), 'key')} from the family {old} to {new}")
 
@@ -177,8 +177,8 @@ def init(
     Prefer `nokv migrate run`, which does this step and all others. No data is rewritten. If the command is interrupted,
     run it again.
     """
-    from nokv.migrate.init import init as promote
-    from nokv.migrate.plan import plan as make_plan
+    from nokv.promotion.init import init as promote
+    from nokv.promotion.plan import plan as make_plan
 
     if dry_run:
         found = make_plan(workdir, leave_behind=leave_behind)
@@ -257,7 +257,7 @@ def _store_of(region_id: int, coordinators: list[str]) -> str:
     """Return the address of a running store that hosts the region."""
     if not coordinators:
         raise UsageError("no store to ask", hint="name a cluster with --db, or a store with --addr HOST:PORT")
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     view = views.cluster(coordinators, current_tls())
     peers = next((region["peers"] for region in view["regions"] if region["id"] == region_id), None)
@@ -275,8 +275,8 @@ def _rerun(subcommand: str, *parts: str) -> str:
 
 
 def _tools(workdir: str | None, wait_s: float, poll_s: float) -> dict[str, Any]:
-    from nokv.migrate.rollout import RolloutLog
-    from nokv.operator.leader import Waiter
+    from nokv.maintenance.leader import Waiter
+    from nokv.promotion.rollout import RolloutLog
 
     log = RolloutLog(workdir, failpoints=failpoints())
     return {"waiter": Waiter(wait_s, poll_s), "log": log, "say": note, "tls": current_tls()}
@@ -321,9 +321,9 @@ def expand(
     Each new replica joins as a learner, receives a snapshot, and votes only once its store hosts the region. A large
     promoted directory goes to all targets in parts.
     """
-    from nokv.migrate.expand import expand as run_expand
-    from nokv.migrate.parts import PART_BYTES
-    from nokv.migrate.rollout import parse_target
+    from nokv.promotion.expand import expand as run_expand
+    from nokv.promotion.parts import PART_BYTES
+    from nokv.promotion.rollout import parse_target
 
     parsed = [parse_target(text) for text in targets]
     workdir_part = ("--workdir", workdir) if workdir else ()
@@ -335,7 +335,7 @@ def expand(
     )
 
     def resolve(store_id: int) -> str:
-        from nokv.admin.blocking import ask_coordinators
+        from nokv.control_clients.blocking import ask_coordinators
 
         return ask_coordinators(coordinators, lambda coordinator: coordinator.store_address(store_id), current_tls())
 
@@ -412,7 +412,7 @@ def _peer_request(
     target_addr: str,
     coordinators: list[str],
 ) -> PeerRequest:
-    from nokv.migrate.peer_changes import PeerRequest
+    from nokv.promotion.peer_changes import PeerRequest
 
     extra = [*(("--workdir", workdir) if workdir else ()), *(("--target-addr", target_addr) if target_addr else ())]
     return PeerRequest(
@@ -443,7 +443,7 @@ def _emit_change(subcommand: str, payload: PeerChange, output: str, *shown: str)
 @peer_options("Peer id of the new leader; see `nokv region show`.")
 def transfer_leader(output: str, **given: Any) -> None:
     """Move a region's leadership to --peer."""
-    from nokv.migrate.peer_changes import transfer_leader as act
+    from nokv.promotion.peer_changes import transfer_leader as act
 
     request = _peer_request("transfer-leader", **given)
     with _resumable(request.command):
@@ -459,7 +459,7 @@ def remove_peer(confirm: str, output: str, **given: Any) -> None:
 
     This is refused for the leader, for the only replica, and unless a majority of the remaining replicas is up.
     """
-    from nokv.migrate.peer_changes import remove_peer as act
+    from nokv.promotion.peer_changes import remove_peer as act
 
     request = _peer_request("remove-peer", **given)
     if wants_name(confirm) and not request.dry_run:

@@ -19,11 +19,11 @@ from nokv.cli.summary import artifacts_option, check_artifacts, write_summary
 from nokv.cli.target import workdir_option
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.promotion.summary import Summary
+from nokv.local.promote.summary import Summary
 
 if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
-    from nokv.migrate.plan import Plan
+    from nokv.promotion.plan import Plan
 
 __all__ = ["grow", "guide"]
 
@@ -65,8 +65,8 @@ def guide(
     Prefer `nokv migrate run` unless you want to be asked before each step. The cluster keeps running afterwards.
     If the command is interrupted, run it again to resume.
     """
-    from nokv.promotion.goal import MigrationGoal, begun_cluster, replicas_of
-    from nokv.promotion.run import MigrationRun
+    from nokv.local.promote.goal import MigrationGoal, begun_cluster, replicas_of
+    from nokv.local.promote.run import MigrationRun
 
     directory = directory or cluster_beside(workdir)
     goal = MigrationGoal(
@@ -115,8 +115,8 @@ def guide(
 
 def grow(workdir: str, directory: str, *, stores: int, meta_roots: int) -> LocalCluster:
     """Promote a restored directory without questions or a summary, and return its running cluster."""
-    from nokv.promotion.goal import MigrationGoal
-    from nokv.promotion.run import MigrationRun
+    from nokv.local.promote.goal import MigrationGoal
+    from nokv.local.promote.run import MigrationRun
 
     goal = MigrationGoal(replicas=min(stores, 3), stores=stores, meta_roots=meta_roots, automatic_placement=True)
     command = shlex.join(["nokv", "migrate", "guide", "--db", workdir, "--dir", directory])
@@ -149,8 +149,8 @@ def _summarized(artifacts: Path) -> Iterator[Summary]:
 
 def _plan(workdir: str, leave_behind: tuple[str, ...]) -> Plan | None:
     """Return the plan if the directory is still standalone. Raise PreconditionFailed if it cannot be promoted."""
-    from nokv.migrate.plan import plan
-    from nokv.migrate.status import status
+    from nokv.promotion.plan import plan
+    from nokv.promotion.status import status
 
     mode = status(workdir).mode
     if mode != "standalone":

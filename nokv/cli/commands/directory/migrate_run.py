@@ -20,11 +20,11 @@ from nokv.cli.target import coordinators_at, current_folder, current_tls_dir, tl
 from nokv.errors import UsageError
 from nokv.literal import printable
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
-from nokv.migrate.plan import plan
-from nokv.promotion.destination import Destination
-from nokv.promotion.goal import MigrationGoal
-from nokv.promotion.run import MigrationRun
-from nokv.promotion.summary import Summary
+from nokv.local.promote.destination import Destination
+from nokv.local.promote.goal import MigrationGoal
+from nokv.local.promote.run import MigrationRun
+from nokv.local.promote.summary import Summary
+from nokv.promotion.plan import plan
 
 __all__ = ["run"]
 

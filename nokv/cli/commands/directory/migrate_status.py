@@ -26,8 +26,8 @@ from nokv.cli.target import (
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
-    from nokv.migrate.live_view import ClusterView
-    from nokv.migrate.status import Status
+    from nokv.promotion.live_view import ClusterView
+    from nokv.promotion.status import Status
 
 __all__ = ["report", "status"]
 
@@ -72,7 +72,7 @@ def status(output: str, **target: Any) -> None:
 @status_options
 def report(output: str, **target: Any) -> None:
     """Print the migration's stage, its readiness, the cluster's view and the next steps as one document."""
-    from nokv.migrate.status import report as make_report
+    from nokv.promotion.status import report as make_report
 
     found = make_report(_runnable_status(**target))
     names = ("mode", "stage", "summary", "ready_for_init", "ready_for_serve")
@@ -96,9 +96,9 @@ def _find_status(
     workdir: str | None, directory: str | None, coordinator: tuple[str, ...], addr: str | None, region_id: int | None
 ) -> Status:
     """Return the status of the target's directory if it has one, with the view of a running store if there is one."""
-    from nokv.migrate.live_view import view_at, view_through
-    from nokv.migrate.status import status as directory_status
-    from nokv.migrate.status import status_of_cluster, with_view
+    from nokv.promotion.live_view import view_at, view_through
+    from nokv.promotion.status import status as directory_status
+    from nokv.promotion.status import status_of_cluster, with_view
 
     beside = None if workdir is None else described_cluster(workdir)
     folder = directory if beside is None else str(beside.directory)

@@ -591,10 +591,10 @@ async def _serve(
     daemon: DaemonOptions,
     cluster_id: str,
 ) -> None:
-    from nokv.admin.coordinator import CoordinatorClient
     from nokv.client.unlocking import Unlocker
+    from nokv.control_clients.coordinator import CoordinatorClient
     from nokv.env.processor import BusyClock
-    from nokv.migrate.seed import remove_seed
+    from nokv.promotion.seed import remove_seed
     from nokv.raftstore.control.stalls import report_stall, reporter_command
     from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
     from nokv.rpc.callers import dial_with

@@ -46,14 +46,14 @@ async def _own_problems(server: UpgradingCoordinator, tls: Tls | None) -> list[s
 
 def _reach_problems(address: str, reach: Reach, stores: dict[int, str], tls: Tls | None) -> list[str]:
     """Return the problem of a coordinator that stores do not reach. It has none while no store runs, as at a start."""
-    from nokv.operator.facts import any_store_runs
-    from nokv.operator.health import reach_problem
+    from nokv.maintenance.facts import any_store_runs
+    from nokv.maintenance.health import reach_problem
 
     return [reach_problem(address, reach)] if any_store_runs(stores, tls) else []
 
 
 def _cluster_problems(address: str, tls: Tls | None) -> list[str]:
-    from nokv.operator import views
+    from nokv.maintenance import views
 
     try:
         return views.cluster([address], tls)["problems"]

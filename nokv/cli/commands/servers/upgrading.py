@@ -72,7 +72,7 @@ class UpgradingCoordinator(CoordinatorServer):
             self.waits_for = waits_for
 
     async def _finish(self) -> str:
-        from nokv.operator.upgrade import Upgrade
+        from nokv.maintenance.upgrade import Upgrade
 
         try:
             return await asyncio.to_thread(Upgrade([self.address], self._ports.tls).finish)

@@ -1,0 +1,96 @@
+"""A promotion's access to the control plane of its cluster."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from nokv.control_clients.blocking import CoordinatorAdmin, run_blocking
+from nokv.control_clients.coordinator import CoordinatorCalls
+from nokv.control_clients.store import RegionStatus
+from nokv.errors import NoKVError
+from nokv.maintenance.leader import leader_among
+from nokv.maintenance.witness import ClusterState, Witness, with_witness
+from nokv.region import Region
+from nokv.rpc.tls import Tls
+
+__all__ = ["HOLD_MS", "ControlPlane"]
+
+logger = logging.getLogger("nokv.promotion")
+
+HOLD_MS = 30_000
+RENEW_S = 5.0
+_T = TypeVar("_T")
+
+
+class ControlPlane:
+    """Blocking calls to the coordinators at the given addresses. Any thread may use it."""
+
+    def __init__(self, coordinators: Sequence[str], tls: Tls | None) -> None:
+        self.coordinators = list(coordinators)
+        self.tls = tls
+
+    def state(self) -> ClusterState:
+        state = with_witness(self.coordinators, self.tls, Witness.state)
+        self.coordinators = list(dict.fromkeys([state.holder, *self.coordinators]))
+        return state
+
+    def call(self, state: ClusterState, send: Callable[[CoordinatorCalls], Coroutine[Any, Any, _T]]) -> _T:
+        """Return the result of a call to the lease holder."""
+        with CoordinatorAdmin(state.holder, tls=self.tls) as coordinator:
+            return run_blocking(send(coordinator.calls))
+
+    def leader(self, state: ClusterState, region: Region) -> tuple[RegionStatus, Region]:
+        """Return the status of the region's leader, and its descriptor, which may be newer than the rooted log's."""
+        addresses = [state.store(peer.store_id).store.address for peer in region.peers]
+        client, status = leader_among(addresses, region.region_id, self.tls)
+        client.close()
+        assert status.region is not None
+        return status, status.region
+
+    def pin(self, timestamp: int) -> int:
+        """Keep the versions of `timestamp`, or of a new one if they may be gone, and return that timestamp.
+
+        Automatic placement is paused too, because it could remove the source's replicas before they are compared.
+        Both last for about HOLD_MS.
+        """
+        state = self.state()
+        if _places_replicas(state):
+            self.call(state, lambda calls: calls.request_repair(1, 0))
+        if timestamp and self.call(state, lambda calls: calls.renew_hold(timestamp, HOLD_MS)):
+            return timestamp
+        return self.call(state, lambda calls: calls.tso(hold_ms=HOLD_MS))
+
+    @contextmanager
+    def pinned(self, timestamp: int) -> Iterator[None]:
+        """Repeat `pin` in the background while the body runs. If the body succeeds, placement resumes at once."""
+        ended = threading.Event()
+
+        def renew(timestamp: int) -> None:
+            while not ended.wait(RENEW_S):
+                try:
+                    timestamp = self.pin(timestamp)
+                except NoKVError as error:
+                    logger.debug("the next renewal tries again: %s", error)
+
+        thread = threading.Thread(target=renew, args=(timestamp,), name="nokv-pin", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+        thread.join()
+        try:
+            if _places_replicas(state := self.state()):
+                self.call(state, lambda calls: calls.request_repair(0, 0))
+        except NoKVError as error:
+            logger.debug("placement resumes when the pause expires: %s", error)
+
+
+def _places_replicas(state: ClusterState) -> bool:
+    """Return True if the coordinator could move replicas by itself. The repair of a leaving store is not disturbed."""
+    stores = [view for view in state.stores.values() if view.liveness != "tombstone"]
+    return state.status.replicas > 0 and not any(view.drains or view.liveness == "offline" for view in stores)

@@ -1,0 +1,319 @@
+"""The demo: NoKV's main use case, run on real input.
+
+It fills a directory as any program would, promotes and serves it, and expands it to three replicas while a writer keeps
+writing. It then moves the leader, kills a store and restarts it, and checks every key on every replica and through the
+client. Finally it splits the region and changes a key in each half in one transaction.
+
+Once the writer has started, any process that is killed from outside is restarted and listed in the summary.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+import shutil
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import nokv
+from nokv.env.files import OsFiles
+from nokv.env.ownership import read_part
+from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
+from nokv.local.cluster import LocalCluster
+from nokv.local.processes import uninterrupted
+from nokv.local.promote.demo_data import Counts, read_entries
+from nokv.local.promote.run import MigrationRun
+from nokv.local.supervisor import Supervisor
+from nokv.maintenance.leader import leader_soon
+from nokv.maintenance.split import split_region
+from nokv.transfer.digest import ContentDigest
+
+__all__ = ["Ledger", "Writer", "clear", "demo", "load", "swap_across", "verify_entries"]
+
+LOAD_BATCH = 200
+MISSING = b""  # the ledger's fingerprint of a deleted key
+MARK = ".nokv-demo"  # this file shows that a demo has made the folders beside it
+WRITER_TIMEOUT_S = 10.0
+
+
+def fingerprint(value: bytes) -> bytes:
+    return hashlib.blake2b(value, digest_size=16).digest()
+
+
+class Ledger:
+    """The expected contents of the cluster: a fingerprint per key, or several after a write with an unknown outcome."""
+
+    def __init__(self) -> None:
+        self.expected: dict[bytes, bytes] = {}
+        self.unknown: dict[bytes, set[bytes]] = {}
+
+    def acknowledged(self, key: bytes, value: bytes | None) -> None:
+        self.expected[key] = MISSING if value is None else fingerprint(value)
+        self.unknown.pop(key, None)
+
+    def unresolved(self, key: bytes, value: bytes | None) -> None:
+        options = self.unknown.setdefault(key, {self.expected.get(key, MISSING)})
+        options.add(MISSING if value is None else fingerprint(value))
+
+    def allows(self, key: bytes, found: bytes) -> bool:
+        """Return True if `found`, a fingerprint or MISSING, is a possible state of `key`."""
+        return found in self.unknown.get(key, {self.expected.get(key, MISSING)})
+
+
+class Writer:
+    """A thread that writes through the client until it is stopped.
+
+    It adds new keys, and occasionally overwrites or deletes a promoted key. It sends one write at a time, and records
+    it as acknowledged only after the client has returned.
+    """
+
+    def __init__(
+        self, coordinators: list[str], ledger: Ledger, promoted: list[bytes], *, tls_dir: str | None = None
+    ) -> None:
+        self.tls_dir = tls_dir
+        self.coordinators = coordinators
+        self.ledger = ledger
+        self.promoted = promoted
+        self.acknowledged = self.failed = self.unresolved = 0
+        self.longest_wait_s = 0.0
+        self.crash: BaseException | None = None
+        self._stop = threading.Event()
+        self._progress = threading.Condition()
+        self._thread = threading.Thread(target=self._run, name="demo-writer")
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def halt(self) -> None:
+        """Stop the thread and wait for its last write to end."""
+        self._stop.set()
+        if self._thread.ident is not None:
+            self._thread.join()
+
+    def stop(self) -> None:
+        """Like `halt`, and raise the exception that ended the thread early, if there was one."""
+        self.halt()
+        if self.crash is not None:
+            raise self.crash
+
+    def wait_for(self, more: int, timeout_s: float) -> None:
+        """Wait for `more` further acknowledged writes. This proves that each stage overlaps with writing."""
+        with self._progress:
+            wanted = self.acknowledged + more
+            if not self._progress.wait_for(lambda: self.acknowledged >= wanted or self.crash is not None, timeout_s):
+                raise PreconditionFailed(f"no {more} writes were acknowledged within {timeout_s:g} s")
+        if self.crash is not None:
+            raise self.crash
+
+    def _run(self) -> None:
+        try:
+            client = nokv.connect(self.coordinators, timeout_s=WRITER_TIMEOUT_S, tls_dir=self.tls_dir)
+            try:
+                for number, (key, value) in enumerate(self._writes()):
+                    if self._stop.is_set():
+                        return
+                    self._one(client, key, value, number)
+            finally:
+                client.close()
+        except BaseException as error:
+            with self._progress:
+                self.crash = error
+                self._progress.notify_all()
+
+    def _writes(self) -> Iterator[tuple[bytes, bytes | None]]:
+        number = 0
+        while True:
+            yield b"demo-writer/%08d" % number, b"value %d " % number * (1 + number % 40)
+            if number % 10 == 5 and self.promoted:
+                yield self.promoted[number * 7 % len(self.promoted)], b"overwritten by write %d" % number
+            if number % 50 == 25 and self.promoted:
+                yield self.promoted[number * 13 % len(self.promoted)], None
+            number += 1
+
+    def _one(self, client: Any, key: bytes, value: bytes | None, number: int) -> None:
+        begin = time.monotonic()
+        try:
+            if value is None:
+                client.delete(key)
+            else:
+                client.put(key, value)
+        except Indeterminate:
+            self.unresolved += 1
+            self.ledger.unresolved(key, value)
+        except NoKVError:
+            self.failed += 1  # refused: nothing was done
+        else:
+            self.ledger.acknowledged(key, value)
+            with self._progress:
+                self.acknowledged += 1
+                self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - begin)
+                self._progress.notify_all()
+
+
+def verify_entries(ledger: Ledger, entries: Iterable[tuple[bytes, bytes]]) -> tuple[int, int]:
+    """Compare `entries` with the ledger, and return the number of keys and bytes seen.
+
+    Raise PreconditionFailed, naming the first differences, if an entry is missing, wrong or unexpected.
+    """
+    wrong: list[str] = []
+    seen: set[bytes] = set()
+    size = 0
+    for key, value in entries:
+        seen.add(key)
+        size += len(key) + len(value)
+        if not ledger.allows(key, fingerprint(value)):
+            kind = "wrong value" if key in ledger.expected else "should not exist"
+            wrong.append(f"{key!r}: {kind}")
+    for key in ledger.expected.keys() | ledger.unknown.keys():
+        if key not in seen and not ledger.allows(key, MISSING):
+            wrong.append(f"{key!r}: missing")
+    if wrong:
+        raise PreconditionFailed(f"{len(wrong)} of {len(ledger.expected)} keys differ: {'; '.join(wrong[:5])}")
+    return len(seen), size
+
+
+def load(source: Path, workdir: Path, ledger: Ledger) -> dict[str, object]:
+    """Fill a standalone directory in batches, as an application would, and return a description of its contents."""
+    counts = Counts()
+    with nokv.open(str(workdir)) as db:
+        batch: list[tuple[bytes, bytes]] = []
+        for key, value in read_entries(source, counts):
+            ledger.acknowledged(key, value)
+            batch.append((key, value))
+            if len(batch) == LOAD_BATCH:
+                db.put_many(batch)
+                batch.clear()
+        db.put_many(batch)
+        db.flush()
+        keys, size = verify_entries(ledger, db.scan())
+    return {
+        "source": str(source),
+        "files": counts.files,
+        "keys": keys,
+        "bytes": size,
+        "chunked_files": counts.chunked,
+        "unreadable_files": counts.unreadable,
+        "not_regular_files": counts.not_regular,
+    }
+
+
+def demo(source: Path, job: MigrationRun) -> None:
+    """Run all stages of the demo. The cluster keeps running until the caller calls `job.stop`."""
+    ledger, summary = Ledger(), job.summary
+    with summary.stage("load", f"fill a standalone directory from {source}") as details:
+        details.update(load(source, job.workdir, ledger))
+        summary.facts["source"] = cast(str, details.pop("source"))
+        for name, value in details.items():
+            summary.detail(f"{name.replace('_', ' '):<18} {value}")
+    with job.serving():
+        _beside_a_writer(job, ledger)
+        job.finish()
+
+
+def _beside_a_writer(job: MigrationRun, ledger: Ledger) -> None:
+    summary = job.summary
+    writer = Writer(job.running.coordinator_addresses, ledger, sorted(ledger.expected))
+    try:
+        writer.start()
+        with job.supervised() as supervisor:
+            writer.wait_for(20, 60.0)
+            job.expand()
+            writer.wait_for(20, 60.0)
+            job.transfer(2)
+            writer.wait_for(20, 60.0)
+            with summary.stage("kill", "kill -9 the store that leads, bring it back, while writing goes on") as details:
+                _kill_and_restart(job, supervisor, writer, details)
+            with summary.stage("write", "stop the writer") as details:
+                writer.stop()
+                details.update(
+                    acknowledged=writer.acknowledged,
+                    refused=writer.failed,
+                    unresolved=writer.unresolved,
+                    longest_wait_s=round(writer.longest_wait_s, 3),
+                )
+            job.verify(also=lambda details: _verify_client(job, ledger, details))
+            with summary.stage("split", "make two regions, and change both in one transaction") as details:
+                _split_and_change(job, ledger, details)
+    finally:
+        with uninterrupted():
+            writer.halt()
+
+
+def _kill_and_restart(job: MigrationRun, supervisor: Supervisor, writer: Writer, details: dict[str, object]) -> None:
+    def leading_store() -> str:
+        status = leader_soon(job.running.get("store-1").address, 1, job.waiter)
+        return f"store-{status.leader_store_id}"
+
+    details["killed"] = name = job.retrying(leading_store)
+    supervisor.kill(name)
+    job.summary.detail(f"{name} is gone; waiting for the others to elect and carry on")
+    writer.wait_for(20, 60.0)
+    job.summary.detail("writes go on; starting it again")
+    supervisor.start(name)
+    writer.wait_for(20, 60.0)
+
+
+def _verify_client(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
+    """Check each entry that the client reads against the ledger, and their number and size against the replicas."""
+    seen = ContentDigest()
+    client = nokv.connect(job.running.coordinator_addresses, timeout_s=30.0)
+    try:
+        keys, size = verify_entries(ledger, seen.through(client.scan()))
+    finally:
+        client.close()
+    job.summary.facts["client_digest"] = seen.digest
+    for name, found in job.summary.facts["digests"].items():
+        if (found["keys"], found["bytes"]) != (keys, size):
+            raise PreconditionFailed(f"{name} holds {found['keys']} keys, the client reads {keys}: they differ")
+    details.update(keys=keys, bytes=size, unresolved=len(ledger.unknown))
+
+
+def _split_and_change(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
+    """Split the region, and swap the values of the first and last key, which are now in different regions."""
+    coordinators = job.running.coordinator_addresses
+    split = job.retrying(lambda: split_region(coordinators, b"", 0, job.waiter))
+    details.update(regions=", ".join(str(split[name]["id"]) for name in ("region", "child")))
+
+    def exchange() -> None:
+        with nokv.connect(coordinators, timeout_s=30.0) as client:
+            swap_across(client, split["split_key"], ledger)
+            verify_entries(ledger, client.scan())
+
+    job.retrying(exchange)
+
+
+def swap_across(client: Any, border: bytes, ledger: Ledger) -> None:
+    """Swap the values of the first key below `border` and the last key from it on, in one transaction.
+
+    A split by size counts deleted values too, so one side may have no key. That side gets a new one.
+    """
+    first_key, first_value = next(iter(client.scan(end=border, limit=1)), (b"\0", b""))
+    last_key, last_value = next(iter(client.scan(start=border, reverse=True, limit=1)), (border, b""))
+    swapped = [(first_key, last_value), (last_key, first_value)]
+    with client.transaction() as txn:
+        txn.put_many(swapped)
+    for key, value in swapped:
+        ledger.acknowledged(key, value)
+
+
+def clear(base: Path) -> None:
+    """Remove an earlier demo from `base`. Refuse if its cluster is running or if `base` holds other files."""
+    directory = base / "cluster"
+    if (directory / "cluster.json").exists() and any(
+        r.state == "running" for r in LocalCluster.load(directory).records
+    ):
+        hint = f"nokv cluster down --db {shlex.quote(str(directory))}"
+        raise PreconditionFailed(f"the demo's cluster in {base} still runs", hint=hint)
+    names = {entry.name for entry in base.iterdir()} if base.exists() else set()
+    others = names - {"data", "cluster", MARK} if read_part(OsFiles(), str(base / MARK), 0, 1) == b"" else names
+    if others:
+        raise PreconditionFailed(
+            f"{base} holds something else: {', '.join(sorted(others))}", hint="choose another --dir"
+        )
+    for name in names - {MARK}:
+        shutil.rmtree(base / name)
+    base.mkdir(parents=True, exist_ok=True)
+    (base / MARK).touch()

@@ -1,0 +1,153 @@
+"""Checks that a running cluster can take a directory, and chooses the stores that get its replicas."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import socket
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import nokv
+from nokv.control import FORMATS
+from nokv.control_clients.blocking import AdminClient
+from nokv.coordinator.placement import best_target
+from nokv.engine.directory.mode import PREPARING
+from nokv.errors import NotAllowed, NotSupported, PreconditionFailed, Unavailable
+from nokv.local.cluster import Machine
+from nokv.maintenance.facts import store_facts
+from nokv.maintenance.witness import ClusterState
+from nokv.pb import admin_pb2, admin_pb2_grpc
+from nokv.promotion.status import status
+from nokv.rpc.cluster import ClusterId
+from nokv.rpc.server import open_server
+from nokv.rpc.tls import Tls, split_address
+from nokv.rpc.transport import bind
+
+__all__ = ["Destination", "check_stores", "check_unused", "choose_stores", "own_host"]
+
+MESSAGE_BYTES_MAX = 1 << 16
+REACH_S = 15.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Destination:
+    """A running cluster, and the options of the store that joins it with the directory."""
+
+    coordinators: Sequence[str]
+    tls_dir: str | None = None
+    address: str | None = None
+    advertise_address: str | None = None
+    insecure_listen: bool = False
+    machine: Machine | None = None
+    """This machine, if a folder of `nokv cluster init` names the cluster. Its certificate is for that host."""
+
+    def tls_options(self) -> list[str]:
+        return ["--tls-dir", self.tls_dir] if self.tls_dir else []
+
+
+def check_unused(state: ClusterState, destination: Destination, workdir: str) -> None:
+    """Raise PreconditionFailed if the cluster has regions, because the directory's region covers all keys."""
+    if not state.routes:
+        return
+    has_data = False
+    # A region whose only store is gone cannot be read. Its keys are then no reason to keep the cluster.
+    with suppress(Unavailable), nokv.connect(list(destination.coordinators), tls_dir=destination.tls_dir) as db:
+        has_data = any(list(db.family(name).scan(limit=1, values=False)) for name in db.families())
+    name = ",".join(destination.coordinators)
+    copy = ["nokv", "copy", workdir, f"nokv://{name}", *destination.tls_options()]
+    finish = f"nokv migrate init --db {shlex.quote(workdir)} && " * (status(workdir).mode == PREPARING)
+    hint = f"copy the keys instead: {finish}{shlex.join(copy)}"
+    if has_data:
+        raise PreconditionFailed(f"the cluster at {name} already has data, so no directory can join", hint=hint)
+    raise PreconditionFailed(
+        f"the cluster at {name} already has a first region, so no directory can join",
+        hint=f"start a new cluster with `nokv cluster up --config FILE --host HOST`, which creates none, or {hint}",
+    )
+
+
+def choose_stores(state: ClusterState, source: int, count: int, size: int) -> list[int]:
+    """Return `count` stores other than `source`: those that have replicas already, and then the best with room."""
+    candidates = {
+        store_id: store_facts(view).candidate(live=view.liveness == "up")
+        for store_id, view in state.stores.items()
+        if store_id != source
+    }
+    replicas = Counter(peer.store_id for route in state.routes for peer in route.region.peers)
+    chosen = [number for number, _ in replicas.most_common() if number != source and not candidates[number].leaves]
+    while len(chosen) < count:
+        if (best := best_target(set(chosen), candidates, size)) is None:
+            others = [
+                f"store {number} has {one.disk.free_bytes / 1e6:,.0f} MB free"
+                if one.live
+                else f"store {number} is down"
+                for number, one in candidates.items()
+                if number not in chosen and not one.leaves
+            ]
+            problem = (
+                f"only {len(chosen)} of the {count} stores that are needed run and have room for {size / 1e6:,.0f} MB"
+            )
+            hint = "start more stores, give them larger disks, or ask for fewer --replicas"
+            raise PreconditionFailed("; ".join([problem, *others]), hint=hint)
+        chosen.append(best.store_id)
+    return sorted(chosen[:count])
+
+
+def own_host(coordinator: str) -> str:
+    """Return this machine's address on the network that leads to the coordinator."""
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(split_address(coordinator))  # This only selects a route, and sends nothing.
+            host: str = probe.getsockname()[0]
+            return host
+    raise Unavailable(f"no network of this machine leads to {coordinator}", hint="give --addr HOST:PORT")
+
+
+def check_stores(stores: dict[int, str], store_id: int, address: str, advertised: str, tls: Tls | None) -> None:
+    """Check that these stores and the future store `store_id` can call each other, and run suitable releases.
+
+    This process listens on the future store's `address` meanwhile, with its certificate.
+    """
+
+    class StandIn(admin_pb2_grpc.AdminServicer):
+        async def ExecutionStatus(self, request: Any, context: Any) -> admin_pb2.ExecutionStatusResponse:
+            return admin_pb2.ExecutionStatusResponse(store_id=store_id)
+
+    async def check() -> None:
+        server = open_server(MESSAGE_BYTES_MAX, ClusterId())
+        admin_pb2_grpc.add_AdminServicer_to_server(StandIn(), server)
+        try:
+            bind(server, address, tls)
+            await server.start()
+            for caller in stores.items():
+                await asyncio.to_thread(_check_store, *caller, {**stores, store_id: advertised}, tls)
+        finally:
+            await server.stop(0)
+
+    asyncio.run(check())
+
+
+def _check_store(store_id: int, address: str, members: dict[int, str], tls: Tls | None) -> None:
+    with AdminClient(address, timeout_s=REACH_S, tls=tls) as store:
+        release = store.execution_status(brief=True).release
+        mismatch = f"store {store_id} runs nokv {release.version}, and this machine {nokv.__version__}"
+        if not set(release.enabled) <= set(FORMATS):
+            raise PreconditionFailed(mismatch, hint="upgrade this machine first")
+        for other_id in sorted(members.keys() - {store_id}):
+            try:
+                store.reach_store(members[other_id], other_id)
+            except NotSupported:
+                raise PreconditionFailed(mismatch, hint="upgrade the cluster first") from None
+            except NotAllowed as error:
+                raise PreconditionFailed(
+                    f"a store cannot use the certificate of --tls-dir: {error}",
+                    hint="issue one for this machine: nokv cert issue CA NAME --host HOST",
+                ) from None
+            except (Unavailable, PreconditionFailed) as error:
+                raise PreconditionFailed(
+                    f"store {store_id} cannot call {members[other_id]}: {error}",
+                    hint="check the firewall, --addr and --advertise-addr, and that the certificate names this host",
+                ) from None

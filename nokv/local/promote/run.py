@@ -1,0 +1,670 @@
+"""The one procedure that promotes a directory, into a new cluster on this machine or into a running one elsewhere.
+
+    check -> plan -> init -> control -> serve -> stores -> expand -> transfer-leader -> verify -> leave
+
+Each stage compares what exists with what was asked for, so a repeated run resumes. The directory's mode, the processes
+and the members of the regions show what exists. The little that they cannot show is the `Promotion` in cluster.json.
+A running cluster needs no `control` and `stores`, and only it has `check` and `leave`.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TypeVar
+
+import nokv
+from nokv.control_clients.store import RegionStatus
+from nokv.coordinator.repairs import USUAL_REPLICAS
+from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
+from nokv.env.files import OsFiles
+from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
+from nokv.local.cluster import LocalCluster, ProcessRecord, Promotion
+from nokv.local.plan import replan_cluster
+from nokv.local.processes import uninterrupted
+from nokv.local.promote.control_plane import ControlPlane
+from nokv.local.promote.destination import choose_stores
+from nokv.local.promote.goal import (
+    MigrationGoal,
+    begun_cluster,
+    other_cluster,
+    placed_replicas,
+    replicas_of,
+    stop_command,
+    way_back,
+)
+from nokv.local.promote.source import Source, check_destination, joined_cluster_id
+from nokv.local.promote.summary import Summary
+from nokv.local.promote.verify import Verification
+from nokv.local.readiness import awaited_format
+from nokv.local.supervisor import Supervisor
+from nokv.maintenance.facts import coverage_problems
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.repair import Goal, Repair
+from nokv.maintenance.witness import ClusterState, with_witness
+from nokv.metaroot.events import StoreLeft
+from nokv.promotion.checkpoint import LEFT, Rollout
+from nokv.promotion.expand import expand
+from nokv.promotion.failpoints import NO_FAILPOINTS
+from nokv.promotion.init import init
+from nokv.promotion.original import has_original, keep_original, open_original, remove_original
+from nokv.promotion.parts import PART_BYTES, targets_in
+from nokv.promotion.peer_changes import PeerRequest, transfer_leader
+from nokv.promotion.plan import Plan, plan
+from nokv.promotion.reports import membership
+from nokv.promotion.rollback import rollback_command
+from nokv.promotion.rollout import RolloutLog, Target
+from nokv.promotion.status import status
+from nokv.raftstore.data.views import promoted_families
+from nokv.region import Region
+from nokv.rpc.tls import load_tls
+from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest
+
+__all__ = ["MigrationRun"]
+
+META_ROOTS = 3
+WAIT_S = 60.0
+POLL_S = 0.05
+RETRY_S = 0.2
+_T = TypeVar("_T")
+
+
+class MigrationRun:
+    """Promotes `workdir`. `directory` describes the processes on this machine, and `command` repeats the run.
+
+    `run` is the whole procedure. The demo calls its stages itself, to put its own between them.
+    """
+
+    def __init__(
+        self,
+        workdir: Path,
+        directory: Path,
+        summary: Summary,
+        goal: MigrationGoal,
+        *,
+        command: str = "",
+        wait_s: float = WAIT_S,
+    ) -> None:
+        self.workdir = workdir
+        self.directory = directory
+        self.summary = summary
+        self.goal = goal
+        self.command = command or shlex.join(
+            ["nokv", "migrate", "run", "--db", str(workdir), "--dir", str(directory), "--keep"]
+        )
+        self.waiter = Waiter(wait_s, POLL_S)
+        self.part_bytes = PART_BYTES
+        self.failpoints = NO_FAILPOINTS
+        self.plan: Plan | None = None
+        """A caller that has made the plan sets this, so that the data is not read again."""
+        self.cluster: LocalCluster | None = None
+        self.was_running = False
+        self.is_disposable = False
+        """True for the demo, whose cluster is stopped after any error, and is never resumed."""
+        self._is_loaded = False
+        self._supervisor: Supervisor | None = None
+        self._pin = ExitStack()
+        summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
+
+    def run(self) -> None:
+        """Do what is left to do. The cluster runs afterwards."""
+        if self.recall_finished():
+            with self._naming_the_way_back(), self.running.locked(wait=True):
+                self.running.start_all()
+            return
+        with self.serving():
+            with self.supervised():
+                if not self._promotion.leaves:
+                    self.expand()
+                    if self.goal.moves_leader and self._promotion.replicas > 1:
+                        self.transfer(2)
+                    self.verify()
+                if self.goal.leave or self._promotion.leaves:
+                    self._leave()
+            self.finish()
+
+    def recall_finished(self) -> bool:
+        """Return True if an earlier run has reached this goal. The summary then becomes the summary of that run."""
+        self._load()
+        done = self.cluster.promotion if self.cluster is not None and self.summary.is_repeated else None
+        if done is None or not done.finished or done.report is None:
+            return False
+        if not done.leaves and (self.goal.leave or self.goal.replicas > done.replicas):
+            return False
+        if done.leaves:
+            with self._naming_the_way_back():
+                self.retrying(self._check_served_elsewhere)
+        self.summary.say(f"the promotion of {self.workdir} is finished already")
+        self.summary.recall(done.report)
+        return True
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """Promote the directory, and start this machine's processes. No other run can begin during the body.
+
+        An error leaves a cluster that serves running, and gets notes that say how to go on. An interrupt stops a local
+        cluster that this run has started.
+        """
+        self._load()
+        source = self._promote()
+        with _alone_in(self._describe(source)):
+            try:
+                with self._pin, self._naming_the_way_back():
+                    self._begin()
+                    self._start()
+                    yield
+            except BaseException as error:
+                with uninterrupted():
+                    self._after(error)
+                raise
+
+    @contextmanager
+    def supervised(self) -> Iterator[Supervisor]:
+        """Restart processes that die while the body runs, record that in the summary, and resume the operation."""
+        restarted = self.summary.facts.setdefault("restarted", [])
+
+        def told(name: str) -> None:
+            restarted.append({"name": name, "stage": self.summary.stages[-1]["name"] if self.summary.stages else ""})
+
+        plain = self.waiter
+        with Supervisor(self.running, told, self.summary.detail).watching() as supervisor:
+            self._supervisor = supervisor
+            self.waiter = replace(plain, sleep=supervisor.sleep)
+            try:
+                yield supervisor
+            finally:
+                self._supervisor, self.waiter = None, plain
+
+    def retrying(self, operation: Callable[[], _T]) -> _T:
+        """Run a repeatable operation until it succeeds, or until the stage has not advanced for the time to wait."""
+        earliest_end = time.monotonic() + self.waiter.left()
+        while True:
+            try:
+                return operation() if self._supervisor is None else self._supervisor.retrying(operation)
+            except (Unavailable, RetryError) as error:
+                has_stalled = time.monotonic() >= earliest_end and self.summary.stalled_s() >= self.waiter.wait_s
+                if has_stalled or isinstance(error, NotTrusted):
+                    raise
+            time.sleep(RETRY_S)
+
+    @contextmanager
+    def _stage(self, name: str, title: str) -> Iterator[dict[str, object]]:
+        with self.summary.stage(name, title) as details:
+            yield details
+            self.failpoints.hit(name)
+
+    @contextmanager
+    def _naming_the_way_back(self) -> Iterator[None]:
+        """Tell the user how to get the data back, if the body fails because the directory's cluster does not answer."""
+        try:
+            yield
+        except Unavailable as error:
+            mode = status(str(self.workdir)).mode
+            if mode == CLUSTER and not self.is_disposable:
+                error.add_note(f"if the cluster is lost: `{way_back(self.running, str(self.workdir))}`")
+            elif mode in (PREPARING, SEEDED) and not self.is_disposable:
+                error.add_note(f"to use the directory as before: `{rollback_command(str(self.workdir))}`")
+            raise
+
+    # -- before the cluster serves ------------------------------------------------------------------------------------
+    def _load(self) -> None:
+        """Find out what an earlier run has done, and check that this one may continue it."""
+        if self._is_loaded:
+            return
+        self.summary.is_repeated = status(str(self.workdir)).mode == CLUSTER
+        self.cluster = begun_cluster(str(self.workdir), str(self.directory), self.goal, self.command)
+        self.was_running = bool(self.running_names())
+        is_outside = self.cluster is not None and self.cluster.outside is not None
+        if is_outside and (joined := joined_cluster_id(str(self.workdir))):
+            with self._naming_the_way_back():
+                self.retrying(partial(self._check_cluster_id, joined))
+        if self.cluster is not None and self.summary.is_repeated:
+            self._check_replicas(self.cluster)
+        self._is_loaded = True
+
+    def _check_cluster_id(self, joined: str) -> None:
+        """Raise PreconditionFailed unless --to names the cluster that has accepted the directory."""
+        assert self.goal.destination is not None
+        if not (found := self.control.state().status.cluster_id):
+            raise Unavailable("the cluster has no id yet")
+        if found != joined:
+            given = self.goal.destination.coordinators
+            raise other_cluster(self.running, str(self.workdir), given, leave=self.goal.leave)
+
+    def _check_replicas(self, cluster: LocalCluster) -> None:
+        asked, before = self.goal.replicas, replicas_of(cluster)
+        if 0 < asked < before:
+            self.summary.say(f"warning: --replicas {asked} removes none of the up to {before} replicas that exist")
+        elif asked > before and not cluster.records:
+            words = ["nokv", "region", "replicate", "--replicas", str(asked), *self._cluster_options()]
+            raise PreconditionFailed(f"the move is finished, with {before} replicas", hint=shlex.join(words))
+
+    def _cluster_options(self) -> list[str]:
+        tls = ["--tls-dir", self._tls_dir] if self._tls_dir else []
+        return ["--db", ",".join(self.control.coordinators), *tls]
+
+    def _check_served_elsewhere(self) -> None:
+        """Raise Unavailable unless other stores than the source lead all regions."""
+        state = self.control.state()
+        if problems := coverage_problems(route.region for route in state.routes):
+            raise Unavailable(problems[0])
+        for route in state.routes:
+            if self.control.leader(state, route.region)[1].peer_on(self._source_id) is not None:
+                raise Unavailable(f"region {route.region.region_id} still has a replica on store {self._source_id}")
+
+    @property
+    def begins(self) -> bool:
+        """True if the directory is not a store of the described cluster yet, or no longer after a rollback."""
+        if self.cluster is None:
+            return True
+        mode = status(str(self.workdir)).mode
+        return mode in (STANDALONE, PREPARING) or (
+            mode == SEEDED and self.cluster.outside is not None and not self.was_running
+        )
+
+    def check_destination(self) -> Source:
+        goal = self.goal
+        assert goal.destination is not None
+        return check_destination(
+            goal.destination,
+            str(self.workdir),
+            goal.replicas,
+            leave=goal.leave,
+            earlier=self.cluster,
+            command=self.command,
+        )
+
+    def _promote(self) -> Source | None:
+        """Make the directory a seed. Return its place in the destination, unless that was chosen before."""
+        if not self.begins:
+            return None
+        goal, workdir, source = self.goal, str(self.workdir), None
+        LocalCluster.resized([], {"meta-root": self._meta_roots, "coordinator": 1})  # This refuses a wrong number.
+        if goal.destination is not None:
+            with self._stage("check", "can the cluster take the directory? (read-only)") as details:
+                with self._naming_the_way_back():
+                    source = self.check_destination()
+                details.update(store=source.store_id, address=source.advertised, replicas=source.replicas)
+        mode = status(workdir).mode
+        if mode == STANDALONE:
+            self._check_plan()
+        if self.cluster is None:
+            LocalCluster.prepare_directory(self.directory)
+        elif source is not None and self.was_running:
+            hint = f"{stop_command(self.cluster)} && {self.command}"
+            raise PreconditionFailed(f"the store of an earlier move still runs in {self.directory}", hint=hint)
+        if mode in (STANDALONE, PREPARING):
+            with self._stage("init", "promote it in place: no data is rewritten") as details:
+                result = init(
+                    workdir,
+                    store_id=None if source is None else source.store_id,
+                    leave_behind=goal.leave_behind,
+                    planned=self.plan,
+                    failpoints=self.failpoints,
+                    say=self.summary.detail,
+                )
+                details.update(outcome=result.outcome, mode=result.mode, snapshot_files=result.snapshot_files)
+        return source
+
+    def _check_plan(self) -> None:
+        with self._stage("plan", "may the directory be promoted? (read-only)") as details:
+            found = self.plan = self.plan or plan(str(self.workdir), leave_behind=self.goal.leave_behind)
+            details.update(mode=found.mode, eligible=found.eligible, blockers=[b.name for b in found.blockers])
+            for warning in found.warnings:
+                self.summary.detail(f"warning: {warning}")
+            if not found.eligible:
+                first = found.blockers[0]
+                error = PreconditionFailed(f"{self.workdir}: {first.name}: {first.detail}", hint=first.hint)
+                error.add_note(f"the directory is kept; once it can be promoted, resume with: {self.command}")
+                raise error
+
+    def _describe(self, source: Source | None) -> LocalCluster:
+        if source is not None:
+            if self.cluster is not None:  # It describes a store that has never served, or was rolled back.
+                with _alone_in(self.cluster):
+                    (self.directory / "cluster.json").unlink()
+            self.cluster = source.describe(self.directory, self.workdir)
+        elif self.cluster is None:
+            goal, replicas = self.goal, self.goal.replicas or USUAL_REPLICAS
+            self.cluster = LocalCluster.create(
+                self.directory,
+                meta_roots=self._meta_roots,
+                stores=max(goal.stores, replicas),
+                seed=self.workdir,
+                options={"coordinator": ["--replicas", str(replicas)]} if goal.automatic_placement else None,
+                promotion=Promotion(os.path.realpath(self.workdir), replicas),
+            )
+        return self.cluster
+
+    def _begin(self) -> None:
+        """Record what is asked for, and add the stores that are missing for it."""
+        cluster = self.running
+        with cluster.locked(wait=True):
+            promotion = cluster.promotion or Promotion(os.path.realpath(self.workdir), replicas_of(cluster))
+            if not self.summary.is_repeated:  # A rollback has undone what an earlier run has recorded.
+                promotion = Promotion(promotion.workdir, promotion.replicas)
+            replicas = self.goal.replicas or promotion.replicas
+            cluster.promotion = replace(promotion, replicas=replicas, finished=False)
+            cluster.save()
+            if (
+                0 < placed_replicas(cluster) < self.goal.replicas
+            ):  # Its coordinator would remove the new replicas again.
+                replan_cluster(cluster, {"replicas": replicas})
+            while cluster.outside is None and len(cluster.role("store")) < replicas:
+                cluster.add_store()
+        if promotion.report is not None and "digest_before" in promotion.report:
+            self.summary.facts["digest_before"] = promotion.report["digest_before"]
+        if promotion.report is not None and promotion.leaves:
+            self.summary.recall(promotion.report, continues=True)
+
+    def _start(self) -> None:
+        cluster = self.running
+        if self._promotion.leaves:
+            if self._source is not None and self._regions_on_source(self.retrying(self.control.state)):
+                self._start_processes([self._source])
+            return
+        if cluster.outside is None:
+            with self._stage("control", "start the meta-roots and the coordinator") as details:
+                for role in ("meta-root", "coordinator"):
+                    self._start_processes(cluster.role(role))
+                    details[role] = len(cluster.role(role))
+                details["coordinator_address"] = cluster.coordinator_addresses[0]
+        is_new = status(str(self.workdir)).mode == SEEDED
+        with self._stage("serve", f"store-{self._source_id} serves the promoted directory") as details:
+            details.update(self._serve(is_new=is_new))
+        if others := [record for record in cluster.role("store") if record.id != self._source_id]:
+            with self._stage("stores", "start the other stores") as details:
+                self._start_processes(others, is_new=is_new)
+                details["started"] = ", ".join(record.name for record in others)
+
+    def _serve(self, *, is_new: bool) -> dict[str, object]:
+        cluster, source = self.running, self._source
+        assert source is not None
+        if is_new and source.state != "running":
+            keep_original(str(self.workdir))
+        pinned_ts = self.retrying(lambda: self.control.pin(self._promotion.pinned_ts))
+        self._pin.enter_context(self.control.pinned(pinned_ts))
+        self._record(replace(self._promotion, pinned_ts=pinned_ts))
+        # A region that has other voters already needs their stores.
+        self._start_processes([source] if is_new else cluster.role("store"), is_new=is_new and cluster.outside is None)
+        leader, region = self.retrying(self._first_region)
+        self.summary.facts["membership_before"] = membership(region)
+        self.retrying(self._read_as_client)
+        tls = ", tls_dir=..." if cluster.client_tls_dir else ""
+        has_folders = self.goal.destination is not None and self.goal.destination.machine is not None
+        folder = ', or nokv.connect("app")' * has_folders
+        self.summary.announce(
+            f'programs may connect now: nokv.connect("{",".join(cluster.coordinator_addresses)}"{tls}){folder}'
+        )
+        return {"address": source.address, "leader_peer": leader.leader_peer_id}
+
+    def _start_processes(self, records: list[ProcessRecord], *, is_new: bool = False) -> None:
+        """Start those that do not run, and wait for all. The stores of a new cluster must also use all formats."""
+        cluster, tls = self.running, self.control.tls
+        names = [record.name for record in records if not cluster.is_run_by_others(record)]
+        with cluster.locked(wait=True):
+            for name in names:
+                if cluster.get(name).state != "running":
+                    cluster.start(name, wait=False)
+        cluster.wait_ready(names, max(self.waiter.wait_s, WAIT_S))
+        for record in records if is_new else ():
+            self.waiter.until(partial(awaited_format, record.name, record.address, tls))
+
+    def _read_as_client(self) -> None:
+        with nokv.connect(self.control.coordinators, tls_dir=self.running.client_tls_dir) as db:
+            for name in db.families():
+                db.family(name).get(b"")
+
+    # -- while it serves ----------------------------------------------------------------------------------------------
+    def expand(self) -> None:
+        """Give every region its replicas. A source that is to leave does not count as one."""
+        replicas = self._promotion.replicas
+        if replicas == 1 and not self.goal.leave:
+            return
+        with self._stage("expand", f"copy the data until it has {replicas} replicas") as details:
+            while self.retrying(lambda: self._expand_next(details)):
+                pass
+            self.summary.facts["membership_after"] = membership(self.retrying(self._first_region)[1])
+            details["replicas"] = replicas
+            if 0 < (placed := self.retrying(self.control.state).status.replicas) < replicas:
+                self.summary.announce(f"warning: the coordinators run with --replicas {placed}, and remove the others")
+
+    def _expand_next(self, details: dict[str, object]) -> bool:
+        """Expand the first region that lacks replicas, with all its parts. Return False if there is none."""
+        state = self.control.state()
+        lacking = [route.region for route in state.routes if self._missing_voters(route.region) > 0]
+        if not lacking:
+            return False
+        leader, region = self.control.leader(state, lacking[0])
+        if self._missing_voters(region) <= 0:
+            raise Unavailable(f"the new members of region {region.region_id} are not in the rooted log yet")
+        result = expand(
+            leader.address,
+            region.region_id,
+            targets_in(region, self._targets(state, region, leader.used_bytes)),
+            command=self.command,
+            tls=self.control.tls,
+            waiter=self.waiter,
+            log=RolloutLog(str(self.workdir), failpoints=self.failpoints),
+            say=self.summary.detail,
+            show=self.summary.progress,
+            part_bytes=self.part_bytes,
+        )
+        if result.parts:
+            details.update(parts=result.parts, bytes=result.bytes)
+        return True
+
+    def _missing_voters(self, region: Region) -> int:
+        staying = [peer for peer in region.voters() if not (self.goal.leave and peer.store_id == self._source_id)]
+        return self._promotion.replicas - len(staying)
+
+    def _targets(self, state: ClusterState, region: Region, size: int) -> list[Target]:
+        """Return the stores that are to get a vote in the region. Those that have a learner come first."""
+        voting = region.voter_stores()
+        if self.running.outside is None:
+            targets = [Target(one.id, one.id * 100 + 1, one.address) for one in self.running.role("store")]
+        else:
+            count = self._promotion.replicas - (self._source_id in voting and not self.goal.leave)
+            first_id = self.control.call(state, lambda calls: calls.alloc_id(count))
+            targets = [
+                Target(store_id, peer_id, state.store(store_id).store.address)
+                for peer_id, store_id in enumerate(choose_stores(state, self._source_id, count, size), first_id)
+            ]
+        targets = [target for target in targets if target.store_id not in voting]
+        targets.sort(key=lambda target: region.peer_on(target.store_id) is None)
+        return targets[: self._missing_voters(region)]
+
+    def transfer(self, store_id: int) -> None:
+        """Let a local store lead the first region, if it has a replica of it."""
+        record = self.running.get(f"store-{store_id}")
+
+        def transfer(details: dict[str, object]) -> None:
+            leader, region = self._first_region()
+            if (peer := region.peer_on(store_id)) is not None:
+                request = PeerRequest(
+                    address=leader.address,
+                    region_id=region.region_id,
+                    peer_id=peer.peer_id,
+                    command=self.command,
+                    target_address=record.address,
+                    waiter=self.waiter,
+                    log=RolloutLog(str(self.workdir), failpoints=self.failpoints),
+                    say=self.summary.detail,
+                    tls=self.control.tls,
+                )
+                result = transfer_leader(request)
+                details.update(leader_before=result["leader_before"], leader=result["leader"])
+
+        with self._stage("transfer-leader", f"to {record.name}") as details:
+            self.retrying(lambda: transfer(details))
+
+    def verify(self, also: Callable[[dict[str, object]], None] = lambda _details: None) -> None:
+        """Compare every replica with the original, and run the caller's own check. Raises PreconditionFailed."""
+        facts = self.summary.facts
+        with self._stage("verify", "compare every key on every replica") as details:
+            with self._original() as original:
+                found = Verification(self.control, original, self.waiter.left(), self.summary.progress)
+                self.retrying(found.run)
+            details.update(keys=found.compared.keys, bytes=found.compared.size, regions=found.regions)
+            details.update(regions_without_original=found.regions_without_original, cut_off_ms=found.cut_off_ms)
+            facts["digests"] = {
+                f"store-{store_id}": {
+                    "digest": f"sum64:{one.visible.value:016x}",
+                    "keys": one.visible.keys,
+                    "bytes": one.visible.size,
+                    "applied_index": one.applied_index,
+                }
+                for store_id, one in sorted(found.stores.items())
+            }
+            self.summary.announce(f"every replica has the same {found.compared.keys:,} keys")
+            if found.shows_original:
+                facts["client_digest"] = facts["digest_before"]
+                self.summary.announce("a client reads exactly what the directory held")
+            self.retrying(lambda: also(details))
+            self._pin.close()
+        self._record(replace(self._promotion, report=self.summary.as_dict(), leaves=self.goal.leave))
+
+    @contextmanager
+    def _original(self) -> Iterator[nokv.DB | None]:
+        """Yield the original if there is one. A thread computes its digest for the summary meanwhile."""
+        if not has_original(str(self.workdir), OsFiles()):
+            yield None
+            return
+        digest, cancelled = ContentDigest(), threading.Event()
+
+        def compute() -> None:
+            for _ in digest.add_directory(db, ["plain", *promoted_families(db)], ALL_EXPIRED_MS):
+                if cancelled.is_set():
+                    return
+
+        with open_original(str(self.workdir)) as db, ThreadPoolExecutor(1, "nokv-digest") as thread:
+            try:
+                computed = thread.submit(compute)
+                yield db
+                self.summary.progress("digest of the original", 0, 0)
+                computed.result()
+            finally:
+                cancelled.set()
+        self.summary.facts["digest_before"] = digest.digest
+
+    def _leave(self) -> None:
+        control, store_id = self.control, self._source_id
+
+        def drain() -> None:
+            goal = Goal(leaving=store_id, replicas=self._promotion.replicas)
+            with_witness(
+                control.coordinators,
+                control.tls,
+                lambda witness: Repair(witness, goal, self.waiter.wait_s, self.summary.detail).run(),
+            )
+
+        def retire() -> None:
+            if (state := control.state()).store(store_id).liveness != "tombstone":
+                control.call(state, lambda calls: calls.publish(StoreLeft(store_id)))
+
+        with self._stage("leave", f"drain and remove store-{store_id}"):
+            self.retrying(drain)
+            self.failpoints.hit("drained")
+            with self.running.locked(wait=True):
+                self.running.stop_all()
+                self.running.records = []
+                self.running.save()
+            self.retrying(retire)
+            self.summary.facts["membership_after"] = membership(self.retrying(self._first_region)[1])
+
+    # -- the end ------------------------------------------------------------------------------------------------------
+    def finish(self) -> None:
+        """Record that the goal is reached. The original stays only in a directory that has nothing else left."""
+        if self._promotion.leaves:
+            RolloutLog(str(self.workdir)).write(Rollout("remove-peer-finished", 0, self.command, last_finished=LEFT))
+        else:
+            remove_original(str(self.workdir), OsFiles())
+        self._record(replace(self._promotion, report=self.summary.as_dict(), finished=True))
+
+    def stop(self) -> None:
+        if self.cluster is not None:
+            with (
+                self._stage("stop", "stop everything that was started") as details,
+                self.cluster.locked(wait=True),
+            ):
+                details["killed"] = ", ".join(self.cluster.stop_all()) or "none"
+
+    def _after(self, error: BaseException) -> None:
+        if self.is_disposable:
+            self.stop()
+            return
+        cluster = self.running
+        serves = status(str(self.workdir)).mode == CLUSTER
+        is_cancelled = isinstance(error, KeyboardInterrupt) and cluster.outside is None
+        if not self.was_running and (is_cancelled or not serves):
+            self.stop()
+        if names := self.running_names():
+            error.add_note(f"still running: {', '.join(names)} (to stop: {stop_command(cluster)})")
+        error.add_note(f"the progress is kept; resume with: {self.command}")
+
+    # -- what exists --------------------------------------------------------------------------------------------------
+    @property
+    def running(self) -> LocalCluster:
+        if self.cluster is None:
+            raise InvariantError("the cluster was not described yet")
+        return self.cluster
+
+    @cached_property
+    def control(self) -> ControlPlane:
+        """The recorded coordinators are asked only if --to names one of them, and so means the same cluster."""
+        recorded = self.running.coordinator_addresses
+        given = recorded if self.goal.destination is None else self.goal.destination.coordinators
+        addresses = given if set(given).isdisjoint(recorded) else list(dict.fromkeys([*given, *recorded]))
+        return ControlPlane(addresses, load_tls(self._tls_dir))
+
+    @property
+    def _tls_dir(self) -> str | None:
+        destination = self.goal.destination
+        return (destination and destination.tls_dir) or self.running.client_tls_dir
+
+    @property
+    def _meta_roots(self) -> int:
+        return META_ROOTS if self.goal.meta_roots is None else self.goal.meta_roots
+
+    @property
+    def _promotion(self) -> Promotion:
+        assert self.running.promotion is not None
+        return self.running.promotion
+
+    def _record(self, promotion: Promotion) -> None:
+        with self.running.locked(wait=True):
+            self.running.promotion = promotion
+            self.running.save()
+
+    @cached_property
+    def _source_id(self) -> int:
+        return status(str(self.workdir)).store_id
+
+    @property
+    def _source(self) -> ProcessRecord | None:
+        return next((record for record in self.running.role("store") if record.id == self._source_id), None)
+
+    def _regions_on_source(self, state: ClusterState) -> list[Region]:
+        return [route.region for route in state.routes if route.region.peer_on(self._source_id) is not None]
+
+    def _first_region(self) -> tuple[RegionStatus, Region]:
+        state = self.control.state()
+        if not state.routes:
+            raise Unavailable("the coordinator does not know the directory's region yet")
+        return self.control.leader(state, state.routes[0].region)
+
+    def running_names(self) -> list[str]:
+        records = () if self.cluster is None else self.cluster.records
+        return [record.name for record in records if record.state == "running"]
+
+
+def _alone_in(cluster: LocalCluster) -> AbstractContextManager[None]:
+    return cluster.exclusive("promotion.lock", "another command is promoting a directory into")

@@ -1,0 +1,221 @@
+"""Compares every replica of a promoted directory with the others and with the original, while clients write.
+
+One region after the other is read by all its stores and from the original, side by side. There are two comparisons:
+
+- All replicas show the same values at one timestamp. This covers the writes that the cluster has accepted since.
+- Each replica has the promoted records of the original. Writes only hide those, until garbage collection removes them.
+  The caller pins a timestamp to prevent that. If the pin has lapsed, such a replica may have fewer.
+
+Stores drop expired values whenever they like, so all leave out the values that expire by one cut-off time. Answers may
+still differ because a replica lags, or because that time has passed. A difference counts once neither can explain it.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from nokv._ext.cluster.walk import unmap_pages
+from nokv.control_clients.blocking import AdminClient
+from nokv.errors import Busy, Closed, EpochNotMatch, PreconditionFailed
+from nokv.local.promote.control_plane import HOLD_MS, ControlPlane
+from nokv.maintenance.meter import ShowProgress
+from nokv.pb.admin_pb2 import RangeChecksumRequest
+from nokv.raftstore.data.checksum import Checksum, ChecksumReader
+from nokv.raftstore.data.views import region_view
+from nokv.region import Region
+from nokv.timestamps import physical_ms
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+
+__all__ = ["Reading", "Verification", "difference"]
+
+CUT_OFF_MARGIN_MS = 2_000
+CATCH_UP_POLL_S = 0.02
+
+
+@dataclass(slots=True)
+class Reading:
+    """The checksums of a range in one place. The other fields are those of the store's last answer."""
+
+    promoted: Checksum = field(default_factory=Checksum)
+    visible: Checksum = field(default_factory=Checksum)
+    applied_index: int = field(default=0, compare=False)
+    collected_ts: int = field(default=0, compare=False)
+    time_ms: int = field(default=0, compare=False)
+
+
+def difference(replicas: dict[int, Reading], original: Reading | None) -> str:
+    """Describe how the readings of these stores differ from each other or from the original, or return ""."""
+    for store_id, one in replicas.items():
+        if original is None or one.promoted == original.promoted:
+            continue
+        if not (one.collected_ts and one.promoted.keys < original.promoted.keys):
+            return (
+                f"the {one.promoted.keys:,} promoted keys on store {store_id} differ from the directory's "
+                f"{original.promoted.keys:,}"
+            )
+    if len({one.visible for one in replicas.values()}) == 1:
+        return ""
+    return "the replicas differ: " + ", ".join(
+        f"store {store_id} has {one.visible.keys:,} keys with the checksum {one.visible.value:016x}"
+        for store_id, one in replicas.items()
+    )
+
+
+class Verification:
+    """One pass over all keys. After an error, another call of `run` continues with the same region.
+
+    `original` is None if the directory was first served without one. A store has `wait_s` for each page."""
+
+    def __init__(self, control: ControlPlane, original: DB | None, wait_s: float, show: ShowProgress) -> None:
+        self.compared = Checksum()
+        """The original's records. Where they could not be compared, it has the values that the replicas show."""
+        self.stores: dict[int, Reading] = {}
+        self.regions = 0
+        self.regions_without_original = 0
+        self.shows_original = original is not None
+        """True while every region has shown exactly the original's values, so that no write has changed one."""
+        self.cut_off_ms = time.time_ns() // 1_000_000
+        self._control = control
+        self._original = original
+        self._wait_s = wait_s
+        self._show = show
+        self._next_key: bytes | None = b""
+        self._cancelled = threading.Event()
+        # Progress is counted in bytes on disk, because only their total is known.
+        self._done_bytes = self._total_bytes = 0
+        self._region_bytes = self._region_keys = 0
+
+    def run(self) -> None:
+        """Compare the remaining regions. Raises PreconditionFailed if a replica differs."""
+        while self._next_key is not None:
+            self._next_key = self._verify_region(self._next_key).end_key or None
+
+    def _verify_region(self, start: bytes) -> Region:
+        state = self._control.state()
+        routes = [route for route in state.routes if not route.region.end_key or route.region.end_key > start]
+        if not routes:
+            raise EpochNotMatch("the coordinator does not know all regions yet")
+        read_ts = self._control.call(state, lambda calls: calls.tso(hold_ms=HOLD_MS))
+        leader, region = self._control.leader(state, routes[0].region)
+        if not region.contains(start):
+            raise EpochNotMatch(f"region {region.region_id} has just changed its range")
+        self._region_bytes, self._region_keys = leader.used_bytes, leader.keys
+        self._total_bytes = self._done_bytes + leader.used_bytes + sum(route.size[0] for route in routes[1:])
+        request = RangeChecksumRequest(
+            region_id=region.region_id,
+            start_key=start,
+            end_key=region.end_key,
+            read_ts=read_ts,
+            at_least_applied_index=leader.commit_index,
+        )
+        addresses = {peer.store_id: state.store(peer.store_id).store.address for peer in region.voters()}
+        self._count(*self._compare(addresses, request))
+        return region
+
+    def _compare(
+        self, addresses: dict[int, str], request: RangeChecksumRequest
+    ) -> tuple[dict[int, Reading], Reading | None]:
+        """Read the range until all agree, and return the readings. Raise if the same difference appears twice."""
+        before = None
+        while True:
+            began, request.expired_ms = time.monotonic(), self.cut_off_ms
+            replicas, original = self._read_all(addresses, request)
+            if not (found := difference(replicas, original)):
+                return replicas, original
+            if any(one.collected_ts > request.read_ts for one in replicas.values()):
+                raise Busy(f"region {request.region_id} has dropped versions while they were compared")
+            latest_ms = max(physical_ms(request.read_ts), *(one.time_ms for one in replicas.values()))
+            if latest_ms > self.cut_off_ms:
+                # Leave time for two more readings.
+                self.cut_off_ms = latest_ms + CUT_OFF_MARGIN_MS + round(3000 * (time.monotonic() - began))
+            elif replicas == before:
+                raise PreconditionFailed(
+                    f"region {request.region_id}: {found}",
+                    hint="the source keeps its data; rebuild the store that differs: nokv store replace --help",
+                )
+            before = replicas
+            request.at_least_applied_index = max(one.applied_index for one in replicas.values())
+
+    def _read_all(
+        self, addresses: dict[int, str], request: RangeChecksumRequest
+    ) -> tuple[dict[int, Reading], Reading | None]:
+        self._cancelled.clear()
+        with ThreadPoolExecutor(len(addresses), "nokv-verify") as pool:
+            try:
+                replicas = {
+                    store_id: pool.submit(self._read_replica, address, request, shows=store_id == min(addresses))
+                    for store_id, address in addresses.items()
+                }
+                original = None if self._original is None else _read_original(self._original, request)
+                return {store_id: reading.result() for store_id, reading in replicas.items()}, original
+            finally:
+                self._cancelled.set()
+
+    def _read_replica(self, address: str, whole: RangeChecksumRequest, *, shows: bool) -> Reading:
+        reading, request = Reading(), RangeChecksumRequest()
+        request.CopyFrom(whole)
+        with AdminClient(address, timeout_s=self._wait_s, tls=self._control.tls) as store:
+            self._await_index(store, request.region_id, request.at_least_applied_index)
+            while not self._cancelled.is_set():
+                page = store.range_checksum(request)
+                promoted, visible = (Checksum(one.value, one.keys, one.size) for one in (page.promoted, page.visible))
+                reading = Reading(
+                    reading.promoted + promoted,
+                    reading.visible + visible,
+                    page.applied_index,
+                    page.collected_ts,
+                    page.time_ms,
+                )
+                if shows:
+                    share = min(reading.visible.keys / max(self._region_keys, 1), 1.0)
+                    self._show(
+                        "verified", self._done_bytes + max(int(share * self._region_bytes), 1), self._total_bytes
+                    )
+                if not page.next_key:
+                    return reading
+                request.start_key = page.next_key
+        raise Closed("the verification was cancelled")
+
+    def _await_index(self, store: AdminClient, region_id: int, index: int) -> None:
+        """Wait until the replica has applied `index`. Raise Busy if it stops advancing."""
+        seen, deadline = -1, 0.0
+        while (applied := (status := store.region_status(region_id)).applied_index) < index:
+            if status.merged_into:
+                raise EpochNotMatch(f"region {region_id} has just joined its neighbour")
+            if applied > seen:
+                seen, deadline = applied, time.monotonic() + self._wait_s
+            if time.monotonic() > deadline or self._cancelled.wait(CATCH_UP_POLL_S):
+                raise Busy(f"the store at {store.address} is behind in region {region_id}")
+
+    def _count(self, replicas: dict[int, Reading], original: Reading | None) -> None:
+        visible = next(iter(replicas.values())).visible
+        if original is not None and all(one.promoted == original.promoted for one in replicas.values()):
+            self.compared += original.promoted
+        else:
+            self.compared += visible
+            self.regions_without_original += 1
+        self.shows_original &= original is not None and visible == original.visible
+        for store_id, one in replicas.items():
+            self.stores.setdefault(store_id, Reading(applied_index=one.applied_index)).visible += visible
+        self.regions += 1
+        self._done_bytes += self._region_bytes
+        self._show("verified", self._done_bytes, self._total_bytes)
+
+
+def _read_original(db: DB, request: RangeChecksumRequest) -> Reading:
+    view = region_view(db, Region(request.region_id))
+    reader = ChecksumReader(db, db.sequence, view, request.read_ts, request.expired_ms)
+    reading, start = Reading(), request.start_key
+    while True:
+        page = reader.page(start, request.end_key)
+        unmap_pages(db)
+        reading.promoted += page.promoted
+        reading.visible += page.visible
+        if not (start := page.next_key):
+            return reading

@@ -1,0 +1,108 @@
+"""Describes what a recovery of the rooted log would keep and lose, so that an operator can confirm it."""
+
+from __future__ import annotations
+
+import time
+
+from nokv.control import FORMAT_V4, FORMAT_V5
+from nokv.control_clients.blocking import AdminClient
+from nokv.env.files import OsFiles
+from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
+from nokv.keytext import format_raw_key
+from nokv.maintenance.reports import RootRecovery
+from nokv.metaroot.directory import read_stopped
+from nokv.metaroot.recovery import StoreReport, survey
+from nokv.region import Store
+from nokv.rpc.regions import region_from_pb
+from nokv.rpc.tls import Tls
+
+__all__ = ["plan_from_directory", "plan_from_stores"]
+
+
+def plan_from_directory(workdir: str) -> RootRecovery:
+    """Return the plan for recovering from the directory of one surviving, stopped meta-root."""
+    found = read_stopped(workdir, OsFiles())
+    state, newest = found.state, found.records[-1].time_ms if found.records else 0
+    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(newest / 1000)) if newest else "never"
+    others = sorted(set(found.members) - {found.node_id})
+    return {
+        "node_id": found.node_id,
+        "cluster_id": state.cluster_id,
+        "keeps": [
+            f"everything up to revision {state.last.revision}, the newest of {when}",
+            f"{len(state.ranges)} regions, {len(state.stores)} stores",
+            *([f"{found.undecided} entries that the others may not have had"] if found.undecided else []),
+        ],
+        "loses": [
+            f"every event that only the meta-roots {others} had: changes of regions and stores after that moment",
+            f"the membership of {others}: their old directories must never be started again",
+        ]
+        if others
+        else ["nothing: there is no other meta-root"],
+    }
+
+
+def plan_from_stores(
+    addresses: dict[int, str], cluster_id: str, tls: Tls | None = None
+) -> tuple[list[StoreReport], RootRecovery]:
+    """Return the stores' reports and the plan for rebuilding from them, when no meta-root survives.
+
+    `cluster_id` is needed only if no store knows it.
+    """
+    reports, silent = [], []
+    for store_id, address in sorted(addresses.items()):
+        try:
+            with AdminClient(address, tls=tls) as store:
+                status = store.execution_status()
+        except NoKVError as error:
+            silent.append(f"store {store_id} does not answer: what only it knows is lost ({error})")
+            reports.append(StoreReport(Store(store_id, address), ()))
+            continue
+        if status.store_id != store_id:
+            raise UsageError(f"--store {store_id}={address}: that is store {status.store_id}")
+        reports.append(
+            StoreReport(
+                Store(store_id, address),
+                tuple(region_from_pb(region) for region in (*status.regions, *status.waiting)),
+                status.cluster_id,
+                status.incarnation,
+                status.token,
+                status.newest_timestamp,
+                format_v4=FORMAT_V4 in status.release.enabled,
+                format_v5=FORMAT_V5 in status.release.enabled,
+            )
+        )
+    if len(silent) == len(reports):
+        raise Unavailable(
+            f"none of the stores answers: {silent[0].rpartition('(')[2].rstrip(')')}",
+            hint="start them. They refuse to while coordinators of another cluster run: stop those first",
+        )
+    names = {report.cluster_id for report in reports if report.cluster_id} | ({cluster_id} if cluster_id else set())
+    if len(names) != 1:
+        hint = "name the stores of one cluster" if names else "--cluster-id: nokv root status showed it"
+        raise PreconditionFailed(
+            f"the stores belong to {sorted(names) or 'a cluster that none of them names'}", hint=hint
+        )
+    found = survey(reports)
+    if found.silent_stores:
+        raise PreconditionFailed(
+            f"stores {found.silent_stores} hold replicas too", hint="name every store, also those that are down"
+        )
+    return reports, {
+        "cluster_id": names.pop(),
+        "keeps": [
+            f"region {r.region_id} {_range(r.start_key, r.end_key)} on stores {[p.store_id for p in r.peers]}"
+            for r in found.regions
+        ],
+        "loses": [
+            "the history of the rooted log, and changes that were planned and not begun",
+            *silent,
+            *found.passed_over,
+            *(f"no store has the range {_range(start, end)}" for start, end in found.holes),
+        ],
+    }
+
+
+def _range(start: bytes, end: bytes) -> str:
+    low, high = (format_raw_key(key, {}, limit=30) if key else "-" for key in (start, end))
+    return f"[{low}, {high})"

@@ -1,0 +1,328 @@
+"""`nokv region recover`, which revives regions without a majority from the directory of one stopped store.
+
+The rooted log says which regions exist, and heartbeats say which of their stores run. The directory only supplies the
+data, because its own descriptors may be outdated. A recovery is recorded in the log first, and changes the directory
+afterwards. If it is interrupted in between, the same command completes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from nokv.coordinator.wire import PROBLEMS_MAX
+from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
+from nokv.hints import Hint, Needs
+from nokv.keyspace import KeyRange
+from nokv.maintenance.witness import ClusterState, Witness, beats_again
+from nokv.metaroot.events import RegionPublished
+from nokv.raftstore.data.outdated import key_ranges, without
+from nokv.raftstore.meta.localmeta import LocalMeta
+from nokv.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
+from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.regions import region_from_pb
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+
+__all__ = ["NoCopyLeft", "NothingToRecover", "Recovery", "RecoveryPlan"]
+
+REGIONS_PER_BATCH = 100
+
+
+class NothingToRecover(PreconditionFailed):
+    """Every region has a majority, or would have one after a start of the store."""
+
+
+class NoCopyLeft(PreconditionFailed):
+    """Neither the directory nor a running store has all keys of some regions, so they can only be recreated."""
+
+
+@dataclass(slots=True)
+class _Evidence:
+    """The state of the other stores."""
+
+    state: ClusterState
+    running: set[int]
+    hosted: dict[int, dict[int, Region]]
+    """The regions on each store that has answered, by id."""
+    led: list[tuple[int, Region]]
+    """The regions that those stores lead, each with the id of its leader's store."""
+    stored: dict[int, list[Region]]
+    """The ranges in which each of those stores has data, whether it serves them or not."""
+
+    def may_vote(self, region: Region, peer: Peer) -> bool:
+        """Return True unless the peer's store is silent, or says that it has lost this replica."""
+        if peer.store_id not in self.running:
+            return False
+        problems = self.state.stores[peer.store_id].problems
+        if len(problems) >= PROBLEMS_MAX and peer.store_id in self.hosted:  # The list is incomplete.
+            return region.region_id in self.hosted[peer.store_id]
+        return not any((one.region_id, one.peer_id) == (region.region_id, peer.peer_id) for one in problems)
+
+
+@dataclass(slots=True)
+class RecoveryPlan:
+    state: ClusterState
+    regions: list[Region]
+    """The regions to recover, with the ranges that the rooted log has."""
+    neighbours: list[Region]
+    """Working regions whose replicas here are rebuilt, because this store has missed their split from `regions`."""
+    lost_stores: list[int]
+    skipped: list[PreconditionFailed]
+    """The reasons why further regions without a majority are left to other stores."""
+    gone: list[Region]
+    """Further regions without a majority, with keys that neither this directory nor any running store has."""
+
+
+class Recovery:
+    """The recovery from `db`, which is the open directory of the stopped store `store_id`.
+
+    `options` are the words with which the user has named the cluster, for the hints that suggest another recovery.
+    """
+
+    def __init__(self, db: DB, store_id: int, options: Sequence[str] = ()) -> None:
+        self._options = options
+        self._db = db
+        self._store_id = store_id
+        self.replicas = regions_left(db, store_id)
+        """The replicas and the outdated ranges in the directory."""
+        meta = LocalMeta.find(db)
+        self._gaps = [] if meta is None else meta.gaps()
+        self._rebuilt_ids = set() if meta is None else {one.region_id for one in meta.lost_replicas()}
+        self._sources: dict[KeyRange, list[RegionLeft]] = {}
+        self._by_id = {one.region.region_id: [one] for one in self.replicas if not one.is_outdated}
+
+    def _replicas_of(self, region_id: int) -> list[RegionLeft]:
+        """Return the local replica of the region with this id, if there is one. An outdated range is no replica."""
+        return self._by_id.get(region_id, [])
+
+    def sources(self, region: Region) -> list[RegionLeft]:
+        """Return the local replicas and outdated ranges that have data of the region, in the order of their keys."""
+        keys = region.start_key, region.end_key
+        if keys not in self._sources:
+            found = [one for one in self.replicas if one.region.overlaps(region)]
+            self._sources[keys] = sorted(found, key=lambda one: one.region.start_key)
+        return self._sources[keys]
+
+    def missing(self, region: Region) -> list[KeyRange]:
+        """Return the parts of the region's range of which the directory has no data."""
+        return without(key_ranges([region]), key_ranges(one.region for one in self.sources(region)))
+
+    async def plan(
+        self, witness: Witness, region_ids: Sequence[int] = (), *, recreate_empty: bool = False
+    ) -> RecoveryPlan:
+        """Choose those of `region_ids`, or of all regions, that have no majority. Raises if there are none.
+
+        A region of which the directory lacks some or all keys is chosen only with `recreate_empty`.
+        """
+        evidence = await self._evidence(witness)
+        regions = [self._with_newest_members(route.region, evidence) for route in evidence.state.routes]
+        chosen: list[Region] = []
+        gone: list[Region] = []
+        skipped: list[PreconditionFailed] = []
+        for region_id in region_ids:
+            named = self._named(region_id, regions, evidence, recreate_empty=recreate_empty)
+            chosen += [one for one in named if one not in chosen]
+        for region in () if region_ids else regions:
+            if self._why_alive(region, evidence):
+                continue
+            try:
+                if self.missing(region):
+                    self._check_nowhere_else(region, evidence)
+                else:
+                    await self._check_newest(witness, region, evidence)
+            except PreconditionFailed as error:
+                skipped.append(error)
+            else:
+                (gone if self.missing(region) and not recreate_empty else chosen).append(region)
+        if gone and not chosen:
+            raise self.nothing_left(gone)
+        if skipped and not chosen:
+            raise skipped[0]
+        if not chosen:
+            raise NothingToRecover(f"{self._db.path} has no region that needs a recovery", hint="start this store")
+        lost = {peer.store_id for region in chosen for peer in region.peers} - evidence.running - {self._store_id}
+        neighbours = self._neighbours(chosen, regions, evidence)
+        return RecoveryPlan(evidence.state, chosen, neighbours, sorted(lost), skipped, gone)
+
+    def nothing_left(self, regions: Sequence[Region]) -> NoCopyLeft:
+        """Return the error which says that neither this directory nor a running store has all keys of `regions`."""
+        lacks = []
+        for region in regions:
+            share = "only a part of the keys" if self.sources(region) else "no replica"
+            lacks.append(f"{share} of region {region.region_id}")
+        stores = sorted({peer.store_id for region in regions for peer in region.peers} - {self._store_id})
+        others = ", ".join(map(str, stores))
+        condition = f"if the disks of the stores {others} are lost too; otherwise recover on one of them"
+        if len(stores) < 2:
+            condition = f"if the disk of store {others} is lost too; otherwise recover there" if stores else ""
+        hint = Hint(
+            "region recover --db {} --recreate-empty",
+            self._db.path,
+            needs=Needs.NOTHING,
+            condition=condition,
+            loses_data=True,
+        ).followed_by([*(word for region in regions for word in ("--region", region.region_id)), *self._options])
+        return NoCopyLeft(f"{self._db.path} has {' and '.join(lacks)}, and no running store has more", hint=hint)
+
+    async def carry_out(self, witness: Witness, plan: RecoveryPlan) -> None:
+        """Record the recovery in the rooted log, change the directory, and read from each recovered region."""
+        recovered = [await self._recovered(witness, plan, region) for region in plan.regions]
+        lost_starts: dict[int, int] = {}
+        with witness.connections.coordinator(plan.state.holder) as coordinator:
+            for at in range(0, len(recovered), REGIONS_PER_BATCH):
+                batch = recovered[at : at + REGIONS_PER_BATCH]
+                try:
+                    lost_starts = await coordinator.recover_regions(batch, plan.lost_stores)
+                except NotSupported:  # Release 0.5.0 fences a lost store only when that starts.
+                    await coordinator.publish_all([RegionPublished(region) for region in batch])
+        adopt_regions(self._db, self._store_id, recovered, plan.neighbours, lost_starts)
+
+    async def _evidence(self, witness: Witness) -> _Evidence:
+        state = await witness.state()
+        cluster_id = LocalMeta(self._db).identity().cluster_id
+        if cluster_id not in ("", state.status.cluster_id):
+            raise WrongCluster(
+                f"{self._db.path} belongs to cluster {cluster_id}, which {state.holder} does not serve",
+                hint="correct --coordinator-addr",
+            )
+        members = {number: view for number, view in state.stores.items() if view.liveness != "tombstone"}
+        silent = members.keys() - await witness.beating(state, members)
+        answers = await witness.connections.each(witness.answer_of(view) for view in members.values())
+        state = await witness.state()
+        # The calls to unreachable stores can take seconds, in which one may return. A new incarnation does not show
+        # that, because another recovery gives one to each lost store.
+        silent -= {one for one in silent if beats_again(members[one], state.store(one))}
+        evidence = _Evidence(state, state.stores.keys() - silent, {}, [], {})
+        for answer in filter(None, answers):
+            hosted = {one.region_id: region_from_pb(one) for one in answer.regions}
+            evidence.running.add(answer.store_id)
+            evidence.hosted[answer.store_id] = hosted
+            evidence.stored[answer.store_id] = [*hosted.values(), *map(region_from_pb, answer.unserved)]
+            evidence.led += [(answer.store_id, hosted[one]) for one in answer.leader_region_ids if one in hosted]
+        if self._store_id not in members:
+            raise PreconditionFailed(f"store {self._store_id} has left the cluster for good")
+        if self._store_id in evidence.running:
+            raise PreconditionFailed(
+                f"store {self._store_id} runs at {members[self._store_id].store.address}, on another directory",
+                hint="stop it, then run this again",
+            )
+        return evidence
+
+    def _with_newest_members(self, region: Region, evidence: _Evidence) -> Region:
+        """Return the region with its newest known members. A leader may have died before it published a change."""
+        known = [region, *(one.region for one in self._replicas_of(region.region_id))]
+        known += [hosted[region.region_id] for hosted in evidence.hosted.values() if region.region_id in hosted]
+        newest = max(known, key=lambda one: one.epoch.conf_version)
+        epoch = replace(region.epoch, conf_version=newest.epoch.conf_version)
+        return replace(region, peers=newest.peers, former_voters=newest.former_voters, epoch=epoch)
+
+    def _named(
+        self, region_id: int, regions: list[Region], evidence: _Evidence, *, recreate_empty: bool
+    ) -> list[Region]:
+        """Return the region `region_id` and those that share a local replica with it, if they have no majority.
+
+        A recovery uses up a whole replica, but takes only its own keys from an outdated range. The other regions in
+        that range are therefore left alone, because other stores may have newer data of them.
+        """
+        named = [region for region in regions if region.region_id == region_id]
+        replicas = [*self._replicas_of(region_id), *(one for region in named for one in self.sources(region))]
+        used = [one.region for one in replicas if not one.is_outdated]
+        if not named and not used:  # The region has been merged away, and only its outdated data still has its id.
+            replicas = [one for one in self.replicas if one.region.region_id == region_id]
+            used = [one.region for one in replicas]
+        meant = [one for one in regions if one in named or any(map(one.overlaps, used))]
+        lost = [region for region in meant if not self._why_alive(region, evidence)]
+        if not lost and not replicas:
+            raise UsageError(f"{self._db.path} has no replica of region {region_id}")
+        if not lost:
+            raise PreconditionFailed(
+                f"region {meant[0].region_id} {self._why_alive(meant[0], evidence)}: nothing to recover",
+                hint="start this store: it catches up, or is rebuilt, by itself",
+            )
+        incomplete = [region for region in lost if self.missing(region)]
+        for region in incomplete:
+            self._check_nowhere_else(region, evidence)
+        if incomplete and not recreate_empty:
+            raise self.nothing_left(incomplete)
+        return lost
+
+    def _why_alive(self, region: Region, evidence: _Evidence, *, with_this_store: bool = True) -> str:
+        """Return the reason why the region needs no recovery, or "" if it needs one."""
+        for store_id, led in evidence.led:
+            if led.overlaps(region) and not _is_from_before_recovery(led, region):
+                return f"has a leader on store {store_id}"
+        present = {peer.store_id for peer in region.peers if evidence.may_vote(region, peer)}
+        if with_this_store and self._would_vote(region):
+            present.add(self._store_id)
+        return "has a majority among this store and the running ones" if region.has_majority(present) else ""
+
+    def _would_vote(self, region: Region) -> bool:
+        """Return True if this store would vote in the region after a start."""
+        replicas = [one for one in self.sources(region) if not one.is_outdated]
+        if replicas:
+            return not any(one.forgot or _is_from_before_recovery(one.region, region) for one in replicas)
+        # In a gap it would start an empty replica, which can elect another member but cannot lead.
+        is_in_gap = any(gap.contains(region.start_key) for gap in self._gaps)
+        return is_in_gap and len(region.peers) > 1 and region.region_id not in self._rebuilt_ids
+
+    def _check_nowhere_else(self, region: Region, evidence: _Evidence) -> None:
+        """Raise PreconditionFailed if a running store has data that this directory lacks for the region."""
+        missing = [Region(0, *keys) for keys in self.missing(region)]
+        for store_id, stored in sorted(evidence.stored.items()):
+            if any(one.overlaps(keys) for one in stored for keys in missing):
+                raise PreconditionFailed(
+                    f"store {store_id} has keys of region {region.region_id} that {self._db.path} lacks",
+                    hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
+                )
+
+    async def _check_newest(self, witness: Witness, region: Region, evidence: _Evidence) -> None:
+        """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
+        region_id = region.region_id
+        hint = f"recover it there, or accept the older data with --region {region_id}"
+        if region.peer_on(self._store_id) is None and region_id not in self._rebuilt_ids:
+            raise PreconditionFailed(f"region {region_id} has moved to other stores", hint=hint)
+        last_index = max((one.last_index for one in self._replicas_of(region_id)), default=0)
+        for peer in region.peers:
+            if region_id in evidence.hosted.get(peer.store_id, ()):
+                with witness.connections.store(evidence.state.stores[peer.store_id].store.address) as store:
+                    status = await store.region_status(region_id)
+                if status.applied_index > last_index:
+                    raise PreconditionFailed(f"store {peer.store_id} has more of region {region_id}", hint=hint)
+
+    def _neighbours(self, chosen: list[Region], regions: list[Region], evidence: _Evidence) -> list[Region]:
+        """Return the other regions in the replicas that the recovery uses up. Raises if one needs its replica."""
+        chosen_ids = {region.region_id for region in chosen}
+        used = [one.region for region in chosen for one in self.sources(region) if not one.is_outdated]
+        neighbours = [one for one in regions if one.region_id not in chosen_ids and any(map(one.overlaps, used))]
+        for region in neighbours:
+            if not self._why_alive(region, evidence, with_this_store=False):
+                raise PreconditionFailed(
+                    f"the recovery would use up this store's outdated replica of region {region.region_id}, "
+                    "which has no majority without it",
+                    hint=f"keep this store stopped, and first recover region {region.region_id} on another one",
+                )
+        return neighbours
+
+    async def _recovered(self, witness: Witness, plan: RecoveryPlan, region: Region) -> Region:
+        """Return the region with this store as its only member, and an epoch that no other replica has reached."""
+        sources = self.sources(region)
+        own = region.peer_on(self._store_id)
+        # A store that starts deletes a replica whose peer id the log does not list, so the local id has priority.
+        own = next((one.peer for one in self._replicas_of(region.region_id) if one in sources), own)
+        if own is None:
+            with witness.connections.coordinator(plan.state.holder) as coordinator:
+                own = Peer(await coordinator.alloc_id(), self._store_id)
+        epochs = [region.epoch, *(one.region.epoch for one in sources)]
+        conf_version = max(epoch.conf_version for epoch in epochs) + EPOCH_JUMP
+        version = max(epoch.version for epoch in epochs) + EPOCH_JUMP
+        voter = replace(own, role=PeerRole.VOTER)
+        epoch = RegionEpoch(conf_version, version)
+        return Region(region.region_id, region.start_key, region.end_key, epoch, (voter,), boundary=region.boundary)
+
+
+def _is_from_before_recovery(replica: Region, region: Region) -> bool:
+    """Return True if the log has recorded a recovery of `region`, of which the descriptor `replica` knows nothing."""
+    return len(region.peers) == 1 and region.epoch.conf_version - replica.epoch.conf_version >= EPOCH_JUMP // 2

@@ -1,0 +1,116 @@
+"""Reads the meta-root's members, state and log for operators, from any member that answers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import cast
+
+from nokv.control_clients.blocking import RootAdmin, first_answer
+from nokv.env.files import OsFiles
+from nokv.errors import NoKVError, Unavailable
+from nokv.maintenance.messages import message_values
+from nokv.maintenance.reports import RootEventRow, RootStatus, TruthSource
+from nokv.metaroot.directory import read_stopped
+from nokv.metaroot.events import RootRecord
+from nokv.metaroot.state import RootState
+from nokv.metaroot.wire import record_from_pb, state_from_pb
+from nokv.pb import root_pb2
+from nokv.rpc.tls import Tls
+
+__all__ = ["Truth", "members", "read_stopped_truth", "read_truth", "root_events", "root_state"]
+
+PAGE = 500
+
+
+def members(addresses: list[str], tls: Tls | None) -> list[RootStatus]:
+    """Return each meta-root's status, such as its leader, term and indexes. Raises an error if none answers."""
+    found: list[RootStatus] = []
+    last: NoKVError | None = None
+    for address in addresses:
+        try:
+            with RootAdmin(address, tls=tls) as peer:
+                found.append(cast(RootStatus, {"address": address, **message_values(peer.status())}))
+        except NoKVError as error:
+            last = error
+            found.append({"address": address, "error": str(error)})
+    if last is not None and all("error" in peer for peer in found):
+        raise last
+    return found
+
+
+def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = True) -> root_pb2.RootState:
+    """Return the state as a protobuf message. If `linearizable` is true, it comes from the leader."""
+
+    def ask(address: str) -> root_pb2.RootState:
+        with RootAdmin(address, tls=tls) as peer:
+            return peer.snapshot(linearizable=linearizable).state
+
+    return first_answer(addresses, ask)
+
+
+def root_events(addresses: list[str], tls: Tls | None, *, from_revision: int = 0) -> Iterator[RootEventRow]:
+    """Yield the events of the log, oldest first."""
+    following = from_revision
+    while True:
+
+        def ask(address: str, at: int = following) -> root_pb2.RootReadResponse:
+            with RootAdmin(address, tls=tls) as peer:
+                return peer.read(at, PAGE)
+
+        answer = first_answer(addresses, ask)
+        for event in answer.events:
+            yield cast(RootEventRow, message_values(event))
+            following = event.token.revision + 1
+        if not answer.events or following > answer.last.revision:
+            return
+
+
+def _records(addresses: list[str], tls: Tls | None, last: int) -> Iterator[RootRecord]:
+    """Yield all retained records up to revision `last`, oldest first. A replica that is behind is skipped."""
+    following = 0
+    while following <= last:
+
+        def ask(address: str, at: int = following) -> root_pb2.RootReadResponse:
+            with RootAdmin(address, tls=tls) as peer:
+                answer = peer.read(at, PAGE)
+            if not answer.events and answer.last.revision < last:
+                raise Unavailable(f"{address} is behind: at revision {answer.last.revision} of {last}")
+            return answer
+
+        answer = first_answer(addresses, ask)
+        for event in answer.events:
+            if event.token.revision > last:
+                return
+            yield record_from_pb(event)
+            following = event.token.revision + 1
+        if not answer.events:
+            return
+
+
+@dataclass(slots=True)
+class Truth:
+    """A rooted state and the retained records that lead to it. `about` describes their source."""
+
+    state: RootState
+    records: list[RootRecord]
+    about: TruthSource
+
+
+def read_truth(addresses: list[str], tls: Tls | None) -> Truth:
+    """Read the state and the records from running meta-roots."""
+    state = state_from_pb(root_state(addresses, tls))
+    return Truth(state, list(_records(addresses, tls, state.last.revision)), {"source": "running"})
+
+
+def read_stopped_truth(workdir: str) -> Truth:
+    """Read the state and the records from the directory of a stopped meta-root."""
+    found = read_stopped(workdir, OsFiles())
+    about: TruthSource = {
+        "source": "stopped",
+        "node_id": found.node_id,
+        "members": list(found.members),
+        "undecided": found.undecided,
+        "damage": [str(error) for error in found.damage],
+    }
+    return Truth(found.state, found.records, about)

@@ -1,0 +1,104 @@
+"""Asks a running store about a region, for `nokv migrate status` and `report`.
+
+The clients are imported late, because the status of a directory alone must not need grpcio.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from nokv.errors import NoKVError, NotFound, Unavailable
+from nokv.promotion.remaining import StoreRegions
+from nokv.promotion.reports import Member, RegionMembers, membership
+
+if TYPE_CHECKING:
+    from nokv.rpc.tls import Tls
+
+__all__ = ["NO_REGION", "ClusterView", "view_at", "view_through"]
+
+NO_REGION = "the cluster has no region yet"
+
+
+@dataclass(slots=True, frozen=True)
+class ClusterView:
+    """The answer of the store at `address`. If it does not answer, only `error` is set."""
+
+    address: str
+    region_id: int
+    error: str = ""
+    leader_peer: int = 0
+    leader_store: int = 0
+    leader_address: str = ""
+    local_hosted: bool = False
+    local_peer: int = 0
+    membership_size: int = 0
+    membership: tuple[Member, ...] = ()
+    applied_index: int = 0
+    applied_term: int = 0
+    regions: tuple[RegionMembers, ...] = ()
+    """All regions of this store, because a large directory is promoted in parts."""
+    remaining: str = ""
+    """What the last command has left to do in the other regions."""
+
+
+def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | None) -> ClusterView:
+    """Ask the store for its state. If it does not answer, the error is part of the result.
+
+    For a region that was merged away, the view describes the region that has its keys now.
+    `stage` is that of the last rollout, and `cluster` the value of --db in commands.
+    """
+    from nokv.control_clients.blocking import AdminClient
+
+    with AdminClient(address, tls=tls) as client:
+        try:
+            found = client.region_status(region_id)
+            while found.merged_into:
+                region_id = found.merged_into
+                found = client.region_status(region_id)
+            store = StoreRegions.ask(client, cluster)
+        except NoKVError as error:
+            return ClusterView(address, region_id, error=str(error))
+    peers = found.region.peers if found.region is not None else ()
+    remaining = store.after_removal(region_id) if stage.startswith("remove-peer") else ""
+    remaining = remaining or store.after_expansion()
+    if stage.startswith("transfer-leader"):
+        remaining = remaining or store.after_transfer(found.leader_store_id)
+    return ClusterView(
+        address=address,
+        region_id=region_id,
+        leader_peer=found.leader_peer_id,
+        leader_store=found.leader_store_id,
+        leader_address=found.leader_address,
+        local_hosted=found.hosted,
+        local_peer=found.local_peer_id,
+        membership_size=len(peers),
+        membership=tuple(membership(found.region)),
+        applied_index=found.applied_index,
+        applied_term=found.applied_term,
+        regions=tuple(
+            {"region_id": one.region_id, "leads": one.region_id in store.led, "membership": membership(one)}
+            for one in store.regions
+        ),
+        remaining=remaining,
+    )
+
+
+def view_through(coordinators: list[str], region_id: int | None, tls: Tls | None) -> ClusterView:
+    """Return the view of the region's leader, or else of another of its stores. The default is the first region."""
+    from nokv.maintenance.facts import gather
+
+    name = ",".join(coordinators)
+    try:
+        facts = gather(coordinators, tls=tls)
+    except Unavailable as error:
+        return ClusterView(name, region_id or 1, error=str(error))
+    regions = [region for region in facts.regions if region_id in (None, region.region_id)]
+    if not regions:
+        if region_id is not None:
+            raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
+        return ClusterView(name, 0, error=NO_REGION)
+    region = regions[0]
+    stores = [facts.stores[peer.store_id] for peer in region.peers]
+    best = max(stores, key=lambda store: (region.region_id in store.leads, not store.error))
+    return view_at(best.address, region.region_id, "", name, tls)

@@ -1,0 +1,145 @@
+"""`nokv migrate rollback` makes a promoted directory standalone again, if no cluster has written to it.
+
+    MIGRATION.json rollback-started -> MODE.json preparing -> raft log and local catalog removed ->
+    seed snapshot removed -> MODE.json removed -> MIGRATION.json removed
+
+The directory stays locked throughout. Nothing can write while the mode is `preparing`, so a rerun repeats the steps
+without checking again. The original data files are never touched. An interrupted `init` is undone in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from shlex import quote
+from typing import TYPE_CHECKING
+
+import nokv
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.mode import (
+    PREPARING,
+    STANDALONE,
+    ModeRecord,
+    collapse_command,
+    read_mode,
+    remove_mode,
+    write_mode,
+)
+from nokv.env.files import OsFiles
+from nokv.env.ports import Executor, Files
+from nokv.errors import PreconditionFailed
+from nokv.promotion.checkpoint import ROLLBACK_STARTED, Checkpoint, remove_checkpoint, save_checkpoint
+from nokv.promotion.failpoints import NO_FAILPOINTS, Failpoints
+from nokv.promotion.inspect import open_for_reading
+from nokv.promotion.original import remove_original
+from nokv.promotion.seed import remove_seed
+from nokv.raftstore.offline.rollback import changed_since_seed, forget_store
+from nokv.region import Peer
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+
+__all__ = ["STEPS", "RollbackResult", "check_rollback", "rollback", "rollback_command"]
+
+STEPS = ("rollback-started", "mode-closed", "store-forgotten", "seed-snapshot-removed", "mode-removed")
+"""The names of the failpoints, one after each step."""
+
+
+@dataclass(slots=True, frozen=True)
+class RollbackResult:
+    outcome: str  # rolled-back, already
+    workdir: str
+    mode: str
+    next: str
+
+    def as_dict(self) -> dict[str, object]:
+        return asdict(self)
+
+
+def rollback_command(workdir: str) -> str:
+    return f"nokv migrate rollback --db {quote(workdir)}"
+
+
+def check_rollback(workdir: str, *, files: Files | None = None) -> str:
+    """Describe what `rollback` would do now, and raise what it would raise. Changes nothing."""
+    files = files if files is not None else OsFiles()
+    require_directory(files, workdir)
+    found = read_mode(workdir, files)
+    if found.mode == STANDALONE:
+        return "nothing: the directory is standalone"
+    with open_for_reading(workdir, found.mode, files, wal_retainers=("raft",)) as db:
+        _check_unchanged(db, workdir, found)
+    return f"store {found.store_id} and region {found.region_id} are forgotten, and nokv.open opens the directory again"
+
+
+def rollback(
+    workdir: str,
+    *,
+    files: Files | None = None,
+    executor: Executor | None = None,
+    failpoints: Failpoints = NO_FAILPOINTS,
+    say: Callable[[str], None] = lambda _line: None,
+) -> RollbackResult:
+    """Undo a promotion, or finish an interrupted rollback.
+
+    Raises PreconditionFailed if a cluster has changed anything, and Locked if another process has the directory open.
+    """
+    files = files if files is not None else OsFiles()
+    require_directory(files, workdir)
+    found = read_mode(workdir, files)
+    if found.mode != STANDALONE:
+        with nokv.open(
+            workdir, create=False, mode=found.mode, wal_retainers=("raft",), files=files, executor=executor
+        ) as db:
+            if read_mode(workdir, files) != found:
+                raise PreconditionFailed(f"another process changed the mode of {workdir}", hint="run the command again")
+            _check_unchanged(db, workdir, found)
+            _undo(db, workdir, found, files, failpoints, say)
+    remove_checkpoint(workdir, files)
+    outcome = "already" if found.mode == STANDALONE else "rolled-back"
+    return RollbackResult(outcome, workdir, STANDALONE, f"open it: nokv.open({workdir!r})")
+
+
+def _check_unchanged(db: DB, workdir: str, found: ModeRecord) -> None:
+    """Raise PreconditionFailed, with a hint at the alternative, if a rollback would lose data."""
+    if found.role != "store":
+        raise PreconditionFailed(f"{workdir} belongs to a {found.role}: it was never standalone")
+    hint = f"copy its data: {collapse_command(workdir)}  # while its cluster runs, name that with --db instead"
+    if not found.region_id:
+        raise PreconditionFailed(f"{workdir} was never standalone: it began as an empty store", hint=hint)
+    if found.mode == PREPARING:  # no store has served it, or an earlier rollback has already checked
+        return
+    changed = changed_since_seed(db, found.region_id, Peer(found.peer_id, found.store_id))
+    if changed:
+        raise PreconditionFailed(f"{workdir} cannot be rolled back: {changed}", hint=hint)
+
+
+def _undo(
+    db: DB, workdir: str, found: ModeRecord, files: Files, failpoints: Failpoints, say: Callable[[str], None]
+) -> None:
+    ids = found.store_id, found.region_id, found.peer_id
+
+    def close_mode() -> None:
+        if found.mode != PREPARING:
+            write_mode(workdir, ModeRecord(PREPARING, *ids), files)
+
+    def forget() -> None:
+        forget_store(db)
+        db.flush()
+
+    def remove_snapshot() -> None:
+        remove_seed(workdir, files)
+        remove_original(workdir, files)
+        files.sync_dir(workdir)
+
+    done: tuple[tuple[str, Callable[[], None]], ...] = (
+        ("the rollback has begun", lambda: save_checkpoint(workdir, Checkpoint(ROLLBACK_STARTED, *ids), files)),
+        ("the directory is closed to stores", close_mode),
+        ("the store's Raft log and catalog are gone", forget),
+        ("the seed snapshot is gone", remove_snapshot),
+        ("the directory is standalone", lambda: remove_mode(workdir, files)),
+    )
+    for name, (result, step) in zip(STEPS, done, strict=True):
+        step()
+        say(result)
+        failpoints.hit(name)

@@ -1,0 +1,158 @@
+"""The parts that expand, transfer-leader and remove-peer share: targets, checks and the checkpoint.
+
+All three write the checkpoint before the call that changes something, may repeat every step, and report success only
+when the leader and the target agree.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+
+from nokv.control_clients.store import RegionStatus
+from nokv.engine.directory.contents import require_directory
+from nokv.env.files import OsFiles
+from nokv.env.ports import Files
+from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
+from nokv.maintenance.leader import NoLeader, Waiter, leader_status
+from nokv.promotion.checkpoint import Checkpoint, Rollout, load_checkpoint, save_checkpoint
+from nokv.promotion.failpoints import NO_FAILPOINTS, Failpoints
+from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MemberProgress, MembersMissing
+from nokv.rpc.tls import Tls, split_address
+
+__all__ = [
+    "RolloutLog",
+    "Target",
+    "checked_status",
+    "format_target",
+    "members_of",
+    "parse_target",
+    "with_address",
+]
+
+_TARGET = re.compile(r"([0-9]{1,20}):([0-9]{1,20})(?:@(.+))?", re.ASCII)
+ID_MAX = (1 << 64) - 1
+
+
+@dataclass(slots=True, frozen=True)
+class Target:
+    """One new replica: `<store>:<peer>[@addr]`. An empty address is looked up at the coordinator."""
+
+    store_id: int
+    peer_id: int
+    address: str = ""
+
+
+def parse_target(text: str) -> Target:
+    """Parse `<store>:<peer>[@host:port]`, with ids from 1. Raises UsageError."""
+    match = _TARGET.fullmatch(text)
+    if match is None:
+        raise UsageError(f"target {text!r} is not <store>:<peer>[@host:port]", hint="for example 2:201@127.0.0.1:20161")
+    store_id, peer_id, address = int(match[1]), int(match[2]), match[3] or ""
+    if not (0 < store_id <= ID_MAX and 0 < peer_id <= ID_MAX):
+        raise UsageError(f"target {text!r}: store and peer ids start at 1 and fit 64 bits")
+    if address:
+        split_address(address, f"target {text!r}: address", port_min=1)
+    return Target(store_id, peer_id, address)
+
+
+def format_target(target: Target) -> str:
+    return f"{target.store_id}:{target.peer_id}" + (f"@{target.address}" if target.address else "")
+
+
+class RolloutLog:
+    """Writes the checkpoint of the directory that `--workdir` names. Without a directory, it only hits failpoints."""
+
+    def __init__(self, workdir: str | None, files: Files | None = None, failpoints: Failpoints = NO_FAILPOINTS) -> None:
+        self.workdir = workdir
+        self.files = files if files is not None else OsFiles()
+        self.failpoints = failpoints
+        self.checkpoint = Checkpoint()
+        if workdir is not None:
+            require_directory(self.files, workdir)
+            self.checkpoint = load_checkpoint(workdir, self.files) or Checkpoint()
+
+    def write(self, rollout: Rollout) -> None:
+        """Record a stage durably."""
+        self.failpoints.hit(f"before-{rollout.stage}")
+        self.checkpoint = self.checkpoint.with_rollout(rollout)
+        if self.workdir is not None:
+            save_checkpoint(self.workdir, self.checkpoint, self.files)
+        self.failpoints.hit(rollout.stage)
+
+    @contextmanager
+    def checking(self, verb: str) -> Iterator[None]:
+        """Wrap the checks of a command. If they refuse it, `status` stops recommending the command."""
+        try:
+            yield
+        except PreconditionFailed:
+            rollout = self.checkpoint.rollout
+            if self.workdir is not None and rollout is not None and rollout.pending and rollout.stage.startswith(verb):
+                self.checkpoint = replace(self.checkpoint, rollout=None)
+                save_checkpoint(self.workdir, self.checkpoint, self.files)
+            raise
+
+    def advance(self, **changes: object) -> Rollout:
+        assert self.checkpoint.rollout is not None
+        rollout = replace(self.checkpoint.rollout, **changes)  # type: ignore[arg-type]
+        self.write(rollout)
+        return rollout
+
+
+def checked_status(
+    address: str,
+    region_id: int,
+    check: Callable[[RegionStatus], str],
+    waiter: Waiter,
+    say: Callable[[str], None],
+    tls: Tls | None = None,
+    *,
+    dry_run: bool = False,
+) -> tuple[RegionStatus, str]:
+    """Return the leader's status and the result of `check` for it.
+
+    This waits briefly for a leader and for missing members even with `--wait 0`, because they need a moment after a
+    restart. With `dry_run` it reports the present state.
+    """
+    wait_s = 0.0 if dry_run else max(waiter.wait_s, HEARD_WITHIN_S)
+    deadline, waits = waiter.monotonic() + wait_s, False
+    while True:
+        try:
+            status = leader_status(address, region_id, tls)
+            return status, check(status)
+        except (MembersMissing, Unavailable) as error:
+            if waiter.monotonic() >= deadline or not (waits or isinstance(error, (MembersMissing, NoLeader))):
+                raise
+            if not waits:
+                say(f"{error}; waiting for up to {wait_s:g} s")
+            waits = True
+        waiter.sleep(waiter.poll_interval_s)
+
+
+def with_address(command: str, address: str) -> str:
+    """Return `command` with `--addr ADDRESS`, so that a rerun asks a store that is still a member."""
+    words = shlex.split(command)
+    if "--addr" in words[:-1]:
+        words[words.index("--addr") + 1] = address
+    return shlex.join(words)
+
+
+def members_of(status: RegionStatus) -> list[MemberProgress]:
+    """Return the leader's view of each member, in the form that `raftstore.membership` checks."""
+    last = max((p.match_index for p in status.progress), default=0)
+    return [
+        MemberProgress(
+            p.peer_id, not p.learner, p.active, 0 if p.peer_id == status.local_peer_id else last - p.match_index
+        )
+        for p in status.progress
+    ]
+
+
+def disagree(side: str, detail: str) -> NoKVError:
+    """Return an error that names the side that disagrees with the other."""
+    return PreconditionFailed(
+        f"{side} disagrees: {detail}", hint="run `nokv migrate status --addr STORE_ADDR` on both stores"
+    )
