@@ -21,10 +21,10 @@ __all__ = [
     "FORMAT_V5",
     "STORE_SILENT_MS",
     "CatchUpProgress",
-    "Horizon",
     "LeaderReport",
     "OperationOutcome",
     "RangeHistory",
+    "RangeSafePoints",
     "Reach",
     "Release",
     "ReplicaProblem",
@@ -233,7 +233,7 @@ class RangeHistory(NamedTuple):
     after_ts: int
 
 
-class Horizon(NamedTuple):
+class RangeSafePoints(NamedTuple):
     """A timestamp for each key, below which its old versions may go.
 
     That is the lowest of `timestamp` and those of the `kept` ranges that contain the key.

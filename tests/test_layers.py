@@ -210,7 +210,7 @@ NETWORK_FILES = frozenset(
         "nokv/server/partition.py",
         "nokv/server/cold_reads.py",
         "nokv/server/daemon.py",
-        "nokv/server/rests.py",
+        "nokv/server/cooldowns.py",
         "nokv/transfer/cluster.py",
     }
 )

@@ -14,13 +14,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from nokv.control import Horizon, LeaderReport, StoreOperation, StoreRecord, StoreReport
+from nokv.control import LeaderReport, RangeSafePoints, StoreOperation, StoreRecord, StoreReport
 from nokv.control_clients.dating import DatingStream
 from nokv.control_clients.learning import LearnedCoordinators, follows_same_log
 from nokv.control_clients.reachability import CoordinatorReachability
 from nokv.coordinator.node import Freshness
 from nokv.coordinator.view import Route
-from nokv.coordinator.wire import horizon_from_pb, operation_from_pb, report_to_pb, route_from_pb, transition_from_pb
+from nokv.coordinator.wire import (
+    operation_from_pb,
+    range_safe_points_from_pb,
+    report_to_pb,
+    route_from_pb,
+    transition_from_pb,
+)
 from nokv.errors import MemberRefused, NoKVError, NotFound, PreconditionFailed, Unavailable, WrongCluster
 from nokv.metaroot import legacy
 from nokv.metaroot.changes import Transition
@@ -75,7 +81,7 @@ class CoordinatorCalls:
 
     def __init__(self, dispatcher: Dispatcher, timeout_s: float) -> None:
         self.safe_point = 0
-        self.horizon = Horizon()
+        self.range_safe_points = RangeSafePoints()
         self.timestamp_fence = 0
         self.addresses: Mapping[int, str] = {}
         self.lost_starts: Mapping[int, int] = {}
@@ -148,7 +154,7 @@ class CoordinatorCalls:
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
         operations = [operation_from_pb(operation) for answer in answers for operation in answer.operations]
         self.safe_point = max(self.safe_point, *(answer.safe_point for answer in answers))
-        self.horizon = horizon_from_pb(max(answers, key=lambda answer: answer.safe_point).horizon)
+        self.range_safe_points = range_safe_points_from_pb(max(answers, key=lambda answer: answer.safe_point).horizon)
         newest = max(answers, key=lambda answer: answer.membership_epoch)
         self.views = {address: answer.view for address, answer in found.items()}
         if newest.stores and newest.membership_epoch > self._membership_epoch:

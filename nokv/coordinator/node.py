@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypedDict
 
-from nokv.control import STORE_SILENT_MS, Horizon, LeaderReport, Reach, StoreReport, declared_lost
+from nokv.control import STORE_SILENT_MS, LeaderReport, RangeSafePoints, Reach, StoreReport, declared_lost
 from nokv.coordinator.fitness import CHECK_NS, Fitness
 from nokv.coordinator.holders import Held, Holders
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
@@ -759,9 +759,9 @@ class CoordinatorNode:
         return self._safe_point.advance(self._tso.last, now)
 
     @property
-    def horizon(self) -> Horizon:
+    def range_safe_points(self) -> RangeSafePoints:
         """The safe point of each key. It is valid right after `safe_point` has returned a timestamp."""
-        return self._safe_point.horizon
+        return self._safe_point.range_safe_points
 
     def recent_timestamp(self) -> int:
         """Return a fresh timestamp for a heartbeat's answer, or 0 if none is available, as on a standby."""

@@ -6,7 +6,8 @@ knows how long they may last (`hold_times`, which the rooted log has recorded fo
 that time has passed.
 
 The position of a watcher is held in the same way, but only for its own keys, and for the time that the operator has
-chosen. So there are two results: a `Horizon` with a timestamp for each key, and one safe point that is valid for all.
+chosen. So there are two results: a `RangeSafePoints` with a timestamp for each key, and one safe point that is valid
+for all.
 
 An administrator may release the holds of a client. That cannot cause a wrong read, because each replica refuses the
 timestamps whose versions it has removed.
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from nokv.control import Horizon
+from nokv.control import RangeSafePoints
 from nokv.coordinator.positions import Holds, Positions
 from nokv.keyspace import KeyRange
 from nokv.metaroot.events import HoldTimes
@@ -66,7 +67,7 @@ class SafePoint:
         """
         self.value = 0
         """The last safe point for all keys that was named, or 0 if there is none yet. It only increases."""
-        self.horizon = Horizon()
+        self.range_safe_points = RangeSafePoints()
         """The safe point of the readers alone, and the watched ranges that are behind it, as of the last `advance`."""
         self._holds = Holds()
         self._positions = Positions()
@@ -84,7 +85,7 @@ class SafePoint:
 
         Return False if they may be gone already, or if this hold of the client was released.
         """
-        if timestamp < self.horizon.timestamp or timestamp < self._released_readers.get(client, 0):
+        if timestamp < self.range_safe_points.timestamp or timestamp < self._released_readers.get(client, 0):
             return False
         until_ns = now_ns + min(for_ms or HOLD_MS_MAX, HOLD_MS_MAX) * 1_000_000
         self._holds.add(timestamp >> BUCKET_BITS, timestamp, until_ns, "" if 0 < for_ms <= READ_HOLD_MS_MAX else client)
@@ -150,9 +151,11 @@ class SafePoint:
         if now_ns < self._silent_until_ns:
             return 0
         oldest = self._holds.oldest(now_ns)
-        for_readers = max(self.horizon.timestamp, newest if oldest is None else min(newest, oldest))
-        self.horizon = Horizon(for_readers, tuple(one for one in positions if one.after_ts < for_readers))
-        self.value = min((one.after_ts for one in self.horizon.kept), default=for_readers)
+        for_readers = max(self.range_safe_points.timestamp, newest if oldest is None else min(newest, oldest))
+        self.range_safe_points = RangeSafePoints(
+            for_readers, tuple(one for one in positions if one.after_ts < for_readers)
+        )
+        self.value = min((one.after_ts for one in self.range_safe_points.kept), default=for_readers)
         return self.value
 
 

@@ -16,8 +16,8 @@ from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.wire import (
     PROBLEM_CHARS_MAX,
     contact_from_pb,
-    horizon_to_pb,
     operation_to_pb,
+    range_safe_points_to_pb,
     reach_to_pb,
     report_from_pb,
     route_to_pb,
@@ -179,7 +179,9 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             timestamp_fence=self._node.timestamp_fence if timestamp else 0,
             operations=[operation_to_pb(o) for o in operations],
             safe_point=safe_point,
-            horizon=horizon_to_pb(self._node.horizon) if safe_point and self._node.horizon.kept else None,
+            horizon=range_safe_points_to_pb(self._node.range_safe_points)
+            if safe_point and self._node.range_safe_points.kept
+            else None,
             stores=[store_to_pb(store) for store in truth.stores.values()] if moved else (),
             membership_epoch=truth.membership_epoch,
             view=self._node.view_id,

@@ -7,7 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nokv.control import Horizon, OperationOutcome, RangeHistory, Reach, ReplicaProblem, StoreOperation, StoreReport
+from nokv.control import (
+    OperationOutcome,
+    RangeHistory,
+    RangeSafePoints,
+    Reach,
+    ReplicaProblem,
+    StoreOperation,
+    StoreReport,
+)
 from nokv.coordinator.fitness import Contact
 from nokv.coordinator.scheduler import Operation
 from nokv.coordinator.view import Route, StoreReportView
@@ -23,10 +31,10 @@ from nokv.rpc.regions import peer_from_pb, peer_to_pb, region_from_pb, region_to
 __all__ = [
     "PROBLEM_CHARS_MAX",
     "contact_from_pb",
-    "horizon_from_pb",
-    "horizon_to_pb",
     "operation_from_pb",
     "operation_to_pb",
+    "range_safe_points_from_pb",
+    "range_safe_points_to_pb",
     "reach_from_pb",
     "reach_to_pb",
     "report_from_pb",
@@ -169,16 +177,16 @@ def watched_from_pb(request: coordinator_pb2.TsoRequest) -> list[KeyRange]:
     return [(one.start_key, one.end_key) for one in request.watched.ranges]
 
 
-def horizon_to_pb(horizon: Horizon) -> coordinator_pb2.Horizon:
-    message = coordinator_pb2.Horizon(timestamp=horizon.timestamp)
-    for low, high, after_ts in horizon.kept:
+def range_safe_points_to_pb(range_safe_points: RangeSafePoints) -> coordinator_pb2.Horizon:
+    message = coordinator_pb2.Horizon(timestamp=range_safe_points.timestamp)
+    for low, high, after_ts in range_safe_points.kept:
         message.kept.add(start_key=low, end_key=high, after_ts=after_ts)
     return message
 
 
-def horizon_from_pb(message: coordinator_pb2.Horizon) -> Horizon:
+def range_safe_points_from_pb(message: coordinator_pb2.Horizon) -> RangeSafePoints:
     kept = tuple(RangeHistory(one.start_key, one.end_key, one.after_ts) for one in message.kept)
-    return Horizon(message.timestamp, kept)
+    return RangeSafePoints(message.timestamp, kept)
 
 
 def reach_to_pb(reach: Reach) -> coordinator_pb2.Reach:

@@ -63,7 +63,7 @@ __all__ = ["MultiRaftHost", "exit_process", "exit_with_message"]
 
 EXIT_STATUS_FATAL = 70
 REASON_BYTES_MAX = 256
-PULSE_S = 0.002
+FAST_TICK_S = 0.002
 # A module global is faster to look up than an enum member.
 _APP, _HEARTBEAT, _AWAKE = MessageType.APP, MessageType.HEARTBEAT, Activity.AWAKE
 
@@ -129,12 +129,12 @@ class MultiRaftHost(ReadyLoop):
         on_fatal: Callable[[BaseException], None] = exit_process,
         syncs: LogSyncs | None = None,
         silent_ticks: int = 10,
-        beat_ticks: int = 2,
+        store_heartbeat_ticks: int = 2,
         grace_of: Callable[[int], int] = lambda process: 0,
         lease_clock: Callable[[], int] = lambda: 0,
         shared_checks: bool = False,
-        pulse_s: float = PULSE_S,
-        pulse_s_max: float = PULSE_S,
+        fast_tick_s: float = FAST_TICK_S,
+        fast_tick_s_max: float = FAST_TICK_S,
         history: LeaderHistory | None = None,
     ) -> None:
         """Create a host without groups.
@@ -144,11 +144,11 @@ class MultiRaftHost(ReadyLoop):
         `on_unknown_group(from_node, group_id, message)` may call `add_group`, and the message is then delivered.
 
         If a process is silent for `silent_ticks` (an election timeout), the quiet groups that it leads wake up. Store
-        heartbeats are sent every `beat_ticks`. `lease_clock` times commits and read leases, in nanoseconds that
-        keep counting while the machine is suspended. With `shared_checks`, the reads of all groups share their
-        leadership checks (`checks.pyx`). The interval of `RawNode.pulse` is twice the usual time of a commit, but
-        between `pulse_s` and `pulse_s_max`. `grace_of(process)` returns the ticks that a process may be silent in
-        addition, because it may only be paused.
+        heartbeats are sent every `store_heartbeat_ticks`. `lease_clock` times commits and read leases, in nanoseconds
+        that keep counting while the machine is suspended. With `shared_checks`, the reads of all groups share their
+        leadership checks (`checks.pyx`). The interval of `RawNode.fast_tick` is twice the usual time of a commit, but
+        between `fast_tick_s` and `fast_tick_s_max`. `grace_of(process)` returns the ticks that a process may be silent
+        in addition, because it may only be paused.
         """
         if tick_interval_s <= 0:
             raise UsageError("tick_interval_s must be positive")
@@ -164,11 +164,11 @@ class MultiRaftHost(ReadyLoop):
         self._grace_of = grace_of
         self._awake: dict[int, Group] = {}  # without those that the pacer has parked
         self._pacer = ElectionPacer(self._awake, silent_ticks)
-        self._liveness = StoreLiveness(silent_ticks=silent_ticks, beat_ticks=beat_ticks)
+        self._liveness = StoreLiveness(silent_ticks=silent_ticks, store_heartbeat_ticks=store_heartbeat_ticks)
         self._shared_checks = shared_checks
         self._renewal_ticks = max(1, silent_ticks // 5)
-        self._pulse_s = pulse_s
-        self._pulse_s_max = pulse_s_max
+        self._fast_tick_s = fast_tick_s
+        self._fast_tick_s_max = fast_tick_s_max
         self._timer: TimerHandle | None = None
         self.ticks = 0
         self.group_ticks = 0
@@ -229,7 +229,7 @@ class MultiRaftHost(ReadyLoop):
 
     def soon(self, act: Callable[[], None]) -> None:
         """Run `act` in a few milliseconds unless the host stops first. An exception from it is fatal to the host."""
-        self._scheduler.call_later(PULSE_S, self._guarded, act)
+        self._scheduler.call_later(FAST_TICK_S, self._guarded, act)
 
     def _guarded(self, act: Callable[[], None]) -> None:
         try:
@@ -246,27 +246,28 @@ class MultiRaftHost(ReadyLoop):
         for node_id, renewal in renewals_of(self._busy, self._process_of):
             self._network.send(node_id, [_between_processes(node_id, renewal)])
 
-    def _pulse(self) -> None:
-        """Pulse the leaders that have proposed or wait for a commit, or all busy ones if no group has proposed."""
+    def _fast_tick(self) -> None:
+        """Fast tick the leaders that have proposed or wait for a commit, or all busy ones if no group has proposed."""
         appended, self._appended = self._appended, False
-        for group in list(self._pulsing if appended else self._pulsing | self._busy):
+        for group in list(self._fast_ticking if appended else self._fast_ticking | self._busy):
             node = group.node
-            if group.removed or not node.pulse(others_busy=appended):
-                self._pulsing.pop(group, None)
+            if group.removed or not node.fast_tick(others_busy=appended):
+                self._fast_ticking.pop(group, None)
                 self._busy.pop(group, None)
                 if not group.removed and node.has_ready():
                     self._mark(group)
             elif appended and node.state.log.committed == node.state.log.last_index():
-                del self._pulsing[group]
-        self._pulse_is_scheduled = False
-        if self._pulsing or self._busy:
-            self._start_pulses()
+                del self._fast_ticking[group]
+        self._fast_tick_is_scheduled = False
+        if self._fast_ticking or self._busy:
+            self._start_fast_ticks()
 
-    def _start_pulses(self) -> None:
-        # A commit that takes a whole pulse counts as stalled. That must not apply to every commit of a loaded process.
-        interval_s = max(self._pulse_s, min(2 * self.usual_commit_s, self._pulse_s_max))
-        self._scheduler.call_later(interval_s, self._guarded, self._pulse)
-        self._pulse_is_scheduled = True
+    def _start_fast_ticks(self) -> None:
+        # A commit that takes a whole fast tick counts as stalled. That must not apply to every commit of a loaded
+        # process.
+        interval_s = max(self._fast_tick_s, min(2 * self.usual_commit_s, self._fast_tick_s_max))
+        self._scheduler.call_later(interval_s, self._guarded, self._fast_tick)
+        self._fast_tick_is_scheduled = True
 
     # -- quiet groups -------------------------------------------------------------------------------------------------
     def _wake(self, group: Group) -> None:

@@ -114,16 +114,18 @@ class Verdict:
 
 
 class StoreLiveness:
-    def __init__(self, *, silent_ticks: int = 10, beat_ticks: int = 2, disagree_ticks: int | None = None) -> None:
+    def __init__(
+        self, *, silent_ticks: int = 10, store_heartbeat_ticks: int = 2, disagree_ticks: int | None = None
+    ) -> None:
         """`silent_ticks` should be an election timeout.
 
         `disagree_ticks` defaults to three times that, which gives a follower that missed the message to go quiet enough
         time to contact its leader.
         """
-        if not 0 < beat_ticks < silent_ticks:
-            raise UsageError("silent_ticks must be greater than beat_ticks, and that greater than 0")
+        if not 0 < store_heartbeat_ticks < silent_ticks:
+            raise UsageError("silent_ticks must be greater than store_heartbeat_ticks, and that greater than 0")
         self.silent_ticks = silent_ticks
-        self.beat_ticks = beat_ticks
+        self.store_heartbeat_ticks = store_heartbeat_ticks
         self.disagree_ticks = 3 * silent_ticks if disagree_ticks is None else disagree_ticks
         self.now = 0
         self._links: dict[int, _Link] = {}
@@ -241,7 +243,7 @@ class StoreLiveness:
             elif not self._owes_beat(link):
                 del self._links[process]
                 continue
-            if self.now % self.beat_ticks == 0:
+            if self.now % self.store_heartbeat_ticks == 0:
                 verdict.beats.append((process, encode_beat(Beat(link.leading, link.following))))
         return verdict
 

@@ -20,7 +20,7 @@ from nokv.mvcc.promoted import PromotedData
 from nokv.mvcc.view import FAMILY_WRITE, ReadView, RegionView
 from nokv.timestamps import physical_ms
 
-__all__ = ["present_stamp", "present_version", "write_counted"]
+__all__ = ["present_token", "present_version", "write_counted"]
 
 _PUT, _DELETE = 1, 2
 
@@ -39,7 +39,7 @@ def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -
     return 0 if promoted.get(key) is None or promoted.expires(key) else 1
 
 
-def present_stamp(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> int:
+def present_token(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> int:
     """Return a number that identifies the write of the key's value at `ts`, or 0 if it has none at `now_ms`.
 
     That is the commit timestamp. A promoted value has none, so it gets a number from its checksum, which is below all

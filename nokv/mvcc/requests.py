@@ -240,7 +240,7 @@ class PutIfVersion(Step):
 
     kind = StepKind.PUT_IF_VERSION
     expected_version: int
-    expected_stamp: int | None = None
+    expected_token: int | None = None
     """Unless it is None, the key's stamp (counting.py) is compared instead of its version."""
     expiries: dict[bytes, int] = field(default_factory=dict)
     """If the key has a time to live, the Unix time in milliseconds at which its value expires."""
@@ -316,9 +316,9 @@ def encode_step(step: Step) -> bytes:
         flag = step.records_outcome
         ts = step.commit_ts
     elif isinstance(step, PutIfVersion):
-        flag = step.expected_stamp is not None
+        flag = step.expected_token is not None
         ts = step.expected_version
-        reader_ts = step.expected_stamp or 0
+        reader_ts = step.expected_token or 0
         expiries = step.expiries
     elif isinstance(step, Resolve):
         ts = step.commit_ts
@@ -385,7 +385,7 @@ def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False
         return Forget(start_ts, mutations)
     if kind is PutIfVersion.kind:
         stamp = reader_ts if flag else None
-        return PutIfVersion(start_ts, mutations, expected_version=ts, expected_stamp=stamp, expiries=expiries)
+        return PutIfVersion(start_ts, mutations, expected_version=ts, expected_token=stamp, expiries=expiries)
     if kind is RollBack.kind:
         return RollBack(start_ts, mutations)
     if kind is Resolve.kind:
@@ -640,7 +640,7 @@ def _put_if_version(
         start_ts=step.start_ts,
         commit_ts=commit_ts,
         expected=step.expected_version,
-        expected_stamp=step.expected_stamp,
+        expected_token=step.expected_token,
         collected_ts=collected_ts,
         expires_ms=step.expiries.get(step.first_key(b""), 0),
     )

@@ -32,7 +32,7 @@ from nokv._ext.cluster.mvcc import (
     lock_start_ts,
     versioned_key,
 )
-from nokv.mvcc.counting import present_stamp, present_version
+from nokv.mvcc.counting import present_token, present_version
 from nokv.mvcc.locks import (
     KIND_DELETE,
     KIND_PUT,
@@ -226,11 +226,11 @@ def put_if_version(
     expected: int,
     collected_ts: int,
     expires_ms: int = 0,
-    expected_stamp: int | None = None,
+    expected_token: int | None = None,
 ) -> Answer:
     """Write or delete one key if it has the version `expected`, where 0 means that the key has no value.
 
-    If `expected_stamp` is given, it is compared with `present_stamp` instead. A CONFLICT answer names the current
+    If `expected_token` is given, it is compared with `present_token` instead. A CONFLICT answer names the current
     version and stamp. TOO_EARLY means that the key has the expected version but was written since `start_ts`, so the
     step must be repeated with a later `start_ts`. A stamp names one write and never comes back, so it needs no such
     repetition. The value then stays in its commit record, as for a blind `commit_at_once`.
@@ -250,10 +250,10 @@ def put_if_version(
         if kind != _ROLLBACK:
             newest = max(newest, written_ts)
     version = present_version(view, key, physical_ms(commit_ts))
-    stamp = present_stamp(view, key, physical_ms(commit_ts))
-    if version != expected if expected_stamp is None else stamp != expected_stamp:
+    stamp = present_token(view, key, physical_ms(commit_ts))
+    if version != expected if expected_token is None else stamp != expected_token:
         return Answer(Outcome.CONFLICT, stamp, key, version=version)
-    if newest and (not expected_stamp or view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None):
+    if newest and (not expected_token or view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None):
         return Answer(Outcome.TOO_EARLY, newest, key)  # a commit at `start_ts` occupies the key of a rollback record
     version = 0 if value is None else version + 1
     _put_committed(batch, key, value, start_ts, commit_ts, expires_ms, version, inline=bool(newest))

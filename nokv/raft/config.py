@@ -71,8 +71,8 @@ class RaftConfig:
     thrifty: bool = False
     """While proposals arrive in quick succession, send each entry immediately only to the fastest quorum.
 
-    The other members get them in batches, after a few calls of `RawNode.pulse` or at the next tick. This saves messages
-    only together with `skip_bcast_commit`.
+    The other members get them in batches, after a few calls of `RawNode.fast_tick` or at the next tick. This saves
+    messages only together with `skip_bcast_commit`.
     """
     tell_commit_in_pauses: bool = False
     """With `thrifty` and `skip_bcast_commit`, delay the commit index only while proposals arrive in quick
@@ -97,8 +97,8 @@ class RaftConfig:
     If it is 0, this member never goes quiet, even when its leader does.
     """
     logger: RaftLogger | None = None
-    held_pulses_max: int = 3
-    """With `thrifty`, the number of pulses with proposals after which every member gets the held-back entries."""
+    held_fast_ticks_max: int = 3
+    """With `thrifty`, the number of fast ticks with proposals after which every member gets the held-back entries."""
     commit_in_votes: bool = False
     """Send the commit index with requests for votes and with their refusals, and learn it from them.
 

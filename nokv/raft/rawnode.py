@@ -176,13 +176,13 @@ class RawNode:
         self.state.now_ns = now_ns
         self.core.tick()
 
-    def pulse(self, *, others_busy: bool = False) -> bool:
+    def fast_tick(self, *, others_busy: bool = False) -> bool:
         """With `thrifty`, call this every few milliseconds after a leader appends entries, until it returns False.
 
-        `others_busy` says that other groups of the driver have had proposals since the last pulse.
+        `others_busy` says that other groups of the driver have had proposals since the last fast tick.
         """
         thrift = self.core.replication.thrift
-        if thrift.busy and thrift.pulse(others_busy=others_busy):
+        if thrift.busy and thrift.fast_tick(others_busy=others_busy):
             self.core.replication.pause()
         return thrift.busy
 

@@ -4,8 +4,8 @@ leader").
 A commit needs only a quorum, and a member handles several small entries at nearly the cost of one. Raft tolerates any
 delay of a message, so this does not affect safety.
 
-A *pulse* is a call that the driver makes every few milliseconds while proposals arrive. The leader is *busy* from a
-proposal until a pulse finds that proposals have paused. A busy leader sends each entry to the members that made the
+A *fast tick* is a call that the driver makes every few milliseconds while proposals arrive. The leader is *busy* from a
+proposal until a fast tick finds that proposals have paused. A busy leader sends each entry to the members that made the
 last commit, and holds it back from the others, the *spared* members, until the next *release*.
 """
 
@@ -37,9 +37,9 @@ class Thrift:
 
     __slots__ = (
         "_held_bytes",
-        "_held_pulses",
-        "_last_index_at_pulse",
-        "_proposed_since_pulse",
+        "_held_fast_ticks",
+        "_last_index_at_fast_tick",
+        "_proposed_since_fast_tick",
         "_state",
         "busy",
         "held_ticks",
@@ -57,9 +57,9 @@ class Thrift:
         """True from a proposal until the next pause in proposals."""
         self.held_ticks = 0
         """The number of ticks since the last release."""
-        self._proposed_since_pulse = False
-        self._last_index_at_pulse = 0
-        self._held_pulses = 0  # the pulses with proposals since the last release
+        self._proposed_since_fast_tick = False
+        self._last_index_at_fast_tick = 0
+        self._held_fast_ticks = 0  # the fast ticks with proposals since the last release
         self._held_bytes = 0  # the data that was proposed since the last release
 
     def check(self) -> None:
@@ -81,10 +81,10 @@ class Thrift:
         state = self._state
         first_after_pause = not self.busy
         self.busy = True
-        self._proposed_since_pulse = True
+        self._proposed_since_fast_tick = True
         self._held_bytes += size_bytes
 
-        held_enough = self._held_pulses >= state.config.held_pulses_max or self._held_bytes > HELD_BYTES_MAX
+        held_enough = self._held_fast_ticks >= state.config.held_fast_ticks_max or self._held_bytes > HELD_BYTES_MAX
         membership_may_change = state.pending_conf_index > state.log.applied
         if first_after_pause or held_enough or membership_may_change:
             self.release()
@@ -122,24 +122,26 @@ class Thrift:
         """Let every member have the entries that were held back so far."""
         self.released = self._state.log.last_index()
         self.held_ticks = 0
-        self._held_pulses = 0
+        self._held_fast_ticks = 0
         self._held_bytes = 0
 
-    def pulse(self, *, others_busy: bool) -> bool:
-        """Count one pulse, and return True if the proposals have paused.
+    def fast_tick(self, *, others_busy: bool) -> bool:
+        """Count one fast tick, and return True if the proposals have paused.
 
         With many groups, each one's proposals are rare even on a busy driver. A group therefore stays busy with the
         others, unless it waits for a commit, which a member that was spared could complete.
         """
         state = self._state
-        commit_is_late = state.log.committed < self._last_index_at_pulse  # an entry has waited for a whole pulse
-        self._last_index_at_pulse = state.log.last_index()
-        if not self._proposed_since_pulse:
+        commit_is_late = (
+            state.log.committed < self._last_index_at_fast_tick
+        )  # an entry has waited for a whole fast tick
+        self._last_index_at_fast_tick = state.log.last_index()
+        if not self._proposed_since_fast_tick:
             return commit_is_late or not others_busy
-        self._proposed_since_pulse = False
+        self._proposed_since_fast_tick = False
         if commit_is_late:
             # A member of the quorum may have stalled, so the next proposal must go to every member.
-            self._held_pulses = state.config.held_pulses_max
+            self._held_fast_ticks = state.config.held_fast_ticks_max
         else:
-            self._held_pulses += 1
+            self._held_fast_ticks += 1
         return False

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from nokv.control import Horizon, LeaderReport, StoreOperation, StoreRecord, StoreReport
+from nokv.control import LeaderReport, RangeSafePoints, StoreOperation, StoreRecord, StoreReport
 from nokv.metaroot.changes import Transition
 from nokv.metaroot.events import RootEvent
 from nokv.raftstore.replica.timestamp_gate import OraclePort
@@ -25,7 +25,7 @@ CONTROL_TIMEOUT_S = 3.0
 class ControlPort(OraclePort, Protocol):
     safe_point: int
     """The newest GC safe point from a heartbeat's answer, or 0 if unknown. No client reads below it any more."""
-    horizon: Horizon
+    range_safe_points: RangeSafePoints
     """The later safe points of the keys that watchers do not keep back, from the last heartbeat. It may be empty."""
     timestamp_fence: int
     """The fence of the coordinator whose timestamp the last heartbeat returned."""

@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_key
 from nokv._ext.cluster.sweep import sample_keys, sweep
-from nokv.control import Horizon
+from nokv.control import RangeSafePoints
 from nokv.errors import Busy, ReadOnly
 from nokv.keyspace import intersection
 from nokv.mvcc import FAMILY_LOCK, FAMILY_WRITE
@@ -30,7 +30,7 @@ from nokv.mvcc.promoted import Segment
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.data.sizes import user_key
 from nokv.raftstore.meta.collected import collected_records
-from nokv.raftstore.meta.horizons import divide, from_pieces, lowest_in
+from nokv.raftstore.meta.range_safe_points import divide, from_pieces, lowest_in
 from nokv.raftstore.plans.sweeps import MARK_NS, REST_MIN_NS, Section, SectionSweep, SweepPlan
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.timestamps import HeardTimestamps
@@ -114,7 +114,7 @@ class _Sweep:
     peer: StorePeer
     region: _Region
     view: RegionView
-    horizon: Horizon
+    range_safe_points: RangeSafePoints
     found: SectionSweep | None
     """None if it covers only the ranges of tombstones."""
     parts: deque[_Part]
@@ -256,8 +256,10 @@ class GarbageCollector:
         """Begin to sweep a section, or the ranges of the old tombstones if `section` is None."""
         view, now_ns = peer.applier.view, self._runtime.now_ns()
         safe, named = self._timestamps.collectable()
-        pieces = divide(peer.region.start_key, peer.region.end_key, named, Horizon(safe))
-        horizon = Horizon(named.timestamp, tuple(piece for piece in pieces if piece.after_ts < named.timestamp))
+        pieces = divide(peer.region.start_key, peer.region.end_key, named, RangeSafePoints(safe))
+        range_safe_points = RangeSafePoints(
+            named.timestamp, tuple(piece for piece in pieces if piece.after_ts < named.timestamp)
+        )
         bounds = (b"", b"") if section is None else region.plan.bounds(section)
         parts = deque(
             _Part(segment, floor, piece.after_ts)
@@ -270,15 +272,15 @@ class GarbageCollector:
         tombstones = [
             key
             for key, one in view.ranges.tombstones.items()
-            if bounds == (b"", b"") and one.commit_ts <= lowest_in(one.low, one.high, horizon)
+            if bounds == (b"", b"") and one.commit_ts <= lowest_in(one.low, one.high, range_safe_points)
         ]
         found = None
         if section is None:
-            region.tombstones_ts = horizon.timestamp
+            region.tombstones_ts = range_safe_points.timestamp
         else:  # A replica that lags may still apply commits below the safe point.
             found = SectionSweep(section, section.unswept, now_ns, min(safe, peer.applied.max_ts))
         self._regions[peer] = self._regions.pop(peer)  # The other regions have their turns first.
-        self._sweep = _Sweep(peer, region, view, horizon, found, parts, tombstones, done)
+        self._sweep = _Sweep(peer, region, view, range_safe_points, found, parts, tombstones, done)
         self._next_part(self._sweep)
 
     def _next_part(self, run: _Sweep) -> None:
@@ -409,8 +411,10 @@ class GarbageCollector:
     def _write(self, run: _Sweep, batch: WriteBatch, timestamp: int) -> None:
         """Write deletes together with the new collected timestamp, so that a crash undoes both or neither."""
         applier, region, count = run.peer.applier, run.peer.region, len(batch)
-        before = Horizon(applier.collected_ts, applier.kept)
-        pieces = divide(region.start_key, region.end_key, before, Horizon(timestamp, run.horizon.kept))
+        before = RangeSafePoints(applier.collected_ts, applier.kept)
+        pieces = divide(
+            region.start_key, region.end_key, before, RangeSafePoints(timestamp, run.range_safe_points.kept)
+        )
         collected = from_pieces(max(timestamp, before.timestamp), pieces)
         self._storage.meta.put_records(
             batch, collected_records(region.region_id, collected, had_kept=bool(before.kept))

@@ -74,8 +74,8 @@ PROBLEMS_SHOWN_MAX = 5
 HAND_OVER_S = 1.5
 FINISH_WRITES_S = 1.5
 CLEANUP_S = 0.2
-PULSE_S = 0.005
-"""The shortest pulse interval. It is long enough that one steady writer keeps a leader busy.
+FAST_TICK_S = 0.005
+"""The shortest fast tick interval. It is long enough that one steady writer keeps a leader busy.
 
 See docs/internals/raft.md.
 """
@@ -331,12 +331,12 @@ class StoreNode:
             on_fatal=self._on_fatal,
             syncs=LogSyncs(partial(self._tasks.background, lane=Lane.SYNCS), self._ports.sync_clock),
             silent_ticks=options.election_ticks,
-            beat_ticks=max(options.heartbeat_ticks, options.election_ticks // 3),
+            store_heartbeat_ticks=max(options.heartbeat_ticks, options.election_ticks // 3),
             lease_clock=self._ports.lease_clock,
             grace_of=lambda store_id: grace_ticks if transport.is_connected(store_id) else 0,
             shared_checks=True,
-            pulse_s=PULSE_S,
-            pulse_s_max=config.tick_interval_s * options.election_ticks / 3,
+            fast_tick_s=FAST_TICK_S,
+            fast_tick_s_max=config.tick_interval_s * options.election_ticks / 3,
             history=LeaderHistory("store", self.clock.time_ms),
         )
         # Subtract one tick, because the first tick of an election timeout may come immediately.

@@ -14,7 +14,7 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster import command, mvcc, protowire, transaction
 from nokv._ext.cluster.checks import QUESTION, answer_check
 from nokv._ext.cluster.raftcodec import OP_CHECKPOINT, OP_COMPACTED, OP_RESET
-from nokv.control import Horizon, RangeHistory
+from nokv.control import RangeHistory, RangeSafePoints
 from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
 from nokv.multiraft.liveness import BUCKETS, Beat, decode_beat, encode_beat
 from nokv.multiraft.renewals import RENEWAL, answer_renewal
@@ -527,7 +527,7 @@ def local_records() -> list[bytes]:
         localmeta.encode_event(swap.event(swap.apply_to(REGION))),
         collected,
         encode_outdated(OutdatedRange(REGION, applied, 1 << 60, True)),
-        encode_kept(Horizon(1 << 60, (RangeHistory(b"a", b"b", 5), RangeHistory(b"job:", b"", 7)))),
+        encode_kept(RangeSafePoints(1 << 60, (RangeHistory(b"a", b"b", 5), RangeHistory(b"job:", b"", 7)))),
         event,
         localmeta.encode_promise(450_000_000),
     ]

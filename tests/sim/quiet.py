@@ -57,7 +57,7 @@ class Hibernation:
 
     # -- the host's part ----------------------------------------------------------------------------------------------
     def started(self, node: SimNode) -> None:
-        self._liveness[node.id] = StoreLiveness(silent_ticks=ELECTION_TICKS, beat_ticks=HEARTBEAT_TICKS)
+        self._liveness[node.id] = StoreLiveness(silent_ticks=ELECTION_TICKS, store_heartbeat_ticks=HEARTBEAT_TICKS)
         self._resting[node.id] = False
 
     def follow(self, raw: RawNode) -> None:

@@ -28,7 +28,7 @@ class ReadyLoop:
     _scheduler: Any
     _lease_clock: Callable[[], int]
     _appended: bool
-    _pulse_is_scheduled: bool
+    _fast_tick_is_scheduled: bool
     _stopped: bool
     _urgent: set[int]
     cycles: int
@@ -55,7 +55,7 @@ class ReadyLoop:
     @property
     def _busy(self) -> dict[Group, None]: ...
     @property
-    def _pulsing(self) -> dict[Group, None]: ...
+    def _fast_ticking(self) -> dict[Group, None]: ...
     @property
     def _dirty(self) -> list[Group]: ...
     @property

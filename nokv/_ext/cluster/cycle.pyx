@@ -11,7 +11,7 @@ Python, and is called here once per group and stage. Everything that is rare is 
     _leader_changed(group, soft_state)           a Ready has a new leader or role
     _install(group, ready)                       a Ready has a snapshot; returns True if it is installed
     _send_snapshot(group, message)
-    _start_pulses()                              the first thrifty leader has become busy
+    _start_fast_ticks()                              the first thrifty leader has become busy
     _add_questions(early)                        leadership checks are waiting to be sent
     _save(items, sync)                           writes the log, may call `_apply_early`, and then calls `_finish`
     _fail(error)
@@ -83,10 +83,10 @@ cdef class ReadyLoop:
     cdef public object raftlog, failure, _network, _scheduler, _lease_clock
     cdef readonly dict _groups
     cdef readonly dict _busy        # thrifty leaders that have appended entries since their last pause
-    cdef readonly dict _pulsing     # those that have done so since the last pulse, or still wait for a commit
-    cdef public bint _pulse_is_scheduled
+    cdef readonly dict _fast_ticking     # those that have done so since the last fast tick, or still wait for a commit
+    cdef public bint _fast_tick_is_scheduled
     cdef readonly list _dirty
-    cdef public bint _appended      # True if a thrifty leader has appended entries since the last pulse
+    cdef public bint _appended      # True if a thrifty leader has appended entries since the last fast tick
     cdef public bint _stopped
     cdef public set _urgent         # the groups for the next `_serve_urgent`
     cdef public uint64_t cycles, readies, messages_received, messages_rejected, messages_unroutable
@@ -102,7 +102,7 @@ cdef class ReadyLoop:
     def __cinit__(self):
         self._groups = {}
         self._busy = {}
-        self._pulsing = {}
+        self._fast_ticking = {}
         self._dirty = []
         self._urgent = set()
         self.batch = []
@@ -282,10 +282,10 @@ cdef class ReadyLoop:
                 group.timed = entries[len(entries) - 1].index
                 group.timed_from_ns = self._lease_clock()
             if group.thrifty:
-                if not self._pulse_is_scheduled:
-                    self._start_pulses()
+                if not self._fast_tick_is_scheduled:
+                    self._start_fast_ticks()
                 self._busy[group] = None
-                self._pulsing[group] = None
+                self._fast_ticking[group] = None
                 self._appended = True
         if ready.snapshot is not None and not self._install(group, ready):
             return None

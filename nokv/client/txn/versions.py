@@ -134,7 +134,7 @@ async def write_expecting(
             hold.timestamp,
             [(key, value)],
             expected_version=int(wanted),
-            expected_stamp=wanted.stamp if by_stamp else None,
+            expected_token=wanted.stamp if by_stamp else None,
             expiries=expiries,
         )
         try:

@@ -15,7 +15,7 @@ from nokv.etcd.calls import Reply, is_abandoned
 from nokv.etcd.core.steps import Steps, advance
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.server.cold_reads import ColdReads
-from nokv.server.rests import Rests
+from nokv.server.cooldowns import Cooldowns
 
 __all__ = ["SLICE_COST", "LongReads"]
 
@@ -43,7 +43,7 @@ class LongReads:
         async with AsyncExitStack() as stack:
             if steps is not None:
                 stack.enter_context(closing(steps))
-            parts, slices, on_threads, rests = None, 0, begin(), Rests()
+            parts, slices, on_threads, cooldowns = None, 0, begin(), Cooldowns()
             while parts is None:
                 slices += 1
                 if slices == LARGE_SLICES:
@@ -54,7 +54,7 @@ class LongReads:
                     continue
                 async with self._slice_lock:
                     await asyncio.sleep(0)
-                    await rests.take()
+                    await cooldowns.take()
                     _check_caller(reply)
                     try:
                         parts = without_waiting(advance, steps, SLICE_COST)

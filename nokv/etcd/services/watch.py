@@ -17,7 +17,7 @@ from nokv.etcd.services.gate import Gate, require
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.roles import Role
-from nokv.server.rests import Rests
+from nokv.server.cooldowns import Cooldowns
 
 __all__ = ["WatchService"]
 
@@ -26,7 +26,7 @@ class WatchService:
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
         self._node = gate.node
-        self._rests = Rests()
+        self._cooldowns = Cooldowns()
 
     def register(self) -> None:
         self._gate.add_stream("Watch", self.watch)
@@ -43,7 +43,7 @@ class WatchService:
                 await duplex.wait()
                 if stream.behind:
                     await asyncio.sleep(0)  # A long history must not block the loop.
-                    await self._rests.take()
+                    await self._cooldowns.take()
                     await self._catch_up(stream)
                 while (response := stream.take()) is not None:
                     yield response

@@ -134,7 +134,7 @@ class Heartbeats:
         elif self._undated_since_ns is None:
             self._undated_since_ns = asked_ns
         store.timestamps.safe_point = max(store.timestamps.safe_point, control.safe_point)
-        store.timestamps.horizon = control.horizon
+        store.timestamps.range_safe_points = control.range_safe_points
         if control.addresses is not self._known_addresses:
             self._known_addresses = control.addresses
             store.storage.other_stores.learn_addresses(dict(control.addresses))

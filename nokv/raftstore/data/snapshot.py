@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
-from nokv.control import Horizon, RangeHistory
+from nokv.control import RangeHistory, RangeSafePoints
 from nokv.env import Files
 from nokv.errors import Corruption
 from nokv.mvcc import MVCC_FAMILIES
@@ -109,7 +109,7 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
     if manifest.collected_ts:
         body["collected_ts"] = manifest.collected_ts
     if manifest.kept:
-        body["kept"] = encode_kept(Horizon(manifest.collected_ts, manifest.kept)).hex()
+        body["kept"] = encode_kept(RangeSafePoints(manifest.collected_ts, manifest.kept)).hex()
     if manifest.merged:
         body["merged"] = [encode_frozen(one).hex() for one in manifest.merged]
     if manifest.counts_versions:

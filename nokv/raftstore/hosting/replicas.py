@@ -215,7 +215,7 @@ class Replicas:
             max_uncommitted_entries_size=options.max_uncommitted_bytes,
             skip_bcast_commit=True,
             thrifty=True,
-            held_pulses_max=10,  # Watchers wait at the leader, and a follower read fetches what it needs.
+            held_fast_ticks_max=10,  # Watchers wait at the leader, and a follower read fetches what it needs.
             appends_as_heartbeats=True,
             reads_ask_quorum=True,
             disable_proposal_forwarding=True,

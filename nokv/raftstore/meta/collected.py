@@ -6,7 +6,7 @@ import struct
 from functools import partial
 from typing import Any
 
-from nokv.control import Horizon, RangeHistory
+from nokv.control import RangeHistory, RangeSafePoints
 from nokv.errors import Corruption
 from nokv.raftstore.meta.localmeta import decode_number, decode_record, encode_number, encode_record, stored_record
 
@@ -56,12 +56,12 @@ def kept_key(region_id: int) -> bytes:
     return b"commits/" + bytes(8) + region_id.to_bytes(8, "big")
 
 
-def encode_kept(horizon: Horizon) -> bytes:
-    ranges = (_RANGE.pack(after_ts, len(low), len(high)) + low + high for low, high, after_ts in horizon.kept)
-    return encode_record(_KIND_KEPT, _TIMESTAMP.pack(horizon.timestamp) + b"".join(ranges))
+def encode_kept(range_safe_points: RangeSafePoints) -> bytes:
+    ranges = (_RANGE.pack(after_ts, len(low), len(high)) + low + high for low, high, after_ts in range_safe_points.kept)
+    return encode_record(_KIND_KEPT, _TIMESTAMP.pack(range_safe_points.timestamp) + b"".join(ranges))
 
 
-def decode_kept(data: bytes) -> Horizon:
+def decode_kept(data: bytes) -> RangeSafePoints:
     """Decode the result of `encode_kept`. Raises Corruption."""
     body = decode_record(_KIND_KEPT, data, "the ranges kept for watchers")
     kept, at = [], _TIMESTAMP.size
@@ -73,7 +73,7 @@ def decode_kept(data: bytes) -> Horizon:
         kept.append(RangeHistory(body[low_at:high_at], body[high_at:at], after_ts))
     if at != len(body):
         raise Corruption("local metadata of the ranges kept for watchers is malformed", expected=at, found=len(body))
-    return Horizon(_TIMESTAMP.unpack_from(body)[0], tuple(kept))
+    return RangeSafePoints(_TIMESTAMP.unpack_from(body)[0], tuple(kept))
 
 
 def read_kept(view: Any, region_id: int) -> tuple[RangeHistory, ...]:
@@ -81,15 +81,15 @@ def read_kept(view: Any, region_id: int) -> tuple[RangeHistory, ...]:
     record = stored_record(view, kept_key(region_id))
     if record is None:
         return ()
-    horizon = decode_kept(record)
-    return horizon.kept if horizon.timestamp == read_collected(view, region_id) else ()
+    range_safe_points = decode_kept(record)
+    return range_safe_points.kept if range_safe_points.timestamp == read_collected(view, region_id) else ()
 
 
-def collected_records(region_id: int, horizon: Horizon, *, had_kept: bool) -> _Records:
-    """Return the puts and deletes in the family `local` that make `horizon` the region's."""
-    records: _Records = [(collected_key(region_id), encode_collected(horizon.timestamp))]
-    if horizon.kept or had_kept:
-        records.append((kept_key(region_id), encode_kept(horizon) if horizon.kept else None))
+def collected_records(region_id: int, range_safe_points: RangeSafePoints, *, had_kept: bool) -> _Records:
+    """Return the puts and deletes in the family `local` that make `range_safe_points` the region's."""
+    records: _Records = [(collected_key(region_id), encode_collected(range_safe_points.timestamp))]
+    if range_safe_points.kept or had_kept:
+        records.append((kept_key(region_id), encode_kept(range_safe_points) if range_safe_points.kept else None))
     return records
 
 

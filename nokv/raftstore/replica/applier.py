@@ -17,7 +17,7 @@ from nokv._ext.cluster.command import is_part
 from nokv._ext.cluster.mvcc import apply_batch, split_versioned_key
 from nokv._ext.cluster.transaction import apply_records, holds_records
 from nokv._ext.sst.residency import NotInMemory, without_waiting
-from nokv.control import Horizon
+from nokv.control import RangeSafePoints
 from nokv.engine.db import DB
 from nokv.metaroot.events import RegionMergeCommitted, RegionPublished, RootEvent
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader
@@ -28,7 +28,6 @@ from nokv.raftstore.data.commit_index import CommitIndex
 from nokv.raftstore.data.views import region_view
 from nokv.raftstore.meta import undated
 from nokv.raftstore.meta.collected import collected_records, read_collected, read_kept, removed_records
-from nokv.raftstore.meta.horizons import divide, from_pieces
 from nokv.raftstore.meta.localmeta import (
     RAFT_INIT_INDEX,
     RAFT_INIT_TERM,
@@ -39,6 +38,7 @@ from nokv.raftstore.meta.localmeta import (
     encode_applied,
     versions_record,
 )
+from nokv.raftstore.meta.range_safe_points import divide, from_pieces
 from nokv.raftstore.plans.membership import MembershipChange, decode_change
 from nokv.raftstore.plans.merge import Frozen, MergeEntry, MergeStep, after_merge, decode_merge_entry, gone, renewed
 from nokv.raftstore.plans.split import RegionSplit, decode_split, is_admin, members_of
@@ -154,9 +154,9 @@ class Applier:
         self._load_view()
 
     @property
-    def collected(self) -> Horizon:
+    def collected(self) -> RangeSafePoints:
         """The timestamp of each key below which its versions may be gone."""
-        return Horizon(self.collected_ts, self.kept)
+        return RangeSafePoints(self.collected_ts, self.kept)
 
     @property
     def readable_index(self) -> int:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, cast
 from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
 from nokv._ext.sst.residency import NotInMemory, without_waiting
-from nokv.control import Horizon
+from nokv.control import RangeSafePoints
 from nokv.errors import (
     AmbiguousTimestamp,
     Busy,
@@ -33,14 +33,14 @@ from nokv.errors import (
 from nokv.keyspace import intersection
 from nokv.multiraft.host import MultiRaftHost
 from nokv.mvcc import TS_MAX, MvccReader
-from nokv.mvcc.counting import present_stamp
+from nokv.mvcc.counting import present_token
 from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.view import RegionView
 from nokv.raft import ReadState
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX, run_scan, wants_versions
 from nokv.raftstore.key_loads import KeyLoad
 from nokv.raftstore.meta import undated
-from nokv.raftstore.meta.horizons import divide
+from nokv.raftstore.meta.range_safe_points import divide
 from nokv.raftstore.replica.applier import Applier
 from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.request import KvRequest, Replies
@@ -414,7 +414,7 @@ class ReadQueue:
         return None
 
 
-def _is_kept(request: KvRequest, region: Region, collected: Horizon) -> bool:
+def _is_kept(request: KvRequest, region: Region, collected: RangeSafePoints) -> bool:
     """Return True if the sweeps have spared, for a watcher, every version that this read at a timestamp needs."""
     swept = [one for one in divide(region.start_key, region.end_key, collected) if one.after_ts > request.read_ts]
     ranges = ((read, read + b"\0") if isinstance(read, bytes) else read[:2] for read in request.reads)
@@ -439,5 +439,5 @@ def _run_commands(
             steps = run_scan(view, reader, command, ts, request.passing, lifetimes, client_resumes=resumes)
             results.append((yield from steps))
             if wants_versions((command,)):
-                request.commit_ts = present_stamp(view, command[0], lifetimes.now_ms, ts)
+                request.commit_ts = present_token(view, command[0], lifetimes.now_ms, ts)
     return pack_results(results)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nokv._ext.cluster.mvcc import TS_MAX
-from nokv.control import Horizon
+from nokv.control import RangeSafePoints
 from nokv.env import Clock
 from nokv.errors import Busy, UsageError
 from nokv.raftstore.replica.timestamp_gate import TimestampGate
@@ -35,7 +35,7 @@ class HeardTimestamps:
         """Gets the timestamps for writes. It is None if there is no control plane."""
         self.safe_point = 0
         """The GC safe point. No client reads below this timestamp any more."""
-        self.horizon = Horizon()
+        self.range_safe_points = RangeSafePoints()
         """The later safe points of the keys that watchers do not keep back. It may be empty."""
         self.ask: Callable[[], None] | None = None
         """Asks the control plane for its newest timestamp soon. It is None if there is no control plane."""
@@ -75,13 +75,15 @@ class HeardTimestamps:
         """Keep the versions of this timestamp for a minute, because a client was told to continue reading at it."""
         self._pins[timestamp >> _SECOND_BITS] = self._clock.monotonic_ns() + PIN_NS
 
-    def collectable(self) -> tuple[int, Horizon]:
+    def collectable(self) -> tuple[int, RangeSafePoints]:
         """Return the safe point for all keys, and the safe point of each key. Neither passes a pinned timestamp."""
         now_ns = self._clock.monotonic_ns()
         self._pins = {second: until_ns for second, until_ns in self._pins.items() if until_ns > now_ns}
         pinned = min(self._pins) << _SECOND_BITS if self._pins else TS_MAX
-        safe, unwatched_safe = min(self.safe_point, pinned), min(self.horizon.timestamp, pinned)
-        return safe, Horizon(unwatched_safe, self.horizon.kept) if unwatched_safe > safe else Horizon(safe)
+        safe, unwatched_safe = min(self.safe_point, pinned), min(self.range_safe_points.timestamp, pinned)
+        return safe, RangeSafePoints(
+            unwatched_safe, self.range_safe_points.kept
+        ) if unwatched_safe > safe else RangeSafePoints(safe)
 
     def check_read(self, read_ts: int, applied_ts: int) -> None:
         """Raise UsageError or Busy if `read_ts` is too far in the future for a region that is at `applied_ts`.

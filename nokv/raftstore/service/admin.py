@@ -30,8 +30,8 @@ from nokv.raftstore.data.digest import region_digest
 from nokv.raftstore.data.expiries import expiries
 from nokv.raftstore.data.snapshot import encode_manifest, export_region
 from nokv.raftstore.data.views import region_view
-from nokv.raftstore.meta.horizons import highest_in
 from nokv.raftstore.meta.localmeta import ApplyState
+from nokv.raftstore.meta.range_safe_points import highest_in
 from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S
 from nokv.raftstore.operations.regions import RegionOperations
 from nokv.raftstore.peer_stores import PeerStores

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from nokv.control import Horizon
+from nokv.control import RangeSafePoints
 from nokv.coordinator.disks import Disk
 from nokv.engine.sst.external import CheckedTable, check_table, open_linked, write_external
 from nokv.env.files import disk_space
@@ -275,7 +275,7 @@ class RegionSnapshots:
         for region_id in here:
             records += removed_records(self._db, region_id)
         records += [(versions_record(region_id, False)[0], None) for region_id in here]
-        collected = Horizon(manifest.collected_ts, manifest.kept)
+        collected = RangeSafePoints(manifest.collected_ts, manifest.kept)
         had_kept = has_kept(self._db, manifest.region.region_id)
         records += collected_records(manifest.region.region_id, collected, had_kept=had_kept)
         records.append(versions_record(manifest.region.region_id, manifest.counts_versions))

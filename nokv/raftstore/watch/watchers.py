@@ -29,7 +29,7 @@ from nokv.raftstore.activity.clients import WatchClients
 from nokv.raftstore.data.changes import range_deletes, value_of
 from nokv.raftstore.data.commit_index import CommitIndex, IndexedRange
 from nokv.raftstore.locks.cleanup import CommitCleanup
-from nokv.raftstore.meta.horizons import highest_in
+from nokv.raftstore.meta.range_safe_points import highest_in
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.request import KvRequest, Scan
 from nokv.raftstore.runtime import Runtime

@@ -27,7 +27,7 @@ from nokv.redis.core.call import Call, ExpiryBacklog
 from nokv.redis.core.state import GatewayState
 from nokv.redis.storage import layout
 from nokv.server.cold_reads import ColdReads
-from nokv.server.rests import Rests
+from nokv.server.cooldowns import Cooldowns
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
@@ -198,7 +198,7 @@ class DirectoryDatabase(Database):
         self._loading = 0  # the number of jobs that wait for the disk
         self._loaded = asyncio.Event()
         self._dropped_rows = 0  # since `drop` last let other work run
-        self._rests = Rests()
+        self._cooldowns = Cooldowns()
 
     def new_call(self) -> Call:
         call = Call(self.state, Step(self.db, time.time_ns() // 1000))
@@ -208,7 +208,7 @@ class DirectoryDatabase(Database):
     async def run(
         self, function: Callable[[Call], _T], *, db: int = 0, writes: bool = True, likely_keys: Sequence[bytes] = ()
     ) -> _T:
-        await self._rests.take()
+        await self._cooldowns.take()
         return await super().run(function, db=db, writes=writes, likely_keys=likely_keys)
 
     def submit(self, job: Job) -> None:
@@ -401,7 +401,7 @@ class DirectoryDatabase(Database):
     async def snapshot(self) -> AsyncIterator[SnapshotReader]:
         async def read(function: Callable[[Call], _T]) -> _T:
             await asyncio.sleep(0)
-            await self._rests.take()
+            await self._cooldowns.take()
             return await self._cold_reads.read(
                 lambda: function(Call(self.state, Step(snapshot, time.time_ns() // 1000)))
             )

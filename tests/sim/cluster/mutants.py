@@ -21,7 +21,7 @@ from nokv.multiraft.host import MultiRaftHost
 from nokv.mvcc import FAMILY_LOCK, TS_MAX, MvccReader
 from nokv.mvcc import requests as requests_module
 from nokv.mvcc import steps as steps_module
-from nokv.mvcc.counting import present_stamp
+from nokv.mvcc.counting import present_token
 from nokv.mvcc.locks import LockedKeys
 from nokv.mvcc.requests import (
     CommitLocks,
@@ -150,15 +150,15 @@ def _expect_ignores_version(original: Any) -> Any:
     """Every version of the key counts as the expected one."""
 
     def put_if_version(view: Any, batch: Any, mutation: Any, **options: Any) -> Any:
-        stamp = present_stamp(view, mutation[0], physical_ms(options["commit_ts"]))
-        return original(view, batch, mutation, **options | {"expected_stamp": stamp})
+        stamp = present_token(view, mutation[0], physical_ms(options["commit_ts"]))
+        return original(view, batch, mutation, **options | {"expected_token": stamp})
 
     return put_if_version
 
 
 def _expect_matches_a_later_life(original: Any) -> Any:
     """Only the number of a version is compared, although it starts again after a delete."""
-    return lambda *arguments, **options: original(*arguments, **options | {"expected_stamp": None})
+    return lambda *arguments, **options: original(*arguments, **options | {"expected_token": None})
 
 
 def _expect_skips_locks(original: Any) -> Any:

@@ -226,7 +226,7 @@ class Transcript(Stage):
         words.append(listed([text(key) + (f"={text(value)}" if value else "") for key, value in step.mutations]))
         fields = asdict(step)
         details = [word for name, word in FLAGS.items() if fields.get(name)]
-        if fields.get("expected_stamp") is not None:
+        if fields.get("expected_token") is not None:
             details.append("by stamp")
         if fields.get("primary"):
             details.append(f"primary {text(fields['primary'])}")

@@ -24,7 +24,7 @@ from nokv._ext.cluster.mvcc import (
 from nokv._ext.cluster.transaction import is_step
 from nokv.errors import KeyLocked, KeyNotInRegion, UsageError
 from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX
-from nokv.mvcc.counting import present_stamp, present_version
+from nokv.mvcc.counting import present_token, present_version
 from nokv.mvcc.locks import decode_lock
 from nokv.mvcc.reader import MvccReader
 from nokv.mvcc.requests import (
@@ -195,7 +195,7 @@ class FakeStore(kv_pb2_grpc.KvServicer):
     def stamp(self, group: kv_pb2.RegionCommands, region: Region) -> int:
         """Return the stamp of the key whose version the group reads, or 0."""
         commands, _ = unpack_reads(group.commands, region.start_key, region.end_key)
-        return present_stamp(self.cluster.records, commands[0][0], 0) if wants_versions(commands) else 0
+        return present_token(self.cluster.records, commands[0][0], 0) if wants_versions(commands) else 0
 
     def write(self, group: kv_pb2.RegionCommands) -> bytes:
         writes = unpack_writes(group.commands)

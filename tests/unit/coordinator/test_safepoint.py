@@ -7,7 +7,7 @@ from nokv.coordinator.positions import BOUND_BYTES_MAX, RANGES_MAX
 from nokv.coordinator.safepoint import HOLD_MS_MAX, LAG_RETENTIONS_MAX, SafePoint
 from nokv.metaroot.events import HoldTimes
 from nokv.metaroot.legacy import decode_holds, encode_holds
-from nokv.raftstore.meta.horizons import highest_in, lowest_in
+from nokv.raftstore.meta.range_safe_points import highest_in, lowest_in
 
 ALL_KEYS = [(b"", b"")]
 MS = 1_000_000
@@ -100,10 +100,10 @@ def test_many_watchers_keep_their_own_keys_in_few_ranges_and_spare_other_prefixe
         held.append((key, key + b"\0", random.randrange(1, 5000) * TS))
         point.hold_position(held[-1][2], [held[-1][:2]], 60, 5000 * TS, 0)
     assert point.advance(9000 * TS, 0) == min(position for _, _, position in held)
-    assert len(point.horizon.kept) <= RANGES_MAX
-    assert all(len(one.low + one.high) <= 2 * BOUND_BYTES_MAX for one in point.horizon.kept)
-    assert all(highest_in(low, high, point.horizon) <= position for low, high, position in held)
-    assert lowest_in(b"job:", b"job;", point.horizon) == 9000 * TS
+    assert len(point.range_safe_points.kept) <= RANGES_MAX
+    assert all(len(one.low + one.high) <= 2 * BOUND_BYTES_MAX for one in point.range_safe_points.kept)
+    assert all(highest_in(low, high, point.range_safe_points) <= position for low, high, position in held)
+    assert lowest_in(b"job:", b"job;", point.range_safe_points) == 9000 * TS
     assert not point.hold(8000 * TS, 1000, 0)  # The unwatched keys may have lost these versions.
 
 
@@ -172,7 +172,7 @@ def test_the_watchers_of_a_client_are_released_apart_from_its_snapshots():
     point.release("slow", 9000 * TS, watchers=True)
     point.hold_position(5000 * TS, ALL_KEYS, 900, 9000 * TS, 0, "slow")
     assert point.advance(9000 * TS, 0) == 5001 * TS
-    assert lowest_in(b"b", b"", point.horizon) == 9000 * TS
+    assert lowest_in(b"b", b"", point.range_safe_points) == 9000 * TS
 
 
 def test_a_released_hold_among_very_many_runs_out(monkeypatch):

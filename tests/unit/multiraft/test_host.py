@@ -439,4 +439,4 @@ def test_a_thrifty_leader_spares_syncs_and_needs_no_tick_to_catch_up() -> None:
     assert sum(node.log.syncs for node in cluster.nodes.values()) < 250
     events = cluster.loop.events
     cluster.loop.run_for(1.0)
-    assert cluster.loop.events == events  # the pulses have stopped
+    assert cluster.loop.events == events  # the fast ticks have stopped

@@ -175,9 +175,9 @@ def test_digests_differ() -> None:
 
 def test_options_are_checked() -> None:
     with pytest.raises(UsageError):
-        StoreLiveness(silent_ticks=2, beat_ticks=2)
+        StoreLiveness(silent_ticks=2, store_heartbeat_ticks=2)
     with pytest.raises(UsageError):
-        StoreLiveness(silent_ticks=2, beat_ticks=0)
+        StoreLiveness(silent_ticks=2, store_heartbeat_ticks=0)
 
 
 # -- the bytes --------------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from nokv._ext.cluster.mvcc import SHORT_VALUE_MAX, TS_MAX, encode_write, versio
 from nokv.errors import Corruption, KeyNotInRegion, NotFound, UsageError
 from nokv.keyspace import AREA_END, FIRST_PROMOTED_ID, family_prefix
 from nokv.mvcc import locks, requests, steps
-from nokv.mvcc.counting import present_stamp, present_version
+from nokv.mvcc.counting import present_token, present_version
 from nokv.mvcc.locks import KIND_DELETE, KIND_PUT, Lock, decode_lock, encode_lock
 from nokv.mvcc.range_steps import checked_ranges
 from nokv.mvcc.ranges import RangeDeletes, RangeKind, RangeRecord, decode_range, encode_range
@@ -354,8 +354,8 @@ def test_a_conditional_write_answers_with_versions_and_recognises_itself():
 
     region = Region()
     assert [write(10, 0), write(10, 0)] == [(Outcome.DONE, 11, 1), (Outcome.COMMITTED, 11, 1)]
-    assert [write(20, 2), write(20, 1, expected_stamp=10)] == [(Outcome.CONFLICT, 11, 1)] * 2
-    assert [write(9, 1), write(20, 7, LONG, expected_stamp=11)] == [(Outcome.TOO_EARLY, 11, 0), (Outcome.DONE, 21, 2)]
+    assert [write(20, 2), write(20, 1, expected_token=10)] == [(Outcome.CONFLICT, 11, 1)] * 2
+    assert [write(9, 1), write(20, 7, LONG, expected_token=11)] == [(Outcome.TOO_EARLY, 11, 0), (Outcome.DONE, 21, 2)]
     assert [write(30, 2, None), write(30, 2, None)] == [(Outcome.DONE, 31, 0), (Outcome.COMMITTED, 31, 0)]
     region.do(StepKind.ROLL_BACK, 50)
     assert [write(50, 0), write(40, 0)] == [(Outcome.ROLLED_BACK, 0, 0), (Outcome.DONE, 41, 1)]
@@ -369,8 +369,8 @@ def test_versions_and_stamps_end_with_the_value():
     rows[versioned_key(KEY, 7)] = encode_write(2, 6)
     rows[versioned_key(KEY, 8)] = encode_write(1, 7, b"v")
     for now_ms, ts, found in ((0, 4, (0, 0)), (0, 6, (3, 5)), (1, 6, (0, 0)), (0, 7, (0, 0)), (9, TS_MAX, (1, 8))):
-        assert (present_version(view, KEY, now_ms, ts), present_stamp(view, KEY, now_ms, ts)) == found
-    stamps = {present_stamp(view, key, 0) for key in (b"promoted", b"other")}
+        assert (present_version(view, KEY, now_ms, ts), present_token(view, KEY, now_ms, ts)) == found
+    stamps = {present_token(view, key, 0) for key in (b"promoted", b"other")}
     assert len(stamps) == 2 and {stamp >> 32 for stamp in stamps} == {1}
 
 

@@ -56,11 +56,11 @@ RELEASED = [
         "0104090007000000000000000300000000000000000000000000000000000105016101316300000000000000e33971c7",
     ),
     (
-        PutIfVersion(7, KEY, expected_version=3, expected_stamp=5),
+        PutIfVersion(7, KEY, expected_version=3, expected_token=5),
         "010409010700000000000000030000000000000005000000000000000000010201612b5ad0f8",
     ),
     (
-        PutIfVersion(7, KEY, expected_version=0, expected_stamp=0),
+        PutIfVersion(7, KEY, expected_version=0, expected_token=0),
         "01040901070000000000000000000000000000000000000000000000000001020161581f181d",
     ),
     (

@@ -33,7 +33,7 @@ def missing(cluster):
 
 
 def pause(cluster):
-    assert [cluster[1].raw.pulse() for _ in range(2)] == [True, False]
+    assert [cluster[1].raw.fast_tick() for _ in range(2)] == [True, False]
     cluster.settle()
 
 
@@ -49,14 +49,14 @@ def test_only_a_quorum_hears_until_the_pause(busy, size, lag):
     assert not any(missing(cluster))
 
 
-@pytest.mark.parametrize("pulses", [3, 10])
-def test_the_lag_is_bounded_without_a_pause(busy, pulses):
-    cluster, lags = busy(held_pulses_max=pulses), []
+@pytest.mark.parametrize("fast_ticks", [3, 10])
+def test_the_lag_is_bounded_without_a_pause(busy, fast_ticks):
+    cluster, lags = busy(held_fast_ticks_max=fast_ticks), []
     for _ in range(20):
-        assert cluster[1].raw.pulse()
+        assert cluster[1].raw.fast_tick()
         cluster.propose(b"a")
         lags.append(max(missing(cluster)))
-    assert max(lags) == pulses - 1
+    assert max(lags) == fast_ticks - 1
 
 
 def test_a_member_of_the_quorum_applies_in_batches_unless_a_caller_waits_there(busy):
@@ -102,12 +102,12 @@ def test_a_member_of_the_quorum_dies_and_only_one_write_waits(busy):
         cluster.propose(bytes([data[0] + 1]))
 
 
-def test_a_member_of_the_quorum_that_stalls_under_steady_proposals_is_replaced_after_one_whole_pulse(busy):
-    cluster = busy(held_pulses_max=100)
+def test_a_member_of_the_quorum_that_stalls_under_steady_proposals_is_replaced_after_one_whole_fast_tick(busy):
+    cluster = busy(held_fast_ticks_max=100)
     cluster.crash(2)
     for data in (b"a", b"b"):
         cluster.propose(data)
-        assert cluster[1].data == [b"first"] and cluster[1].raw.pulse()
+        assert cluster[1].data == [b"first"] and cluster[1].raw.fast_tick()
     cluster.propose(b"c")
     assert cluster[1].data == [b"first", b"a", b"b", b"c"]
 
@@ -159,11 +159,11 @@ def test_no_write_waits_for_a_member_that_is_known_to_be_away(busy):
 def test_a_group_stays_busy_with_the_others_unless_it_waits_for_a_commit(busy):
     cluster = busy()
     cluster.propose(b"a")
-    assert all(cluster[1].raw.pulse(others_busy=True) for _ in range(9))
+    assert all(cluster[1].raw.fast_tick(others_busy=True) for _ in range(9))
     cluster.propose(b"b")
     assert missing(cluster) == [0, 2]
     cluster[1].raw.propose(b"uncommitted")
-    assert [cluster[1].raw.pulse(others_busy=True) for _ in range(2)] == [True, False]
+    assert [cluster[1].raw.fast_tick(others_busy=True) for _ in range(2)] == [True, False]
 
 
 def renew(cluster, *members):

@@ -22,7 +22,7 @@ import pytest
 import nokv
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster import command
-from nokv.control import Horizon, LeaderReport, StoreOperation, StoreRecord, StoreReport
+from nokv.control import LeaderReport, RangeSafePoints, StoreOperation, StoreRecord, StoreReport
 from nokv.engine.directory.mode import ModeRecord, read_mode, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Busy, InvariantError, ModeError, PreconditionFailed, Unavailable
@@ -67,7 +67,7 @@ class MemoryControl:
         self.safe_point = self.timestamp_fence = 0
         self.lost_starts = {}
         self.format_v4 = self.format_v5 = False
-        self.horizon = Horizon()
+        self.range_safe_points = RangeSafePoints()
         self.views = {"": "1"}
         self.addresses: dict[int, str] = {}
         self.heartbeat_numbers: dict[tuple[int, int], int] = {}  # by (store, incarnation)

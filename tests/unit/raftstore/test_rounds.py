@@ -99,7 +99,7 @@ def test_a_region_without_a_quorum_delays_the_others_only_briefly(load):
 def test_a_rarely_written_region_of_a_busy_store_shares_its_heartbeats(load, monkeypatch, understood):
     if not understood:
         monkeypatch.setattr(host, "RENEWAL", b"unknown")
-    load.leader.host._pulse_s = 3 * TICK_S  # Each pulse then finds that the store has had a write.
+    load.leader.host._fast_tick_s = 3 * TICK_S  # Each fast tick then finds that the store has had a write.
     load.write_for(2, *KEYS)
     for _ in range(7):
         load.write_for(1, b"a")

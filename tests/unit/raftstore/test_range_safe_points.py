@@ -5,13 +5,13 @@ from random import Random
 import pytest
 
 from nokv._ext.cluster.mvcc import split_versioned_key
-from nokv.control import Horizon, RangeHistory
+from nokv.control import RangeHistory, RangeSafePoints
 from nokv.errors import Corruption
 from nokv.raftstore.data.commit_index import delete_index, stored_indexes
-from nokv.raftstore.meta import horizons
+from nokv.raftstore.meta import range_safe_points as calculations
 from nokv.raftstore.meta.collected import collected_key, decode_kept, encode_collected, encode_kept, read_kept
-from nokv.raftstore.meta.horizons import from_pieces, highest_in
 from nokv.raftstore.meta.localmeta import encode_record
+from nokv.raftstore.meta.range_safe_points import from_pieces, highest_in
 from nokv.raftstore.plans.sweeps import REST_MIN_NS
 from tests.unit.raftstore import test_sweep_schedule
 
@@ -21,7 +21,7 @@ KEYS = [b"a", b"b", b"c", b"d", b"e"]
 
 def sweep_to(store, timestamp, *kept):
     """Name this horizon, and return the number of sweeps that follow."""
-    store.timestamps.horizon = Horizon(timestamp, tuple(RangeHistory(*one) for one in kept))
+    store.timestamps.range_safe_points = RangeSafePoints(timestamp, tuple(RangeHistory(*one) for one in kept))
     safe = min([timestamp, *(one[2] for one in kept)])
     return sum(store.tick(REST_MIN_NS, safe) for _ in range(3))
 
@@ -61,7 +61,7 @@ def test_no_change_above_the_recorded_horizon_is_missing(store, seed):
         written |= {(key, ts) for key in keys}
         kept = [(*sorted(random.sample(KEYS, 2)), random.randint(1, ts)) for _ in range(random.randrange(5))]
         sweep_to(store, ts, *kept)
-        collected = Horizon(store.left.applier.collected_ts, read_kept(store.db, 1))
+        collected = RangeSafePoints(store.left.applier.collected_ts, read_kept(store.db, 1))
         missing = written - stored_changes(store)
         for key in KEYS:
             allowed[key] = max(allowed[key], min([ts, *(one[2] for one in kept if one[0] <= key < one[1])]))
@@ -83,9 +83,9 @@ def test_the_kept_ranges_do_not_outlive_a_run_of_an_earlier_release(store, trace
 
 
 def test_the_record_is_limited_and_one_that_is_cut_short_is_refused(monkeypatch):
-    monkeypatch.setattr(horizons, "KEPT_BYTES_MAX", 20)
-    horizon = from_pieces(9, [RangeHistory(b"a", b"b", 1), RangeHistory(b"c", b"d", 2)])
-    record = encode_kept(horizon)
+    monkeypatch.setattr(calculations, "KEPT_BYTES_MAX", 20)
+    range_safe_points = from_pieces(9, [RangeHistory(b"a", b"b", 1), RangeHistory(b"c", b"d", 2)])
+    record = encode_kept(range_safe_points)
     assert decode_kept(record) == (9, ((b"a", b"b", 1),))
     body = record[2:-4]
     for size in set(range(len(body))) - {8}:

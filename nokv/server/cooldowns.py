@@ -9,22 +9,22 @@ from __future__ import annotations
 
 import asyncio
 
-__all__ = ["Rests"]
+__all__ = ["Cooldowns"]
 
 WORK_S = 0.004
-REST_S = 0.001
+COOLDOWN_S = 0.001
 
 
-class Rests:
+class Cooldowns:
     """Makes long work pause at intervals. The work calls `take` between its steps."""
 
-    _rested_s: float | None = None
+    _cooled_down_s: float | None = None
 
     async def take(self) -> None:
         """Sleep if WORK_S have passed since the last sleep, or since the first call. Otherwise do not yield."""
         clock = asyncio.get_running_loop().time
-        if self._rested_s is None:
-            self._rested_s = clock()
-        elif clock() - self._rested_s >= WORK_S:
-            await asyncio.sleep(REST_S)  # This waits for no event. It only leaves the loop idle.
-            self._rested_s = clock()
+        if self._cooled_down_s is None:
+            self._cooled_down_s = clock()
+        elif clock() - self._cooled_down_s >= WORK_S:
+            await asyncio.sleep(COOLDOWN_S)  # This waits for no event. It only leaves the loop idle.
+            self._cooled_down_s = clock()

@@ -1,0 +1,64 @@
+"""Calculations with a `RangeSafePoints`, which gives each key the timestamp below which its old versions may go. Pure.
+
+The coordinator's range_safe_points says what a sweep may remove. A replica's range_safe_points says what its sweeps may
+have removed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+
+from nokv.control import RangeHistory, RangeSafePoints
+from nokv.keyspace import intersection
+
+__all__ = ["KEPT_BYTES_MAX", "divide", "from_pieces", "highest_in", "lowest_in"]
+
+KEPT_BYTES_MAX = 256 << 10
+"""A replica keeps no more range safe points than fit into this size. Watchers of the others may get FellBehind."""
+_RANGE_BYTES = 16  # what a range counts beside its bounds
+
+
+def divide(low: bytes, high: bytes, *horizons: RangeSafePoints) -> list[RangeHistory]:
+    """Divide [low, high) into adjacent pieces, each with the highest timestamp that a horizon gives its keys."""
+    bounds = {
+        bound for range_safe_points in horizons for one in range_safe_points.kept for bound in (one.low, one.high)
+    }
+    starts = [low, *sorted(bound for bound in bounds if low < bound and (not high or bound < high))]
+    columns = zip(*(_timestamps_at(starts, range_safe_points) for range_safe_points in horizons), strict=True)
+    pieces: list[RangeHistory] = []
+    for start, end, timestamp in zip(starts, [*starts[1:], high], map(max, columns), strict=True):
+        if pieces and pieces[-1].after_ts == timestamp:
+            pieces[-1] = pieces[-1]._replace(high=end)
+        else:
+            pieces.append(RangeHistory(start, end, timestamp))
+    return pieces
+
+
+def from_pieces(timestamp: int, pieces: Iterable[RangeHistory]) -> RangeSafePoints:
+    """Return the horizon that is at `timestamp`, except in the pieces that are below it."""
+    kept, size = [], 0
+    for piece in pieces:
+        if piece.after_ts < timestamp:
+            size += _RANGE_BYTES + len(piece.low) + len(piece.high)
+            if size > KEPT_BYTES_MAX:
+                break
+            kept.append(piece)
+    return RangeSafePoints(timestamp, tuple(kept))
+
+
+def highest_in(low: bytes, high: bytes, range_safe_points: RangeSafePoints) -> int:
+    return max(piece.after_ts for piece in divide(low, high, range_safe_points))
+
+
+def lowest_in(low: bytes, high: bytes, range_safe_points: RangeSafePoints) -> int:
+    overlapping = [one.after_ts for one in range_safe_points.kept if intersection(low, high, one.low, one.high)]
+    return min([range_safe_points.timestamp, *overlapping])
+
+
+def _timestamps_at(keys: list[bytes], range_safe_points: RangeSafePoints) -> list[int]:
+    timestamps = [range_safe_points.timestamp] * len(keys)
+    for low, high, after_ts in range_safe_points.kept:
+        for at in range(bisect_left(keys, low), bisect_left(keys, high) if high else len(keys)):
+            timestamps[at] = min(timestamps[at], after_ts)
+    return timestamps
