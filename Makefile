@@ -131,7 +131,8 @@ test-full: build $(VENV)/.test
 
 # Test the same build in an environment with the lowest version of each dependency that pyproject.toml allows.
 LOWEST := build/lowest
-LOWEST_TESTS := tests/e2e/test_bad_input.py tests/e2e/test_main_job.py::test_the_demo_command tests/e2e/redis_gateway/test_server.py \
+LOWEST_TESTS := tests/e2e/cli/test_bad_input.py tests/e2e/promotion/test_main_job.py::test_the_demo_command \
+  tests/e2e/redis_gateway/test_server.py \
   $(addprefix tests/unit/,backup cli client dashboard etcd/test_server.py rpc shell engine/test_table.py)
 test-lowest: DIST := $(LOWEST)-wheel
 test-lowest: wheel

@@ -23,7 +23,7 @@ from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
-from tests.e2e.idle import make_regions, processor_seconds
+from tests.e2e.checks.idle import make_regions, processor_seconds
 
 SLICE_S = 0.01
 BURST_S = 0.02

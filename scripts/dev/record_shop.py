@@ -14,7 +14,7 @@ from uuid import UUID
 import nokv
 from examples.shop.shop import Order, Shop
 from nokv.local.cluster import LocalCluster
-from tests.e2e.commands import ok
+from tests.e2e.helpers.commands import ok
 from tests.support.terminal import Terminal
 
 COLUMNS = 110

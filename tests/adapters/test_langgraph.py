@@ -15,7 +15,7 @@ import nokv
 from nokv.compat.langgraph import NoKVSaver
 from nokv.local.cluster import LocalCluster
 from tests.adapters import graph
-from tests.e2e.commands import ok
+from tests.e2e.helpers.commands import ok
 from tests.support.waiting import until
 
 

@@ -31,7 +31,7 @@ from nokv.maintenance import boundaries
 from nokv.maintenance.facts import gather
 from nokv.promotion.rollback import rollback
 from tests.compat.surface import broken, surface
-from tests.e2e.commands import ROOT, call, ok
+from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.addresses import free_addresses
 from tests.support.archives import extract
 from tests.support.waiting import until

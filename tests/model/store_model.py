@@ -1,6 +1,6 @@
 """Compares a store with one dict per family, across range deletes, TTLs, snapshots, iterators and transactions.
 
-The same rules run on a directory (test_engine_model.py) and on a cluster (tests/e2e/test_unchanged.py).
+The same rules run on a directory (test_engine_model.py) and on a cluster (tests/e2e/applications/test_unchanged.py).
 """
 
 from __future__ import annotations

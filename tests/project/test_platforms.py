@@ -12,7 +12,7 @@ import pytest
 
 from nokv._platform import LINUX
 from nokv.server.metrics import MetricsServer
-from tests.e2e.commands import ok
+from tests.e2e.helpers.commands import ok
 from tests.support.addresses import free_address
 
 ROOT = Path(__file__).parents[2]

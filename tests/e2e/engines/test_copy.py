@@ -17,8 +17,8 @@ from nokv.local.cluster import LocalCluster
 from nokv.transfer.cluster import ClusterRows
 from nokv.transfer.digest import ContentDigest
 from nokv.transfer.directory import DirectoryRows
-from tests.e2e.commands import call, ok
 from tests.e2e.engines.servers import ask_etcd, connect
+from tests.e2e.helpers.commands import call, ok
 
 pytestmark = pytest.mark.e2e
 DATA = {bytes([n % 256]) + b"%d" % n: b"\xff\0" * (n % 9) for n in range(1100)}

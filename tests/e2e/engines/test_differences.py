@@ -16,9 +16,9 @@ import nokv
 from nokv.client.address import Address, parse_address
 from nokv.client.loop_thread import LoopThread
 from nokv.rpc.certificates import init_ca, issue
-from tests.e2e.commands import ROOT, call, ok
 from tests.e2e.engines.servers import TIMEOUT_S, ask_etcd, connect, real_etcd
 from tests.e2e.engines.tikv_stand_in import TikvStandIn
+from tests.e2e.helpers.commands import ROOT, call, ok
 
 pytestmark = pytest.mark.e2e
 

@@ -17,8 +17,8 @@ import pytest
 
 import nokv
 from nokv.client import connect_async
-from tests.e2e.commands import ROOT, call_alone, ok
 from tests.e2e.engines.servers import TIMEOUT_S
+from tests.e2e.helpers.commands import ROOT, call_alone, ok
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e

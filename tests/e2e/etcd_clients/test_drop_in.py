@@ -21,9 +21,9 @@ from nokv.errors import NoKVError
 from nokv.local.cluster import free_ports
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.certificates import init_ca, issue
-from tests.e2e.commands import call
 from tests.e2e.etcd_clients.kubernetes import Kubernetes, until, work_with_objects
 from tests.e2e.etcd_clients.programs import ask
+from tests.e2e.helpers.commands import call
 from tests.support.etcd_peer import connected
 
 pytestmark = pytest.mark.e2e

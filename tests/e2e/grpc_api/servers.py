@@ -16,7 +16,7 @@ from nokv.local.first_start import first_start
 from nokv.maintenance.leader import Waiter
 from nokv.maintenance.split import split_region
 from nokv.promotion.init import init
-from tests.e2e.commands import ROOT
+from tests.e2e.helpers.commands import ROOT
 
 
 @contextlib.contextmanager

@@ -16,8 +16,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from nokv.pb import data_pb2 as pb
 from nokv.pb.data_pb2_grpc import DataStub
-from tests.e2e.commands import ROOT, ok
 from tests.e2e.grpc_api.servers import channel_to, fails, nokv_grpc, promoted
+from tests.e2e.helpers.commands import ROOT, ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True), pytest.mark.timeout(300)]
 BLOCKS = re.findall(r"(?ms)^```\w+\n(.*?)^```$", (ROOT / "docs/guide/grpc.md").read_text())

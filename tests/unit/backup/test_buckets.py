@@ -20,7 +20,7 @@ from nokv.backup.create import create_from_open_directory
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.backup.storage import Archived
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 from tests.support.bucket import own_aws_settings, stand_in
 from tests.support.waiting import until
 

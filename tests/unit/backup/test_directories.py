@@ -16,7 +16,7 @@ from nokv.env.files import OsFiles
 from nokv.promotion.failpoints import FailpointHit, parse_failpoints
 from nokv.promotion.init import init
 from nokv.promotion.rollback import STEPS, rollback
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 INIT_STEPS = ("mode-preparing-written", "local-catalog-persisted", "seed-snapshot-exported", "raft-seed-initialized")
 

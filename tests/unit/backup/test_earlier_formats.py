@@ -17,7 +17,7 @@ from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.env.whole import json_checksum
 from nokv.promotion.init import init
-from tests.e2e.commands import ok
+from tests.e2e.helpers.commands import ok
 from tests.support.archives import extract
 
 RELEASED = Path(__file__).parents[2] / "data" / "released"

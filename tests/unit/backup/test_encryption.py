@@ -15,7 +15,7 @@ from nokv.backup.repository import open_storage
 from nokv.backup.restore import verify
 from nokv.backup.storage import FolderStorage
 from nokv.errors import Busy, Corruption
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 from tests.support.bucket import own_aws_settings, stand_in
 from tests.support.following import content, following, hurry, restored
 from tests.support.releases import environment_of

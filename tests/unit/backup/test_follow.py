@@ -25,7 +25,7 @@ from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, ModeError, NotFound, NotSupported, Unavailable
 from nokv.timestamps import physical_ms
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 from tests.support.following import content, following, hurry, restored, restored_directory, spans
 from tests.support.waiting import until
 

@@ -19,7 +19,7 @@ from nokv.backup.repository import open_storage
 from nokv.backup.restore import restore, verify
 from nokv.backup.times import parse_timestamp
 from nokv.backup.upload import Upload
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 
 def make(path, value=b"1"):

@@ -21,7 +21,7 @@ from nokv.promotion.original import keep_original
 from nokv.raftstore.data.views import region_view
 from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.region import Peer, Region
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 LATER_MS = 1 << 45
 PLAIN = {b"a": b"old", b"m": b"old", b"z": b"old", RESERVED + b"x": b"escaped", AREA_END: b"last"}

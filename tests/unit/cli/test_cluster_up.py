@@ -12,7 +12,7 @@ from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.plan import check_unchanged
 from nokv.local.topology import load_topology, process_specs
-from tests.e2e.commands import ROOT, call, ok
+from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.waiting import until
 
 

@@ -1,4 +1,7 @@
-"""The diagnostic commands on a directory, and the names of clients. tests/e2e/test_diagnostics.py has a cluster."""
+"""The diagnostic commands on a directory, and the names of clients.
+
+tests/e2e/operations/test_diagnostics.py has a cluster.
+"""
 
 import json
 from types import SimpleNamespace
@@ -7,7 +10,7 @@ import pytest
 
 import nokv
 from nokv.rpc.access import client_of
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 import nokv
-from tests.e2e.commands import ok
+from tests.e2e.helpers.commands import ok
 from tests.support.knobs import knobs
 
 SAMPLED = {"cli.usage.SCANNED_KEYS_MAX": 0, "engine.live_sample.BLOCKS": 200}

@@ -19,8 +19,8 @@ from nokv.cli.tree import every_command
 from nokv.engine.tools.explain import Lookup
 from nokv.local import checkup
 from nokv.rpc.certificates import init_ca, issue
-from tests.e2e.commands import ROOT, call, ok
-from tests.e2e.test_readme import program
+from tests.e2e.applications.test_readme import program
+from tests.e2e.helpers.commands import ROOT, call, ok
 
 
 @pytest.fixture

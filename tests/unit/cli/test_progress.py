@@ -9,7 +9,7 @@ import pytest
 import nokv
 from nokv.cli.progress import ProgressLine, Stage
 from nokv.local.cluster import LocalCluster
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 
 @pytest.mark.parametrize(

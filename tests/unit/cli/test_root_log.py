@@ -3,7 +3,7 @@
 import json
 
 from nokv.cli.commands.cluster import root
-from tests.e2e.commands import ok
+from tests.e2e.helpers.commands import ok
 
 KINDS = ["lease-granted", "lease-renewed", "allocator-fenced", "lease-renewed", "store-joined", "lease-renewed"]
 

@@ -17,7 +17,7 @@ from nokv.dashboard.tokens import load_tokens, parse_tokens
 from nokv.errors import UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.roles import Role
-from tests.e2e.commands import ROOT, call
+from tests.e2e.helpers.commands import ROOT, call
 from tests.unit.dashboard.scenes import TOKENS, healthy, serving
 
 DOCUMENTED = re.findall(

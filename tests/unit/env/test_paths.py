@@ -10,7 +10,7 @@ import nokv
 from nokv.compat import diskcache, plyvel
 from nokv.env.paths import local_path
 from nokv.local.cluster import LocalCluster
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 ADDRESSES = [
     "nokv://host:2379",

@@ -30,7 +30,7 @@ from nokv.rpc.http2.status import RpcError
 from nokv.rpc.tls import load_tls
 from nokv.rpc.transport import open_channel
 from nokv.transfer.directory import require_readable
-from tests.e2e.commands import call
+from tests.e2e.helpers.commands import call
 from tests.support.etcd_peer import connected
 
 PUT, GET = pb.PutRequest(key=b"k", value=b"v"), pb.RangeRequest(key=b"k")

@@ -26,7 +26,7 @@ from nokv.maintenance.health import IF_LOST, NEW_STORE, START_IT
 from nokv.rpc import certificates
 from nokv.rpc.tls import Tls
 from nokv.server.options import DaemonOptions
-from tests.e2e.commands import call, follow_hint, ok
+from tests.e2e.helpers.commands import call, follow_hint, ok
 
 INIT = ("cluster", "init", "site", "--host=10.0.0.1", "--host=10.0.0.2", "--host=10.0.0.3", "--source=10.0.0.9")
 OWN_FILE = {"host": "10.0.0.1", "topology": "site/topology.json"}

@@ -25,7 +25,7 @@ from nokv.rpc.certificates import issue
 from nokv.rpc.folder import SiteFolder, Standing, read_members, write_members
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import bind_own_name
-from tests.e2e.commands import ROOT, call, ok
+from tests.e2e.helpers.commands import ROOT, call, ok
 
 INIT = ("cluster", "init", "site", "--host=10.0.0.1", "--host=10.0.0.2", "--host=10.0.0.3")
 DAY_S = 86400

@@ -30,7 +30,7 @@ from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
 from tests.counts import sampled
-from tests.e2e.commands import ok
+from tests.e2e.helpers.commands import ok
 
 DATA = [(b"key %03d" % n, b"value %d" % n * 3) for n in range(120)]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.commands import call
+from tests.e2e.helpers.commands import call
 
 
 @pytest.mark.parametrize("flag", [0, 1])

@@ -15,7 +15,7 @@ from nokv.cli.target import cluster_options, current_tls_dir
 from nokv.cli.tree import context_of, every_command
 from nokv.errors import NoKVError, NotFound
 from nokv_shell.opening import open_target
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 from tests.unit.shell.test_families import script
 from tests.unit.shell.test_session import offered
 

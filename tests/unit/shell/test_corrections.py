@@ -22,7 +22,7 @@ from nokv.cli.host import PROMPT_VARIABLE
 from nokv.cli.neighbours import Neighbours
 from nokv.errors import PreconditionFailed, Unavailable, UsageError
 from nokv.keytext import parse_typed
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 from tests.unit.shell.test_families import AT, NUMBER, prompt, script
 from tests.unit.shell.test_session import stored
 

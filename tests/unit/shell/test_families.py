@@ -9,7 +9,7 @@ import nokv
 from nokv.engine.watch import watch_read_only
 from nokv.errors import Conflict, NotFound, ReadOnly, UsageError
 from nokv_shell.script import run_lines
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 from tests.unit.shell.test_session import Shell, offered, stored
 
 NUMBER = UUID("6f1c1f0e-3a52-4b0e-9d55-0c2f6f0a7a11")

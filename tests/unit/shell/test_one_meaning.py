@@ -26,7 +26,7 @@ from nokv.errors import NoKVError, UsageError
 from nokv.keytext import format_key, is_text, owner_of, typed_text
 from nokv.literal import quote_text
 from nokv_shell.grammar import takes_bytes
-from tests.e2e.commands import call
+from tests.e2e.helpers.commands import call
 from tests.support.addresses import free_addresses
 from tests.unit.shell.test_session import PIECES, Shell
 

@@ -5,7 +5,7 @@ import pytest
 from nokv.cli.suggestions import FOREIGN_WORDS
 from nokv.errors import UsageError
 from nokv_shell.grammar import parse
-from tests.e2e.commands import call
+from tests.e2e.helpers.commands import call
 
 
 @pytest.mark.parametrize(

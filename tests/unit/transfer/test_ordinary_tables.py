@@ -21,7 +21,7 @@ from nokv._platform import LINUX
 from nokv.transfer import long_lines, parquet, parquet_sizes, rows
 from nokv.transfer.key_columns import KeyColumns
 from nokv.transfer.rows import KINDS, Layout, read_rows, write_rows
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 
 @pytest.fixture(autouse=True)

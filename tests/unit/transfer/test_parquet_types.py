@@ -18,7 +18,7 @@ import pytest
 
 import nokv
 from nokv.transfer import parquet
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 ROWS = 12
 EPOCH = datetime(1970, 1, 1)

@@ -11,7 +11,7 @@ import pytest
 
 from nokv.transfer import repeats
 from nokv.transfer.repeats import RepeatedKeys
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 ROWS = [("a", "1"), ("twice", "2"), ("b", "3"), ("twice", "4"), ("twice", "5")]
 FILES = {

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 import nokv
 from nokv.transfer import json_array, parquet
 from nokv.transfer.rows import Layout, read_rows, write_rows
-from tests.e2e.commands import call, ok
+from tests.e2e.helpers.commands import call, ok
 
 
 @pytest.fixture(autouse=True)

@@ -1,0 +1,115 @@
+"""Regions split under a writer while their leaders' stores are killed. Every key must survive and be readable."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.control_clients.blocking import AdminClient
+from nokv.errors import NoKVError
+from nokv.local.cluster import LocalCluster
+from nokv.local.promote.demo import Ledger, Writer, verify_entries
+from nokv.maintenance import views
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
+from nokv.maintenance.truth import read_truth
+from nokv.metaroot.events import TransitionPhase
+from tests.e2e.helpers.commands import ok
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
+
+KEYS = [b"%s/%04d" % (letter.encode(), number) for letter in "abcdefgh" for number in range(60)]
+BORDERS = [b"c/", b"demo-writer/00000100", b"e/0030", b"g/", b"demo-writer/00000300", b"f/", b"b/0015"]
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    ok("cluster", "up", "--dir", tmp_path / "c", "--meta-roots", 1, "--detach")
+    found = LocalCluster.load(tmp_path / "c")
+    try:
+        yield found
+    finally:
+        found.stop_all()
+
+
+def leader_of(coordinators: list[str], key: bytes) -> str:
+    """Return the name of the process that leads the key's region."""
+    found: list[str] = []
+
+    def waits_for() -> str:
+        for region in views.regions(coordinators, None)["regions"]:
+            inside = region["start_key"] <= key and (not region["end_key"] or key < region["end_key"])
+            if inside and region["leader"] is not None:
+                found.append(f"store-{region['leader']['store_id']}")
+                return ""
+        return f"the region of {key!r} has no leader"
+
+    Waiter(60.0, 0.1).until(waits_for)
+    return found[-1]
+
+
+def split(coordinators: list[str], border: bytes) -> str:
+    """Try to split at `border`. Return the error, or an empty string if a region begins there."""
+    try:
+        split_region(coordinators, border, 0, Waiter(30.0))
+    except NoKVError as error:
+        return "" if "begins there already" in str(error) else str(error)
+    return ""
+
+
+@pytest.mark.long(ci=True)
+def test_regions_split_while_their_leaders_die(cluster: LocalCluster) -> None:
+    ledger, coordinators = Ledger(), cluster.coordinator_addresses
+    with nokv.connect(coordinators, timeout_s=30.0) as db:
+        for key in KEYS:
+            ledger.acknowledged(key, b"first " + key)
+        db.put_many({key: b"first " + key for key in KEYS})
+    writer = Writer(coordinators, ledger, KEYS)
+    writer.start()
+    try:
+        for number, border in enumerate(BORDERS):
+            writer.wait_for(10, 60.0)
+            leader = leader_of(coordinators, border)
+            command = threading.Thread(target=split, args=(coordinators, border))
+            command.start()
+            if number % 2:
+                cluster.kill(leader)
+                writer.wait_for(10, 60.0)
+                cluster.start(leader)
+            command.join()
+            Waiter(60.0, 0.2).until(lambda border=border: split(coordinators, border))
+        writer.wait_for(20, 60.0)
+    finally:
+        writer.halt()
+    writer.stop()
+    assert writer.acknowledged > 100
+    found = views.regions(coordinators, None)["regions"]
+    assert [region["start_key"] for region in found] == sorted([b"", *BORDERS])
+    assert [region["end_key"] for region in found] == [*sorted(BORDERS), b""]
+    with nokv.connect(coordinators, timeout_s=30.0) as db:
+        keys, _ = verify_entries(ledger, db.scan())
+        assert keys > len(KEYS) / 2
+        backwards = [key for key, _ in db.scan(reverse=True)]
+        assert backwards == sorted(backwards, reverse=True) and len(backwards) == keys
+    for region in found:
+        Waiter(60.0, 0.1).until(lambda region_id=region["id"]: differs(cluster, region_id))
+    state = read_truth([record.address for record in cluster.role("meta-root")], None).state
+    assert not state.pending_ranges
+    ended = {change.phase for change in state.finished.values() if change.transition_id.startswith("split/")}
+    assert ended == {TransitionPhase.COMPLETED}
+
+
+def differs(cluster: LocalCluster, region_id: int) -> str:
+    """Describe why the region's replicas are not equal yet, or return an empty string."""
+    digests = set()
+    for record in cluster.role("store"):
+        with AdminClient(record.address) as store:
+            try:
+                digests.add(store.digest(region_id).digest)
+            except NoKVError as error:
+                return str(error)
+    return "" if len(digests) == 1 else f"region {region_id} differs"

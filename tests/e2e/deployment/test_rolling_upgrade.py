@@ -1,0 +1,466 @@
+"""The manual's sections about systemd, containers and upgrades, with the real earlier releases.
+
+Three folders stand for three machines. `systemctl` and `docker run` start the command lines of examples/deploy.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import takewhile
+from pathlib import Path
+from string import Template
+
+import pytest
+
+import nokv
+from nokv.control_clients.blocking import CoordinatorAdmin
+from nokv.keyspace import RESERVED
+from nokv.local.cluster import LocalCluster, free_ports
+from nokv.maintenance.check import check_regions
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.upgrade import Upgrade
+from nokv.rpc.tls import load_tls
+from tests.e2e.helpers.commands import ROOT, call, ok
+from tests.support.releases import PREVIOUS, environment_of
+from tests.support.waiting import until
+
+# The clients must see no error within their deadlines, and no leader may miss an election timeout.
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(1200)]
+
+BROKEN_STREAM = re.compile(r"Indeterminate\(.the connection broke while a write was under way")
+DEPLOY = ROOT / "examples" / "deploy"
+NODES = (1, 2, 3)
+UNITS = ("nokv-coordinator", "nokv-meta-root", "nokv-store")
+LARGE = os.urandom(6 << 20)  # a store cuts it into parts
+
+
+@pytest.fixture
+def old(request: pytest.FixtureRequest) -> Path:
+    return environment_of(request.param)
+
+
+@pytest.fixture(autouse=True)
+def away_from_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+
+
+def blocks(title: str) -> list[list[str]]:
+    """Return the commands of each code block in a section."""
+    pages = "".join(
+        (ROOT / page).read_text()
+        for page in ("docs/guide/deployment.md", "docs/guide/upgrading.md", "examples/deploy/README.md")
+    )
+    section = pages.split(f"\n## {title}\n")[1].split("\n## ")[0]
+    return [re.split(r"\n| && ", block.replace("\\\n", "").strip()) for block in section.split("```")[1::2]]
+
+
+def complete_status(upgrade: Upgrade) -> dict | None:
+    """Return the status, or None if a process was too slow to answer."""
+    status = upgrade.status()
+    answered = [one for one in status["processes"] if one["release"]]
+    roles = {one["role"] for one in answered}
+    return status if len(answered) == len(status["processes"]) >= len(roles) * len(NODES) else None
+
+
+def refusal(command: str) -> str:
+    """Return why the command is refused, once the reason is not a process that was too slow to answer."""
+
+    def reason() -> str:
+        done = call(*command.split()[1:])
+        assert done.returncode != 0
+        return "" if re.search("not answer|not known", done.stderr) else done.stderr
+
+    return until(reason, "every process answers")
+
+
+def check_replicas(coordinators: list[str]) -> None:
+    """Compare the replicas of each region. The stores may still be finishing the clients' locks."""
+
+    def compared() -> bool:
+        regions = check_regions(coordinators, 0, tls=load_tls("ca/admin"))["regions"]
+        assert "different" not in [region["state"] for region in regions], regions
+        return all(region["state"] == "equal" for region in regions)
+
+    until(compared, "the replicas of every region are compared")
+
+
+def drain(store_id: int) -> None:
+    """Move all replicas off a store, and wait until each region has three voters and nothing else."""
+
+    def waits_for() -> str:
+        for region in json.loads(call("regions", "--json").stdout)["regions"]:
+            if [peer["voter"] and peer["store_id"] != store_id for peer in region["peers"]] != [True] * 3:
+                return f"region {region['id']} has {region['peers']}"
+        return ""
+
+    until(lambda: call("store", "drain", store_id).returncode == 0, "the store drains")
+    Waiter(180, 1.0).until(waits_for)
+
+
+def rooted_kinds() -> set[str]:
+    return {row["kind"] for row in json.loads(ok("root", "log", "--json"))["rows"]}
+
+
+class Machines:
+    def __init__(self, top: Path, old: Path, patch: pytest.MonkeyPatch) -> None:
+        self._top, self._old, self._patch = top, old, patch
+        self.lacks_v4 = any(old.glob("lib/*/site-packages/nokv-0.[1-6].*"))  # It is True for releases up to 0.6.0.
+        self.lacks_v5 = any(old.glob("lib/*/site-packages/nokv-0.[1-7].*"))
+        self._free = free_ports(22)
+        self._ports: dict[tuple[int, str], int] = {}
+        self._running: dict[tuple[int, str], subprocess.Popen[bytes]] = {}
+
+    def meant(self, text: str, node: int) -> str:
+        """Replace the page's addresses and paths in `text` with those of this test."""
+
+        def address(found: re.Match[str]) -> str:
+            key = int(found[1] or node), found[2]
+            if key not in self._ports:
+                self._ports[key] = self._free.pop()
+            return f"127.0.0.1:{self._ports[key]}"
+
+        text = re.sub(r"(?:10\.0\.0\.(\d)|127\.0\.0\.1):(\d+)", address, text.replace("$NODE", str(node)))
+        for said, meant in {
+            "/opt/nokv/new": sys.prefix,
+            "/opt/nokv/old": self._old,
+            "/opt/nokv/current": self._top / f"current-{node}",
+            "/etc/nokv/tls": self._top / f"ca/node-{node}",
+            "/var/lib/nokv": self._top / f"machine-{node}",
+        }.items():
+            text = text.replace(said, str(meant))
+        return re.sub(r"10\.0\.0\.\d", "127.0.0.1", text)
+
+    def run(self, commands: list[str], node: int = 1) -> None:
+        for command in commands:
+            match shlex.split(self.meant(command, node)):
+                case ["nokv", *words]:
+                    ok(*words)
+                case ["export", *settings]:
+                    for setting in settings:
+                        self._patch.setenv(*setting.split("="))
+                case ["ln", *_] as words:
+                    subprocess.run(words, check=True)
+                case ["systemctl", "restart", *units]:
+                    for unit in units:
+                        self.start(node, unit, self._exec_start(unit, node))
+                case ["systemctl", "start", *units] | ["systemctl", "enable", "--now", *units]:
+                    for unit in units:
+                        if (node, unit) not in self._running:
+                            self.start(node, unit, self._exec_start(unit, node))
+                case ["systemctl", "stop", *units]:
+                    for unit in units:
+                        self.stop(node, unit)
+                case _:
+                    raise AssertionError(f"the test cannot run: {command}")
+
+    def roll(self, upgrade: Upgrade, commands: list[str], *nodes: int) -> set[str]:
+        """Run the commands on one machine after the other, and return the releases that run afterwards."""
+        for node in nodes:
+            self.run(commands, node)
+        upgrade.wait_healthy(Waiter(120))
+        status = until(partial(complete_status, upgrade), "every process answers")
+        off = [one["format"] for one in status["formats"] if not one["enabled"]]
+        assert off == ["cluster-v4"] * self.lacks_v4 + ["cluster-v5"] * self.lacks_v5
+        return {one["release"] for one in status["processes"]}
+
+    def add_store(self, node: int) -> None:
+        """Start a store of this release on a further machine."""
+        (self._top / f"ca/node-{node}").symlink_to("node-1")
+        self.run(["ln -sfn /opt/nokv/new /opt/nokv/current", "systemctl start nokv-store"], node)
+        self.wait_ready()
+
+    def _exec_start(self, unit: str, node: int) -> list[str]:
+        settings = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "nokv.env").read_text(), re.MULTILINE))
+        (line,) = re.findall(r"ExecStart=(.*)", (DEPLOY / f"{unit}.service").read_text().replace("\\\n", ""))
+        if any(self._old.glob("lib/*/site-packages/nokv-0.1.*")):
+            line = line.replace(" --replicas 3", "")  # That release does not have the option.
+        return shlex.split(self.meant(Template(line).substitute(settings, NODE=node, HOST=f"10.0.0.{node}"), node))
+
+    def start(self, node: int, unit: str, words: list[str]) -> None:
+        """Restart a unit as systemd does: send SIGTERM, wait for the exit, and start it without waiting
+        for readiness.
+        """
+        self.stop(node, unit)
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("NOKV_")}
+        with open(self._top / f"{unit}-{node}.log", "ab") as log:
+            self._running[node, unit] = subprocess.Popen(words, stdout=log, stderr=log, env=environment)
+
+    def stop(self, node: int, unit: str) -> None:
+        if (before := self._running.pop((node, unit), None)) is not None:
+            before.terminate()
+            assert before.wait(90) == 0
+
+    def last_words(self, node: int, unit: str) -> str:
+        """Wait until the unit has failed, and return the end of its log."""
+        assert self._running.pop((node, unit)).wait(90) != 0
+        return (self._top / f"{unit}-{node}.log").read_text()[-600:]
+
+    def wait_ready(self) -> None:
+        logs = list(self._top.glob("nokv-*.log"))
+        Waiter(120).until(lambda: " ".join(log.name for log in logs if "\nready " not in "\n" + log.read_text()))
+
+    def found_cluster(self) -> None:
+        """Start the control plane, and wait until the cluster has its id.
+
+        A store of 0.4.0 or 0.5.0 that starts at the same moment can miss the id until its next start.
+        """
+        for node in NODES:
+            self.run(["systemctl start nokv-meta-root nokv-coordinator"], node)
+
+        def cluster_id() -> str:
+            with CoordinatorAdmin(self.meant("10.0.0.1:2379", 1), tls=load_tls("ca/admin")) as coordinator:
+                return coordinator.status().cluster_id
+
+        self.wait_ready()
+        until(cluster_id, "the cluster is founded", retry_on=nokv.Unavailable)
+
+    def wait_joined(self) -> None:
+        """A store can be ready before the coordinator knows it."""
+
+        def missing() -> str:
+            listed = call("stores", "--coordinator", self.meant("10.0.0.1:2379", 1), "--tls-dir", "ca/admin").stdout
+            addresses = (self.meant("10.0.0.$NODE:20160", node) for node in NODES)
+            return " ".join(address for address in addresses if address not in listed)
+
+        Waiter(60).until(missing)
+
+    def close(self) -> None:
+        """Kill all servers, and fail with the exit status of each one that had already ended."""
+        ended = {name: status for name, process in self._running.items() if (status := process.poll()) is not None}
+        for process in self._running.values():
+            process.kill()
+            process.wait()
+        assert ended == {}
+
+
+@pytest.fixture
+def machines(tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machines]:
+    """Yield a cluster that the earlier release has created."""
+    found = Machines(tmp_path, old, monkeypatch)
+    certificates, (enable, expand) = blocks("Under systemd")
+    found.run(certificates)
+    seed = ["--workdir", found.meant("/var/lib/nokv/store", 1)]
+    subprocess.run([old / "bin/python", "-c", "import nokv, sys; nokv.open(sys.argv[2]).close()", *seed], check=True)
+    subprocess.run([old / "bin/nokv", "migrate", "init", "--store=1", "--region=1", "--peer=101", *seed], check=True)
+    try:
+        for node in NODES:
+            found.run(["ln -sfn /opt/nokv/old /opt/nokv/current"], node)
+        if any(old.glob("lib/*/site-packages/nokv-0.[45].*")):
+            found.found_cluster()
+        for node in NODES:
+            found.run([enable], node)
+        found.wait_ready()
+        found.wait_joined()
+        found.run([expand])
+        yield found
+    finally:
+        found.close()
+
+
+@contextmanager
+def load(old: Path, coordinators: list[str], tls_dir: str = "", *options: str) -> Iterator[None]:
+    """Run clients of both releases. They must see no error, and all their writes must be present at the end."""
+    with ExitStack() as stack:
+        clients = []
+        for name, python in (("old", old / "bin/python"), ("new", sys.executable)):
+            words = [python, "-P", Path(__file__).with_name("upgrade_load.py"), name, ",".join(coordinators), tls_dir]
+            words += options
+            clients.append(stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)))
+            assert clients[-1].stdout.readline() == b"running\n"
+        yield
+        reports = [json.loads(client.communicate()[0]) for client in clients]
+    print(*reports, sep="\n")
+    with nokv.connect(coordinators, tls_dir=tls_dir or None, timeout_s=60) as db:
+        # A released client that writes to a store as it stops can miss the news that the write was never read.
+        reports[0]["errors"] = [error for error in reports[0]["errors"] if not BROKEN_STREAM.search(error)]
+        for report in reports:
+            assert report["errors"] == []
+            for name, count in report["written"].items():
+                keys = [f"{name}/{number:08}".encode() for number in range(count)]
+                assert count > 50 and list(db.scan(prefix=name.encode())) == [(key, key) for key in keys]
+        if options:
+            increments = sum(report["increments"] for report in reports)
+            assert db.get_many([b"a counter", b"z counter"]) == [b"%d" % increments] * 2
+
+
+@contextmanager
+def watched(coordinators: list[str]) -> Iterator[None]:
+    """Keep a watcher of all regions open. It must get each of the load's keys once, and each increment in order."""
+    with (
+        nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db,
+        ThreadPoolExecutor(1) as thread,
+        db.watch() as watcher,
+    ):
+        reading = thread.submit(lambda: list(takewhile(lambda change: change.key != b"the end", watcher)))
+        yield
+        stored = list(db.scan())
+        db.put(b"the end", b"")
+        changes = reading.result(120)
+    assert dict(stored) == {change.key: change.value for change in changes}
+    loaded = [change.key for change in changes if change.key.startswith((b"old", b"new"))]
+    assert len(loaded) == len(set(loaded))
+    counted = [int(change.value) for change in changes if change.key == b"z counter"]
+    assert counted == list(range(1, len(counted) + 1))
+
+
+@pytest.mark.long(ci=False)  # It builds two more releases.
+@pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
+def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped(machines: Machines, old: Path) -> None:
+    (settings, _), (link, prepare, *_) = blocks("A rolling upgrade")
+    stop, start = blocks("An upgrade with a stop")
+    machines.run([settings])
+    coordinators = os.environ["NOKV_COORDINATOR"].split(",")
+
+    def old_client(code: str) -> None:
+        program = f"import nokv, sys; db = nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60); {code}"
+        subprocess.run([old / "bin/python", "-P", "-c", program, *coordinators], check=True)
+
+    old_client(f"db.put(b'b', b'1'); db.put({RESERVED + (256).to_bytes(4, 'big') + b'mine'!r}, b'')")
+    assert "stop every process of the cluster" in refusal(machines.meant(prepare, 1))
+    with nokv.connect(coordinators, tls_dir="ca/admin") as db, pytest.raises(nokv.Unavailable, match="cluster-v3"):
+        db.get(b"b")
+    for unit in UNITS:
+        machines.run([link, f"systemctl restart {unit}"])
+        assert "stop every process of the cluster" in machines.last_words(1, unit)
+        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", f"systemctl restart {unit}"])
+        Upgrade(coordinators, load_tls("ca/admin")).wait_healthy(Waiter(120))
+        old_client("assert db.get(b'b') == b'1'; db.put(b'c', b'2')")
+
+    for commands in (stop, start):
+        for node in NODES:
+            machines.run(commands, node)
+    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
+    assert machines.roll(upgrade, []) == {nokv.__version__}
+    with load(old, coordinators, "ca/admin"), nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
+        assert db.get_many([b"b", b"c"]) == [b"1", b"2"]
+        with pytest.raises(nokv.PreconditionFailed, match="the prefix that families reserve"):
+            db.family("users", create=True)
+        old_client(f"db.delete({RESERVED + (256).to_bytes(4, 'big') + b'mine'!r})")
+        db.family("users", create=True).put(b"b", b"Ada")
+        ok("region", "split", "--key", "o")
+        db.run(lambda txn: (txn.put(b"a", LARGE), txn.put(b"z", b"2")))
+        db.delete_range(b"b", b"c")
+        assert (db.get(b"b"), db.family("users").get(b"b")) == (None, b"Ada")
+    check_replicas(coordinators)
+
+
+@pytest.mark.long(ci=False)  # It builds one more release.
+@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
+def test_a_cluster_of_0_3_needs_a_stop_although_it_has_every_format(machines: Machines, old: Path) -> None:
+    (settings, _), (link, prepare, *_) = blocks("A rolling upgrade")
+    machines.run([settings])
+    coordinators = os.environ["NOKV_COORDINATOR"].split(",")
+    founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
+    until(lambda: subprocess.run([*founded, "--wait", "2"], check=False).returncode == 0, "cluster-v3 is on")
+    program = "import nokv, sys; nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60).put(b'b', b'1')"
+    subprocess.run([old / "bin/python", "-P", "-c", program, *coordinators], check=True)
+
+    assert "stop every process of the cluster" in refusal(machines.meant(prepare, 1))
+    for unit in ("nokv-meta-root", "nokv-store"):
+        machines.run([link, f"systemctl restart {unit}"])
+        assert "stop every process of the cluster" in machines.last_words(1, unit)
+
+    for commands in blocks("An upgrade with a stop"):
+        for node in NODES:
+            machines.run(commands, node)
+    assert machines.roll(Upgrade(coordinators, load_tls("ca/admin")), []) == {nokv.__version__}
+    with load(old, coordinators, "ca/admin"), nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
+        assert db.get(b"b") == b"1"
+        ok("region", "split", "--key", "o")
+        db.run(lambda txn: (txn.put(b"a", LARGE), txn.put(b"z", b"2")))
+    check_replicas(coordinators)
+
+
+@pytest.mark.parametrize(
+    "old", [pytest.param(PREVIOUS, marks=pytest.mark.long(ci=True)), "0.7.0", "0.6.0", "0.4.0"], indirect=True
+)
+def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:
+    """Since 0.7.0, a cluster has `cluster-v4` from the start, so its stores swap voters with those of this release."""
+    before, forward = blocks("A rolling upgrade")
+    (back,) = blocks("Back to the release before")
+    ((enable_v4, enable_v5),) = blocks("Switching the new format on")
+    machines.run(before)
+    coordinators = os.environ["NOKV_COORDINATOR"].split(",")
+    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
+    founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
+    until(lambda: subprocess.run([*founded, "--wait", "2"], check=False).returncode == 0, "cluster-v3 is on")
+    ok("region", "split", "--key", "o")
+    roll = partial(machines.roll, upgrade)
+    previous = f"{request.node.callspec.params['old']}.dev0"  # as those commits call themselves
+
+    with (
+        watched(coordinators),
+        load(old, coordinators, "ca/admin", "transactions"),
+        nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db,
+    ):
+        assert roll(forward, 1, 2) == {previous, nokv.__version__}
+        db.family("users", create=True).put(b"b", b"Ada")
+        if machines.lacks_v5:
+            assert f"runs release {previous}" in refusal(enable_v4 if machines.lacks_v4 else enable_v5)
+        machines.add_store(4)
+        drain(3)
+        assert roll(forward, 3) == {nokv.__version__}
+        ok("store", "drain", 3, "--undo")
+        drain(4)
+        db.put(b"large", LARGE)
+        db.compact()
+        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 4)
+        assert roll(back, *NODES) == {previous}
+        assert (db.get(b"large"), db.family("users").get(b"b")) == (LARGE, b"Ada")
+        machines.run(["ln -sfn /opt/nokv/new /opt/nokv/current", "systemctl restart nokv-store"], 4)
+        assert roll(forward, *NODES) == {nokv.__version__}
+        if machines.lacks_v4:
+            assert "swap-begun" not in rooted_kinds()
+            machines.run([enable_v4])
+            ok("store", "drain", 4, "--undo")
+            drain(3)
+        assert {"swap-begun", "store-drain-set", "replicas-wanted", "holds-announced"} <= rooted_kinds()
+        if machines.lacks_v5:
+            machines.run([enable_v5])
+            until(lambda: "merge-committed" in rooted_kinds(), "the two regions join under the load", limit_s=120)
+    check_replicas(coordinators)
+    run_as_the_container_would(machines, upgrade)
+    if machines.lacks_v5:
+        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
+        assert "cluster-v5 is on" in machines.last_words(3, "nokv-store")
+
+
+def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:
+    ((_, run),), file = blocks("In a container"), (DEPLOY / "Containerfile").read_text()
+    entry, check = (json.loads(re.findall(rf"{word} [^\[]*(.*)", file)[0]) for word in ("ENTRYPOINT", "HEALTHCHECK"))
+    arguments = shlex.split(machines.meant(run.partition(" nokv ")[2], 1))
+    machines.start(1, "nokv-store", [f"{sys.prefix}/bin/{entry[0]}", *arguments])
+    upgrade.wait_healthy(Waiter(120))
+    metrics = machines.meant(re.findall(r"ENV NOKV_METRICS=(.*)", file)[0], 1)
+    subprocess.run([sys.executable, *check[1:]], env={**os.environ, "NOKV_METRICS": metrics}, check=True)
+
+
+@pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
+def test_a_local_cluster(old: Path) -> None:
+    subprocess.run([old / "bin/nokv", "cluster", "up", "--dir", "c", "--coordinators", "2", "--detach"], check=True)
+    try:
+        with load(old, LocalCluster.load("c").coordinator_addresses):
+            assert "format cluster-v5 is on" in ok("upgrade", "restart", "--dir", "c")
+        ok("cluster", "kill", "store-3", "--dir", "c")
+        assert call("upgrade", "prepare", "store-1", "--dir", "c", "--wait", 1).returncode == 5
+    finally:
+        ok("cluster", "down", "--dir", "c")
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
+def test_systemd_takes_the_units(tmp_path: Path) -> None:
+    for unit in DEPLOY.glob("*.service"):
+        (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/nokv/current", sys.prefix))
+    done = subprocess.run(["systemd-analyze", "verify", *tmp_path.glob("*.service")], capture_output=True, text=True)
+    assert done.returncode == 0 and "nokv-" not in done.stderr, done.stderr

@@ -1,0 +1,110 @@
+"""Real stores are lost while the last one has only an outdated copy of some keys, and nothing of the others."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.control_clients.blocking import AdminClient
+from nokv.local.cluster import LocalCluster
+from nokv.local.first_start import first_start
+from nokv.raftstore.offline.recover import regions_left
+from tests.e2e.helpers.commands import call, ok
+from tests.support.releases import environment_of
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True)]
+
+LOWER, UPPER = {b"a": b"old", b"b": b"old"}, {b"x": b"old", b"y": b"old"}
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
+    """Store 3 misses a split at "m", and the move of the lower half. It returns when all other stores are lost."""
+    monkeypatch.chdir(tmp_path)
+    cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, coordinators=1, stores=4)
+    try:
+        first_start(cluster, [(number, number * 100 + 1) for number in (1, 2, 3)])
+        with nokv.connect(cluster.coordinator_addresses, timeout_s=30) as db:
+            db.put_many(LOWER | UPPER)
+            db.family("users", create=True).put(b"ada", b"old")
+            ok("backup", "create", "backups", "--db", "c")
+            ok("region", "check", "--db", "c")  # Every replica has applied these writes afterwards.
+            cluster.kill("store-3")
+            db.put(b"x", b"new")
+        ok("region", "split", "--key", "m", "--db", "c")
+        ok("region", "move", 1, 1, 2, 4, "--db", "c")
+        for number in (1, 2, 4):
+            cluster.kill(f"store-{number}")
+        cluster.start("store-3")
+        with AdminClient(cluster.role("store")[2].address) as store:
+            until(lambda: [one.start_key for one in store.execution_status().unserved] == [b"m"])
+            assert not store.hosted_regions()
+        cluster.kill("store-3")
+        yield cluster
+    finally:
+        cluster.stop_all()
+
+
+def words_of(line: str) -> list[str]:
+    return shlex.split(line, comments=True)[1:]
+
+
+def test_outdated_keys_are_recovered_and_lost_ones_are_filled_from_a_backup(cluster: LocalCluster) -> None:
+    recover = ("region", "recover", "--db", cluster.role("store")[2].workdir, "--all")
+    said = ok(*recover, "--confirm", "recover all")
+    assert "keeps: the outdated copy of store 3, whose last write is from" in said and " s ago" in said
+    assert "region 1 stays unavailable: no running store has [-, m)" in said
+    (recreate,) = [words_of(line) for line in said.splitlines() if "--recreate-empty" in line]
+
+    cluster.start("store-3")
+    with nokv.connect(cluster.coordinator_addresses, timeout_s=30) as db:
+        assert dict(db.scan(b"m")) == UPPER
+        assert db.family("users").get(b"ada") == b"old"
+        db.put(b"y", b"new")
+    status = json.loads(call("cluster", "status", "--db", cluster.coordinator_addresses[0], "--json").stdout)
+    assert any("region 1 has no majority, and no copy on any store" in problem for problem in status["problems"])
+    assert any("--recreate-empty" in step for step in status["next"])
+    cluster.stop("store-3")
+    again = call(*recover, "--confirm", "recover all")
+    assert again.returncode == 4 and "has no replica of region 1" in again.stderr
+    assert words_of(again.stderr.partition("next: ")[2]) == recreate
+    assert "--confirm 'recreate 1'" in call(*recreate, "--confirm", "recover 1").stderr
+
+    result = json.loads(ok(*recreate, "--confirm", "recreate 1", "--json"))
+    assert "all keys in [-, m), which is empty afterwards" in result["plan"][0]["loses"]
+    cluster.start("store-3")
+    with nokv.connect(cluster.coordinator_addresses, timeout_s=30) as db:
+        assert dict(db.scan()) == {b"x": b"old", b"y": b"new"}
+        for step in result["fill"]:
+            ok(*words_of(step.replace("BACKUP", "backups")))
+        assert dict(db.scan()) == {**LOWER, b"x": b"old", b"y": b"new"}
+
+
+def test_a_collapse_takes_the_outdated_keys_too(cluster: LocalCluster) -> None:
+    ok("migrate", "collapse", "--db", cluster.role("store")[2].workdir, "--workdir", "back", "--partial")
+    with nokv.open("back") as db:
+        assert dict(db.scan()) == UPPER
+
+
+def test_release_0_8_forgets_the_outdated_ranges_whose_data_it_deletes(cluster: LocalCluster) -> None:
+    def outdated() -> list[bytes]:
+        with nokv.open(record.workdir, mode="cluster", wal_retainers=("raft",)) as db:
+            return [one.region.start_key for one in regions_left(db, 3)]
+
+    record = cluster.role("store")[2]
+    assert outdated() == [b"m"]
+    command = [environment_of("0.8.0") / "bin/nokv", "serve", "--workdir", record.workdir, "--store-id", "3"]
+    command += ["--addr", record.address, "--coordinator-addr", cluster.coordinator_addresses[0]]
+    with subprocess.Popen(command, env={}) as old, AdminClient(record.address) as store:
+        try:
+            until(lambda: json.loads(store.stats().json)["raft"]["ticks"] > 10, retry_on=nokv.Unavailable)
+        finally:
+            old.terminate()
+    assert outdated() == []
