@@ -1,4 +1,10 @@
-"""`nokv etcd`: run one member of a store that speaks the etcd v3 API."""
+"""`nokv etcd`: run one member of a store that speaks the etcd v3 API.
+
+The command has two ways to say where the members are. With --addr and --peer, a member has an id and one port, as the
+other servers of NoKV do. With etcd's URL flags it has a name and separate ports, so that it can replace etcd in an
+existing deployment. The two cannot be mixed. Click parses only our own options: `etcd_flags.py` reads those of etcd,
+and `etcd_settings.py` turns them into the configuration.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +48,13 @@ class _EtcdGroup(LazyGroup):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         for param in self.params:
-            if (name := param.opts[0][2:]) in OWN:
+            if (name := param.opts[0].removeprefix("--")) in OWN:
                 param.envvar = f"NOKV_ETCD_{name}".upper().replace("-", "_")
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        own = {name: not getattr(param, "is_flag", False) for param in self.params for name in param.opts}
+        takes_value = {name: not getattr(param, "is_flag", False) for param in self.params for name in param.opts}
         if not ctx.resilient_parsing:
-            ctx.meta["etcd.flags"], args = split_flags(args, own)
+            ctx.meta["etcd.flags"], args = split_flags(args, takes_value)
         return super().parse_args(ctx, args)
 
 
@@ -155,14 +161,16 @@ def etcd(**options: Any) -> None:
     if options["version"]:
         click.echo(f"etcd Version: {VERSION}\nnokv Version: {__version__}")
         return
+
+    # 1. Collect the settings from the flags, the variables and the file.
     flags = context.meta["etcd.flags"]
     settings = gather(flags, os.environ)
     options |= _options_in_file(context, settings)
-    workdir, addr, node_id, peers, tick_ms = (
-        options[one] for one in ("workdir", "addr", "node_id", "peers", "tick_ms")
-    )
+    workdir, addr, node_id, peers = options["workdir"], options["addr"], options["node_id"], options["peers"]
     if options["ca_file"]:
         settings.values["trusted-ca-file"] = options["ca_file"]
+
+    # 2. Decide which kind of addresses applies. Only etcd's kind has a default directory, NAME.etcd.
     by_id = bool(addr or peers or options["joins"] or options["tls_dir"] or node_id != 1)
     by_url = _uses_urls(settings, flags, by_id=by_id, workdir=workdir)
     workdir = workdir or data_directory(settings.text("data-dir"))
@@ -171,7 +179,9 @@ def etcd(**options: Any) -> None:
     workdir = workdir or f"{settings.text('name', 'default')}.etcd"
     members = parse_peers(peers, "--peer")
     addr = addr or members.get(node_id, "127.0.0.1:2379")
-    config = EtcdConfig(node_id, addr, workdir, members, options["joins"], tick_interval_s=tick_ms / 1000)
+
+    # 3. Build the configuration.
+    config = EtcdConfig(node_id, addr, workdir, members, options["joins"], tick_interval_s=options["tick_ms"] / 1000)
     config.keep_revisions = options["keep_revisions"]
     config.engine_options["table_format"] = options["table_format"] or 0
     configure(config, settings)
@@ -186,6 +196,8 @@ def etcd(**options: Any) -> None:
             for address in (addr, members.get(node_id, addr)):
                 check_listen(address, options["insecure_listen"])
     config.metrics = listeners_of(settings, "listen-metrics-urls", "", client_tls)
+
+    # 4. Run the member. The notes wait until now, because `settle` sets up the log.
     daemon = DaemonOptions.settle(
         None,
         metrics_addr=options["metrics_addr"],
@@ -207,12 +219,14 @@ def etcd(**options: Any) -> None:
 
 def _options_in_file(context: click.Context, settings: Settings) -> dict[str, Any]:
     """Return the options in OWN that the YAML file sets, except those that a flag or a variable sets too."""
-    found = {}
+    options = {}
     for param in context.command.params:
-        key, name = param.opts[0][2:], str(param.name)
+        key, name = param.opts[0].removeprefix("--"), str(param.name)
         if key in OWN and settings.text(key) and context.get_parameter_source(name) is ParameterSource.DEFAULT:
-            found[name] = param.type_cast_value(context, settings.items(key) if param.multiple else settings.text(key))
-    return found
+            options[name] = param.type_cast_value(
+                context, settings.items(key) if param.multiple else settings.text(key)
+            )
+    return options
 
 
 def _one_identity(tls_dir: str | None, client_tls: Tls | None, peer_tls: Tls | None) -> Tls | None:
@@ -246,14 +260,14 @@ def _uses_urls(settings: Settings, flags: dict[str, str], *, by_id: bool, workdi
     return False
 
 
-async def _serve(config: EtcdConfig, options: DaemonOptions, peer_tls: Tls | None) -> None:
+async def _serve(config: EtcdConfig, daemon: DaemonOptions, peer_tls: Tls | None) -> None:
     from nokv.etcd.front.site import PROBES
     from nokv.etcd.server import EtcdServer
     from nokv.metaroot.server import ServerPorts
     from nokv.server.daemon import run_daemon
     from nokv.server.vitals import vitals
 
-    server = EtcdServer(config, ports=ServerPorts.over(peer_tls, options.limits), vitals=partial(vitals, options))
+    server = EtcdServer(config, ports=ServerPorts.over(peer_tls, daemon.limits), vitals=partial(vitals, daemon))
 
     def ready() -> str:
         return f"etcd node={config.node_id} addr={server.address}"
@@ -263,6 +277,6 @@ async def _serve(config: EtcdConfig, options: DaemonOptions, peer_tls: Tls | Non
         return response.status, response.content_type, response.body
 
     pages = {path: partial(probe, path) for path in PROBES}
-    await run_daemon(server, ready, options, server.waits_for, server.refused, collectors=[server], pages=pages)
+    await run_daemon(server, ready, daemon, server.waits_for, server.refused, collectors=[server], pages=pages)
     if server.refusal is not None:
         raise server.refusal

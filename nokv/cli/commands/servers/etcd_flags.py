@@ -7,6 +7,7 @@ safe and no less secure than the operator asked for. `etcd_settings.py` turns th
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -73,6 +74,8 @@ REFUSED: Mapping[str, tuple[str, str]] = {
     ),
 }
 """The only value that each of these settings may have, and what to do instead."""
+
+# A switch takes no value from the next word, as in Go: it is --debug or --debug=false.
 _SWITCHES = _names("""
     client-cert-auth peer-client-cert-auth initial-corrupt-check enable-grpc-gateway debug pre-vote enable-v2
     initial-election-tick-advance socket-reuse-port socket-reuse-address enable-pprof enable-log-rotation memory-mlock
@@ -124,6 +127,7 @@ class Settings:
 
 
 def _canonical(name: str) -> str:
+    """Return one name for both spellings of a flag that began as an experimental one."""
     return name.removeprefix("experimental-")
 
 
@@ -131,24 +135,24 @@ def split_flags(words: list[str], own: Mapping[str, bool]) -> tuple[dict[str, st
     """Take etcd's flags out of a command line, in any spelling that Go accepts. Return them and the other words.
 
     `own` has the options that the caller parses, and says whether each takes a value. A subcommand ends the search."""
-    found: dict[str, str] = {}
+    flags: dict[str, str] = {}
     others: list[str] = []
-    rest = words[::-1]
-    while rest and rest[-1].startswith("-"):
-        word = rest.pop()
+    unread = deque(words)
+    while unread and unread[0].startswith("-"):
+        word = unread.popleft()
         written, equals, value = word.removeprefix("-").removeprefix("-").partition("=")
         name = _canonical(written)
         if name not in _KNOWN:
             others.append(word)
-            if own.get(word) and rest:
-                others.append(rest.pop())
+            if own.get(word) and unread:
+                others.append(unread.popleft())
         elif equals or name in _SWITCHES:
-            found[name] = value if equals else "true"
-        elif rest:
-            found[name] = rest.pop()
+            flags[name] = value if equals else "true"
+        elif unread:
+            flags[name] = unread.popleft()
         else:
             raise UsageError(f"--{written} needs a value")
-    return found, others + rest[::-1]
+    return flags, [*others, *unread]
 
 
 def gather(flags: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
@@ -167,6 +171,12 @@ def gather(flags: Mapping[str, str], environment: Mapping[str, str]) -> Settings
             settings.notes.append(f"{path} replaces these flags and variables: {', '.join(sorted(settings.values))}")
         settings.values = _read_file(path, settings.notes)
     _apply_feature_gates(settings)
+    _check_unimplemented(settings)
+    return settings
+
+
+def _check_unimplemented(settings: Settings) -> None:
+    """Add a note for each ignored setting, and raise NotSupported for a refused one."""
     for name, value in sorted(settings.values.items()):
         if name == "strict-reconfig-check":  # etcd's sample file turns it off
             if not settings.switch(name, default=True):
@@ -176,9 +186,9 @@ def gather(flags: Mapping[str, str], environment: Mapping[str, str]) -> Settings
         elif name in REFUSED and value:
             allowed, hint = REFUSED[name]
             given = str(settings.switch(name)).lower() if name in _SWITCHES else value
-            if given != allowed and not (allowed == "0s" and settings.seconds(name, 0.0) == 0):
+            is_allowed = settings.seconds(name, 0.0) == 0 if allowed == "0s" else given == allowed
+            if not is_allowed:
                 raise NotSupported(f"nokv etcd does not support --{name}={value[:200]}", hint=hint)
-    return settings
 
 
 def _apply_feature_gates(settings: Settings) -> None:
@@ -195,6 +205,7 @@ def _apply_feature_gates(settings: Settings) -> None:
 
 
 def _read_file(path: str, notes: list[str]) -> dict[str, str]:
+    """Return the settings of etcd's YAML file as text, under the names of the corresponding flags."""
     import yaml
 
     with open(path, "rb") as file:
@@ -207,6 +218,8 @@ def _read_file(path: str, notes: list[str]) -> dict[str, str]:
         raise UsageError(f"{path} is not valid YAML: {error}") from None
     if not isinstance(document, dict):
         raise UsageError(f"{path} must hold lines of the form NAME: VALUE")
+
+    # The TLS settings are in two sections. Move them to the top level.
     for section, prefix in (("client-transport-security", ""), ("peer-transport-security", "peer-")):
         inner = document.pop(section, None) or {}
         if not isinstance(inner, dict):
@@ -216,9 +229,11 @@ def _read_file(path: str, notes: list[str]) -> dict[str, str]:
             if name not in _KNOWN and value:  # it may be a restriction, so it cannot be ignored
                 raise UsageError(f"{section} in {path} has the unknown setting {key!r}")
             document[name] = value
+
     values = {}
     for key, value in document.items():
-        name, items = _canonical(key), value if isinstance(value, list) else [value]
+        name = _canonical(key)
+        items = value if isinstance(value, list) else [value]
         if name not in _KNOWN and name not in OWN:
             notes.append(f"{key!r} in {path} is not a setting of etcd, and is ignored")
         elif not all(isinstance(item, str) for item in items):

@@ -29,6 +29,7 @@ CLIENT_URL, PEER_URL = "http://localhost:2379", "http://localhost:2380"
 _VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 _NO_QUOTA = 1 << 62
 REVISION_COMPACTION_S = 300.0
+"""With --auto-compaction-mode revision, etcd compacts at this interval."""
 _LEVELS = {"warn": "warning", "panic": "error", "fatal": "error"}
 
 
@@ -57,6 +58,7 @@ def configure(config: EtcdConfig, settings: Settings) -> None:
         raise settings.invalid("bcrypt-cost", "between 4 and 31")
     config.checks_hashes = settings.switch("initial-corrupt-check")
     config.serves_json = settings.switch("enable-grpc-gateway", default=True)
+
     mode = settings.text("auto-compaction-mode", "periodic")
     if mode == "periodic":
         config.keep_s = settings.seconds("auto-compaction-retention", 0.0, unit_s=3600.0)
@@ -65,11 +67,11 @@ def configure(config: EtcdConfig, settings: Settings) -> None:
         config.keep_revisions_interval_s = REVISION_COMPACTION_S
     else:
         raise settings.invalid("auto-compaction-mode", "periodic or revision")
+
+    # etcd gives these two in milliseconds, and Raft counts ticks. The defaults and the limits are those of etcd.
     if settings.text("heartbeat-interval") or settings.text("election-timeout"):
-        heartbeat_ms, election_ms = (
-            settings.number("heartbeat-interval", 100),
-            settings.number("election-timeout", 1000),
-        )
+        heartbeat_ms = settings.number("heartbeat-interval", 100)
+        election_ms = settings.number("election-timeout", 1000)
         if not 5 * heartbeat_ms <= election_ms <= 50_000:
             raise UsageError("--election-timeout must be at least 5 times --heartbeat-interval, and at most 50000")
         config.tick_interval_s = heartbeat_ms / config.heartbeat_ticks / 1000
@@ -77,6 +79,7 @@ def configure(config: EtcdConfig, settings: Settings) -> None:
 
 
 def _web_tokens(settings: Settings) -> WebTokens | None:
+    """Parse --auth-token. Return None for simple tokens, which are the default."""
     kind, *items = settings.items("auth-token", "simple") or ["simple"]
     if kind == "simple":
         return None
@@ -153,22 +156,23 @@ def _split(name: str, url: str) -> tuple[str, bool]:
         raise NotSupported(f"--{name}: nokv etcd does not use Unix sockets", hint="use http://127.0.0.1:PORT")
     if parts.scheme not in ("http", "https") or parts.path not in ("", "/"):
         raise UsageError(f"--{name}: {url!r} is not http://HOST:PORT or https://HOST:PORT")
-    address = "0.0.0.0" * parts.netloc.startswith(":") + parts.netloc
+    address = f"0.0.0.0{parts.netloc}" if parts.netloc.startswith(":") else parts.netloc
     split_address(address, f"--{name}")
     return address, parts.scheme == "https"
 
 
 def listeners_of(settings: Settings, name: str, default: str, tls: Tls | None) -> list[Listener]:
-    found = []
+    """Return a listener for each URL of the setting `name`. Those with https:// use `tls`."""
+    listeners = []
     for url in dict.fromkeys(settings.items(name, default)):
         address, secure = _split(name, url)
         if secure and tls is None:
-            prefix = "peer-" * ("peer" in name)
+            prefix = "peer-" if "peer" in name else ""
             raise UsageError(f"--{name} has {url}, which needs --{prefix}cert-file and --{prefix}key-file")
         if not secure and name != "listen-metrics-urls" and (tls is not None or not is_loopback(address)):
             settings.notes.append(f"{url} is served in plain text: any client that reaches it can read and write")
-        found.append(Listener(address, tls if secure else None))
-    return found
+        listeners.append(Listener(address, tls if secure else None))
+    return listeners
 
 
 def urls_of(
@@ -177,9 +181,12 @@ def urls_of(
     """Return where the member listens and is reached, and its certificates if its own peer URL is https://.
 
     As in etcd, the (name, URL) pairs of a `restored` directory replace --initial-cluster."""
+    # A member that is alone ignores --initial-cluster. `dict` counts the names, since a member may have several URLs.
     alone = settings.switch("force-new-cluster") or len(dict(restored)) == 1
     if restored and not alone:
         settings.values["initial-cluster"] = ",".join(map("=".join, restored))
+
+    # 1. The listeners, and the URLs that clients are told.
     clients = listeners_of(settings, "listen-client-urls", CLIENT_URL, client_tls)
     clients += listeners_of(settings, "listen-client-http-urls", "", client_tls)
     peers = listeners_of(settings, "listen-peer-urls", PEER_URL, peer_tls)
@@ -191,15 +198,26 @@ def urls_of(
     name, state = settings.text("name", "default"), settings.text("initial-cluster-state", "new")
     if state not in ("new", "existing"):
         raise settings.invalid("initial-cluster-state", "new or existing")
-    given = settings.items("initial-advertise-peer-urls")
-    listed = [item.partition("=")[2] for item in settings.items("initial-cluster") if item.startswith(f"{name}=")]
-    listed = listed or [url for _, url in restored if alone]
-    mine = given or [url.replace("http:", "https:") if peers[0].tls else url for url in listed or [PEER_URL]]
-    own = dict(_split("initial-advertise-peer-urls" if given else "initial-cluster", url) for url in mine)
+
+    # 2. This member's peer URLs. If they are not given, they come from its entry in the cluster, with the scheme of
+    #    its listener.
+    own_urls = given = settings.items("initial-advertise-peer-urls")
+    entries = settings.items("initial-cluster")
+    if not given:
+        listed = [entry.partition("=")[2] for entry in entries if entry.startswith(f"{name}=")]
+        if not listed and alone:
+            listed = [url for _, url in restored]
+        own_urls = [url.replace("http:", "https:") if peers[0].tls else url for url in listed or [PEER_URL]]
+    setting = "initial-advertise-peer-urls" if given else "initial-cluster"
+    own = dict(_split(setting, url) for url in own_urls)  # whether each address uses TLS
+
+    # 3. The addresses of all members.
+    if alone or not entries:
+        entries = [f"{name}={url}" for url in own_urls]
     members: dict[str, list[str]] = {}
     schemes = {}
-    for item in (not alone and settings.items("initial-cluster")) or [f"{name}={url}" for url in mine]:
-        member, _, url = item.partition("=")
+    for entry in entries:
+        member, _, url = entry.partition("=")
         address, secure = _split("initial-cluster", url)
         members.setdefault(member, []).append(address)
         schemes[address] = "https" if secure else "http"
@@ -207,7 +225,9 @@ def urls_of(
         raise UsageError("a peer URL with https:// needs --peer-cert-file and --peer-key-file")
     if any(len(addresses) > 1 for addresses in members.values()):
         settings.notes.append("members reach each other only at the first peer URL of each")
-    address = next((one for one in members.get(name, ()) if one in own), next(iter(own)))
+
+    # 4. Choose one address for each. For this member, prefer one that the cluster's list has too.
+    address = next((known for known in members.get(name, ()) if known in own), next(iter(own)))
     initial = {member: addresses[0] for member, addresses in members.items()}
     if name in initial:
         initial[name] = address

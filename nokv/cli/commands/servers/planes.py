@@ -4,6 +4,10 @@ A server logs to stderr, prints one line that starts with "ready " to stdout onc
 with exit code 0 on SIGTERM or SIGINT. It refuses to listen beyond loopback without TLS, unless --insecure-listen
 declares the network trusted. An option is taken from its flag, its environment variable, the --config-file or the
 topology file (--config), in that order.
+
+Each server has two functions here. The command merges the flags with the topology file, checks them, and builds the
+server's configuration. A coroutine then connects the server to the real network, and runs it until a signal arrives.
+Both import the server's package late, so that no process pays for the code of the other two.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import fields
 from functools import partial, wraps
@@ -43,7 +47,11 @@ from nokv.server.options import DaemonOptions, tls_of
 from nokv.server.partition import LOCAL_VARIABLE
 
 if TYPE_CHECKING:
+    from nokv.coordinator.server import CoordinatorConfig
     from nokv.local.topology import Topology
+    from nokv.metaroot.server import RootConfig
+    from nokv.raftstore.node import StoreConfig
+    from nokv.region import Region
 
 __all__ = ["coordinator", "meta_root", "serve"]
 
@@ -52,23 +60,26 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 DEFAULT = click.core.ParameterSource.DEFAULT
 EARLIER_LEASE_TTL_S = 10.0
 """The default of release 0.3.0. It still applies if --lease-renew-before alone needs a longer lease."""
+ZONE_CHARACTERS_MAX = 64
+ENGINE_LIMITS = ("write_buffer_bytes", "wal_segment_bytes")
+"""The names in NOKV_STORE_OPTIONS that are options of the engine. All others are fields of `StoreOptions`."""
 
 
 def server_options(function: _F) -> _F:
     """Add the options that all three servers share.
 
     The command receives `topology`, `advertise_addr`, `cluster_id`, and a function `settle(addr, workdir)` that builds
-    the DaemonOptions.
+    the DaemonOptions. The command calls it once it knows both, because they may come from the topology file.
     """
 
     @wraps(function)
     def collect(**kwargs: Any) -> Any:
         names = ("metrics_addr", "insecure_listen", "log_level", "max_connections", "max_streams")
         common = {name: kwargs.pop(name) for name in names}
-        files = [kwargs.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
+        tls_files = [kwargs.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
 
         def settle(addr: str, workdir: str | None) -> DaemonOptions:
-            return DaemonOptions.settle(addr, tls=tls_of(*files), workdir=workdir, **common)
+            return DaemonOptions.settle(addr, tls=tls_of(*tls_files), workdir=workdir, **common)
 
         path, scope = kwargs.pop("config"), kwargs.pop("scope")
         topology = None
@@ -122,8 +133,10 @@ contact_option = click.option(
 
 def _with_contacts(roots: dict[int, str], contacts: tuple[str, ...]) -> dict[int, str]:
     """Add the contacts to the meta-roots, except one whose id or address a listed member has taken over."""
-    more = {address: number for number, address in parse_peers(contacts, "--contact").items() if number not in roots}
-    return roots | {number: address for address, number in more.items() if address not in roots.values()}
+    parsed = parse_peers(contacts, "--contact")
+    # Of several contacts with one address, only the last remains.
+    id_by_address = {address: node_id for node_id, address in parsed.items() if node_id not in roots}
+    return roots | {node_id: address for address, node_id in id_by_address.items() if address not in roots.values()}
 
 
 @configurable("meta-root")
@@ -157,21 +170,26 @@ def meta_root(
     settle: Settle,
 ) -> None:
     """Run one member of the meta-root, the Raft group of 1, 3 or 5 members that stores the cluster metadata."""
+    from nokv.metaroot.server import RootConfig
+
+    # 1. The topology file supplies what the flags leave out.
     members = parse_peers(peers, "--peer")
     if topology is not None:
         from nokv.local.topology import root_peer
 
-        mine = root_peer(topology, node_id)
-        addr, workdir = addr or mine.addr, workdir or mine.work_dir
-        members = members or {p.node_id: p.addr for p in topology.meta_root.peers} | {
-            node_id: mine.addr if is_wildcard(addr) else addr
-        }
+        listed = root_peer(topology, node_id)
+        addr, workdir = addr or listed.addr, workdir or listed.work_dir
+        if not members:
+            members = {peer.node_id: peer.addr for peer in topology.meta_root.peers}
+            members[node_id] = listed.addr if is_wildcard(addr) else addr
     addr = addr or "127.0.0.1:2380"
     members = _with_contacts(members or {node_id: addr}, contacts)
     if not workdir:
         raise UsageError("a meta-root needs a directory", hint="--workdir DIR, or --config FILE with a work_dir")
     if node_id not in members:
         raise UsageError(f"--peer does not name this node: {node_id}", hint=f"add --peer {node_id}={addr}")
+
+    # 2. Decide whether this member may found a cluster. A cluster id or a contact shows that one exists already.
     if joins and len(members) == 1 and not (cluster_id or contacts or _has_been_member(workdir)):
         raise UsageError("--join needs a member to ask", hint="--peer ID=HOST:PORT of one that runs")
     joins = joins or bool(cluster_id or contacts)
@@ -179,10 +197,13 @@ def meta_root(
         if not _has_been_member(workdir):
             raise UsageError(f"a meta-root has 1, 3 or 5 members, not {len(members)}")
         joins = True  # The number matters only for a founding.
+
+    # 3. Run it, under an address that the other members can call.
     daemon = settle(addr, workdir)
     others = [address for number, address in members.items() if number != node_id]
     members[node_id] = advertised_address(members[node_id], advertise_addr, others)
-    run_loop(_meta_root(addr, workdir, node_id, members, joins, tick_ms, daemon, cluster_id))
+    config = RootConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, joins=joins)
+    run_loop(_meta_root(config, f"meta-root node={node_id} addr={addr}", daemon, cluster_id))
 
 
 def _has_been_member(workdir: str) -> bool:
@@ -193,23 +214,11 @@ def _has_been_member(workdir: str) -> bool:
     return record is not None and bool(record.peer_id)
 
 
-async def _meta_root(
-    addr: str,
-    workdir: str,
-    node_id: int,
-    members: dict[int, str],
-    joins: bool,
-    tick_ms: int,
-    options: DaemonOptions,
-    cluster_id: str,
-) -> None:
-    from nokv.metaroot.server import RootConfig, RootServer, ServerPorts
+async def _meta_root(config: RootConfig, ready: str, daemon: DaemonOptions, cluster_id: str) -> None:
+    from nokv.metaroot.server import RootServer, ServerPorts
 
-    config = RootConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, joins=joins)
-    server = RootServer(config, ports=ServerPorts.over(options.tls, options.limits, cluster_id))
-
-    ready = f"meta-root node={node_id} addr={addr}"
-    await run_daemon(server, lambda: ready, options, server.waits_for, server.refused)
+    server = RootServer(config, ports=ServerPorts.over(daemon.tls, daemon.limits, cluster_id))
+    await run_daemon(server, lambda: ready, daemon, server.waits_for, server.refused)
     if server.refusal is not None:
         raise server.refusal
 
@@ -326,71 +335,84 @@ def coordinator(
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
+    from nokv.coordinator.server import CoordinatorConfig
+
+    # 1. The topology file supplies what the flags leave out.
     roots = parse_peers(root_peers, "--root-peer")
+    all_coordinators: tuple[str, ...] = ()
     if topology is not None:
-        advertise_addr = advertise_addr or _listed(addr, topology.coordinator.addr)
-        addr = addr or topology.coordinator.addr
+        listed = topology.coordinator
+        advertise_addr = advertise_addr or _instead_of_wildcard(addr, listed.addr)
+        addr = addr or listed.addr
         if not roots and workdir is None:
             roots = {peer.node_id: peer.addr for peer in topology.meta_root.peers}
-            workdir = None if roots else topology.coordinator.work_dir or None
+            if not roots:
+                workdir = listed.work_dir or None
+        if listed.standbys:
+            all_coordinators = (listed.addr, *listed.standbys)
     roots = _with_contacts(roots, contacts)
-    temporary = bool(addr) and not roots and workdir is None
+
+    # 2. The meta-root is either in other processes or in this one. A temporary one must be asked for with an address.
+    has_own_root = workdir is not None
+    is_temporary = bool(addr) and not roots and not has_own_root
     addr = addr or "127.0.0.1:2379"
-    if bool(roots) == (workdir is not None) and not temporary:
+    if bool(roots) == has_own_root and not is_temporary:
         raise UsageError(
             "a coordinator needs a meta-root",
             hint="--root-peer ID=HOST:PORT, or --workdir DIR for one inside this process, or only --addr HOST:PORT "
             "for one that keeps nothing",
         )
+
+    # 3. The lease must be renewed before it ends.
     if renew_s >= lease_ttl_s and click.get_current_context().get_parameter_source("lease_ttl_s") is DEFAULT:
         lease_ttl_s = EARLIER_LEASE_TTL_S
     if renew_s >= lease_ttl_s:
         raise UsageError("--lease-renew-before must be smaller than --lease-ttl")
-    options: dict[str, Any] = {"lease_ttl_s": lease_ttl_s, "lease_renew_before_s": renew_s}
-    options |= {"id_start": id_start, "ts_start": ts_start}
-    options |= {"replicas": replicas, "store_grace_s": store_grace_s, "spread_leaders": spread_leaders}
-    options["replicas_up_to"] = bool(os.environ.get(LOCAL_VARIABLE))  # `cluster up` asks for 3 even with one store.
-    options["watch_retention_s"] = watch_retention_s
-    options["introduces_itself"] = True
-    if topology is not None and topology.coordinator.standbys:
-        options["coordinators"] = (topology.coordinator.addr, *topology.coordinator.standbys)
+
+    # 4. Run it.
     daemon = settle(addr, workdir)
-    address = {"advertise_address": advertised_address(addr, advertise_addr, roots.values())}
+    advertise_address = advertised_address(addr, advertise_addr, roots.values())
     with ExitStack() as stack:
-        if temporary:
+        if is_temporary:
             workdir = stack.enter_context(tempfile.TemporaryDirectory(prefix="nokv-coordinator-"))
             logging.getLogger("nokv.coordinator").warning(
                 "without --workdir or --root-peer, this coordinator keeps nothing: once it stops, the stores that "
                 "have joined it need `nokv root recover`"
             )
-        run_loop(_coordinator(addr, coordinator_id, roots, workdir, {**options, **address}, daemon, cluster_id))
+        config = CoordinatorConfig(
+            coordinator_id=coordinator_id,
+            address=addr,
+            advertise_address=advertise_address,
+            root_peers=roots or None,
+            workdir=workdir,
+            coordinators=all_coordinators,
+            introduces_itself=True,
+            lease_ttl_s=lease_ttl_s,
+            lease_renew_before_s=renew_s,
+            id_start=id_start,
+            ts_start=ts_start,
+            replicas=replicas,
+            replicas_up_to=bool(os.environ.get(LOCAL_VARIABLE)),  # `cluster up` asks for 3 even with one store.
+            store_grace_s=store_grace_s,
+            spread_leaders=spread_leaders,
+            watch_retention_s=watch_retention_s,
+        )
+        run_loop(_coordinator(config, daemon, cluster_id))
 
 
-def _listed(addr: str | None, listed: str) -> str | None:
+def _instead_of_wildcard(addr: str | None, listed: str) -> str | None:
     """Return the address from the topology file if the server listens on a wildcard address, and otherwise None."""
     return listed if addr and is_wildcard(addr) and not is_wildcard(listed) else None
 
 
-async def _coordinator(
-    addr: str,
-    coordinator_id: str,
-    roots: dict[int, str],
-    workdir: str | None,
-    options: dict[str, Any],
-    daemon: DaemonOptions,
-    cluster_id: str,
-) -> None:
+async def _coordinator(config: CoordinatorConfig, daemon: DaemonOptions, cluster_id: str) -> None:
     from nokv.cli.commands.servers.readiness import coordinator_readiness
     from nokv.cli.commands.servers.upgrading import UpgradingCoordinator
-    from nokv.coordinator.server import CoordinatorConfig
     from nokv.metaroot.server import ServerPorts
 
-    config = CoordinatorConfig(
-        coordinator_id=coordinator_id, address=addr, root_peers=roots or None, workdir=workdir, **options
-    )
     server = UpgradingCoordinator(config, ports=ServerPorts.over(daemon.tls, daemon.limits, cluster_id))
     pages = {"/readyz": partial(coordinator_readiness, server, daemon.tls)}
-    ready = f"coordinator id={coordinator_id} addr={addr}"
+    ready = f"coordinator id={config.coordinator_id} addr={config.address}"
     await run_daemon(server, lambda: ready, daemon, refused=server.refused, pages=pages)
     if server.refusal is not None:
         raise server.refusal
@@ -533,94 +555,115 @@ def serve(
     settle: Settle,
 ) -> None:
     """Run a store, which holds replicas of regions. It serves a promoted directory, or starts empty."""
-    found = coordinators_of(coordinators)
+    from nokv.raftstore.node import StoreConfig
+    from nokv.raftstore.options import StoreOptions
+
+    # 1. The topology file supplies what the flags leave out.
+    coordinator_addrs = coordinators_of(coordinators)
     peers = parse_peers(store_addrs, "--store-addr")
     if topology is not None:
         from nokv.local.topology import store_section
 
-        mine = store_section(topology, store_id)
-        advertise_addr = advertise_addr or _listed(addr, mine.addr)
-        addr, workdir = addr or mine.addr, workdir or mine.work_dir
-        found = found or [topology.coordinator.addr]
-        peers = {s.store_id: s.addr for s in topology.stores if s.store_id != store_id} | peers
+        listed = store_section(topology, store_id)
+        advertise_addr = advertise_addr or _instead_of_wildcard(addr, listed.addr)
+        addr, workdir = addr or listed.addr, workdir or listed.work_dir
+        coordinator_addrs = coordinator_addrs or [topology.coordinator.addr]
+        peers = {other.store_id: other.addr for other in topology.stores if other.store_id != store_id} | peers
     addr = addr or "127.0.0.1:20160"
+
+    # 2. Check the result.
     if not workdir:
         raise UsageError("a store needs a directory", hint="--workdir DIR, or --config FILE with a work_dir")
-    if not found:
+    if not coordinator_addrs:
         raise UsageError(
             "serve needs a coordinator: it routes clients and knows the other stores",
             hint="--coordinator-addr HOST:PORT; start one with: nokv coordinator --workdir DIR",
         )
-    for address in found:
+    for address in coordinator_addrs:
         split_address(address, "--coordinator-addr")
     if heartbeat_tick >= election_tick:
         raise UsageError("--heartbeat-tick must be smaller than --election-tick")
-    options: dict[str, Any] = {"tick_interval_s": tick_ms / 1000, "read_lease": read_lease}
-    options |= {"election_ticks": election_tick, "heartbeat_ticks": heartbeat_tick}
-    options |= {"labels": parse_labels(labels), "snapshot_bytes_per_s": (rate_mib or 0) << 20}
-    splits = {"merge_after_s": merge_s, "join_after_s": join_s, "split_above_ops": split_ops or 0}
-    if split_mib is not None:
-        splits["split_above_bytes"] = split_mib << 20
-    memory = {"block_cache_bytes": cache_mib, "write_buffer_bytes": write_buffer_mib}
-    options["engine_options"] = {name: mib << 20 for name, mib in memory.items() if mib is not None}
+    store_labels = _parse_labels(labels)
+
+    # 3. Collect the limits of the store and of its engine. NOKV_STORE_OPTIONS overrides the flags.
+    store_limits: dict[str, Any] = {
+        "election_ticks": election_tick,
+        "heartbeat_ticks": heartbeat_tick,
+        "merge_after_s": merge_s,
+        "join_after_s": join_s,
+        "split_above_ops": split_ops or 0,
+        "split_above_bytes": None if split_mib is None else split_mib << 20,
+    }
+    sizes_mib = {"block_cache_bytes": cache_mib, "write_buffer_bytes": write_buffer_mib}
+    engine_options = {name: mib << 20 for name, mib in sizes_mib.items() if mib is not None}
+    for name, value in _limits_for_tests({field.name for field in fields(StoreOptions)}).items():
+        (engine_options if name in ENGINE_LIMITS else store_limits)[name] = value
+
+    # 4. Run it.
     daemon = settle(addr, workdir)
-    options["advertise_address"] = advertised_address(addr, advertise_addr, found)
-    run_loop(_serve(addr, Path(workdir), store_id, found, peers, options, splits, daemon, cluster_id))
+    config = StoreConfig(
+        workdir=str(Path(workdir)),
+        store_id=store_id,
+        address=addr,
+        advertise_address=advertised_address(addr, advertise_addr, coordinator_addrs),
+        store_addresses=peers,
+        coordinators=coordinator_addrs,
+        tick_interval_s=tick_ms / 1000,
+        election_ticks=election_tick,
+        heartbeat_ticks=heartbeat_tick,
+        read_lease=read_lease,
+        labels=store_labels,
+        snapshot_bytes_per_s=(rate_mib or 0) << 20,
+        options=StoreOptions(**store_limits),
+        engine_options=engine_options,
+        tls=daemon.tls,
+    )
+    run_loop(_serve(config, daemon, cluster_id))
 
 
-def parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
-    found = {}
+def _parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
+    labels = {}
     for text in texts:
-        name, equals, value = text.partition("=")
-        if name != "zone" or not equals or not 0 < len(value) <= 64:
-            raise UsageError(
-                f"--label {text!r}: the only label is a zone", hint="--label zone=NAME, of up to 64 characters"
-            )
-        found[name] = value
-    return found
+        name, _, value = text.partition("=")
+        if name != "zone" or not 0 < len(value) <= ZONE_CHARACTERS_MAX:
+            hint = f"--label zone=NAME, of up to {ZONE_CHARACTERS_MAX} characters"
+            raise UsageError(f"--label {text!r}: the only label is a zone", hint=hint)
+        labels[name] = value
+    return labels
 
 
-async def _serve(
-    addr: str,
-    workdir: Path,
-    store_id: int,
-    coordinators: list[str],
-    peers: dict[int, str],
-    options: dict[str, Any],
-    splits: dict[str, int],
-    daemon: DaemonOptions,
-    cluster_id: str,
-) -> None:
+def _limits_for_tests(store_names: Collection[str]) -> dict[str, int]:
+    """Parse NOKV_STORE_OPTIONS (`name=number,...`), with which tests lower the limits of the store and the engine."""
+    limits = {}
+    for setting in filter(None, os.environ.get("NOKV_STORE_OPTIONS", "").split(",")):
+        name, _, number = setting.partition("=")
+        if not number.isdigit() or name not in (*store_names, *ENGINE_LIMITS):
+            raise UsageError(f"NOKV_STORE_OPTIONS: {setting!r} is not name=number of a known limit")
+        limits[name] = int(number)
+    return limits
+
+
+async def _serve(config: StoreConfig, daemon: DaemonOptions, cluster_id: str) -> None:
     from nokv.client.unlocking import Unlocker
     from nokv.control_clients.coordinator import CoordinatorClient
     from nokv.env.processor import BusyClock
     from nokv.promotion.seed import remove_seed
     from nokv.raftstore.control.stalls import report_stall, reporter_command
-    from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
+    from nokv.raftstore.node import StoreNode, StorePorts
     from nokv.rpc.callers import dial_with
     from nokv.rpc.client import with_cluster
     from nokv.rpc.cluster import ClusterId
     from nokv.rpc.server import open_server
     from nokv.server.stalls import StallWatch
 
-    text = os.environ.get("NOKV_STORE_OPTIONS", "")
-    options |= store_options(text, splits, **options)
-    config = StoreConfig(
-        workdir=str(workdir),
-        store_id=store_id,
-        address=addr,
-        store_addresses=peers,
-        coordinators=coordinators,
-        tls=daemon.tls,
-        **options,
-    )
+    # The store cannot import the client or the promotion, which are higher layers, so it gets them as ports.
     cluster = ClusterId(cluster_id)
     dial = with_cluster(dial_with(daemon.tls), cluster)
-    client = CoordinatorClient(coordinators, dial=dial)
+    client = CoordinatorClient(config.coordinators, dial=dial)
     unlocker = Unlocker(client.coordinators, daemon.tls)
     ports = StorePorts(
         server=partial(open_server, limits=daemon.limits),
-        cpu_clock=BusyClock(shares_cores=is_loopback(config.advertise_address or addr)),
+        cpu_clock=BusyClock(shares_cores=is_loopback(config.advertise_address or config.address)),
         finish_lock=unlocker.finish,
         send_step=unlocker.send,
         client=unlocker,
@@ -629,13 +672,12 @@ async def _serve(
     node = StoreNode(config, client, cluster=cluster, ports=ports)
 
     def ready() -> str:
-        for line in catalog_summary(node.regions()):
-            click.echo(line)
-        return f"store id={store_id} addr={addr} regions={len(node.regions())}"
+        _print_catalog(node.regions())
+        return f"store id={config.store_id} addr={config.address} regions={len(node.regions())}"
 
-    report = partial(report_stall, client.coordinators, dial, store_id)
-    directory = os.path.abspath(workdir)
-    reporter = reporter_command(coordinators, daemon.tls, store_id, directory)
+    report = partial(report_stall, client.coordinators, dial, config.store_id)
+    directory = os.path.abspath(config.workdir)
+    reporter = reporter_command(config.coordinators, daemon.tls, config.store_id, directory)
     try:
         with StallWatch(directory, node.ticks, config.tick_interval_s, report, reporter):
             await run_daemon(node, ready, daemon, node.waits_for)
@@ -643,38 +685,11 @@ async def _serve(
         await unlocker.close()
 
 
-def store_options(
-    text: str,
-    splits: dict[str, int],
-    *,
-    election_ticks: int,
-    heartbeat_ticks: int,
-    engine_options: dict[str, int] | None = None,
-    **_: Any,
-) -> dict[str, Any]:
-    """Parse NOKV_STORE_OPTIONS (`name=number,...`), with which tests lower the limits of the store and the engine."""
-    from nokv.raftstore.options import StoreOptions
-
-    known = {field.name for field in fields(StoreOptions)}
-    values: dict[str, int] = {}
-    for part in filter(None, text.split(",")):
-        name, _equals, number = part.partition("=")
-        if not number.isdigit() or not (name in known or name in ("write_buffer_bytes", "wal_segment_bytes")):
-            raise UsageError(f"NOKV_STORE_OPTIONS: {part!r} is not name=number of a known limit")
-        values[name] = int(number)
-    engine = {name: value for name, value in values.items() if name not in known}
-    given = {"election_ticks": election_ticks, "heartbeat_ticks": heartbeat_ticks} | splits
-    limits = StoreOptions(**given | {name: value for name, value in values.items() if name in known})
-    return {"options": limits, "engine_options": (engine_options or {}) | engine}
-
-
-def catalog_summary(regions: Any) -> list[str]:
-    """Return one line for each region that this store hosts, after a heading."""
-    lines = [f"catalog: {len(regions)} regions"]
+def _print_catalog(regions: Collection[Region]) -> None:
+    """Print one line for each region that this store hosts, after a heading."""
+    click.echo(f"catalog: {len(regions)} regions")
     for region in regions:
         bounds = f"[{bound(region.start_key)}, {bound(region.end_key)})"
-        peers = ", ".join(f"{p.store_id}:{p.peer_id} {p.role.value}" for p in region.peers)
-        lines.append(
-            f"  region {region.region_id} {bounds} epoch {region.epoch.conf_version}.{region.epoch.version} {peers}"
-        )
-    return lines
+        epoch = f"{region.epoch.conf_version}.{region.epoch.version}"
+        peers = ", ".join(f"{peer.store_id}:{peer.peer_id} {peer.role.value}" for peer in region.peers)
+        click.echo(f"  region {region.region_id} {bounds} epoch {epoch} {peers}")

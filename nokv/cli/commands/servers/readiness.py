@@ -38,7 +38,7 @@ async def _own_problems(server: UpgradingCoordinator, tls: Tls | None) -> list[s
         return [server.waits_for]
     if truth.lease is None:
         return ["no coordinator holds the lease"]
-    stores = {number: one.address for number, one in truth.stores.items() if one.state is not StoreState.TOMBSTONE}
+    stores = {key: store.address for key, store in truth.stores.items() if store.state is not StoreState.TOMBSTONE}
     if not stores or reach.is_whole:
         return []
     return await asyncio.to_thread(_reach_problems, server.address, reach, stores, tls)

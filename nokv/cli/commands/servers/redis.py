@@ -157,8 +157,9 @@ def redis(
         raise UsageError(f"--maxmemory {maxmemory} is not a size", hint="such as 500mb or 10gb")
     if maxmemory_policy not in EVICTION_POLICIES:
         raise UsageError(f"--maxmemory-policy {maxmemory_policy} is unknown", hint=", ".join(EVICTION_POLICIES))
-    files = [common.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
-    identity = tls_of(*files, client_certificates=not no_client_certificates)
+
+    tls_files = [common.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
+    identity = tls_of(*tls_files, client_certificates=not no_client_certificates)
     cluster_tls = None if target.workdir else load_tls(current_tls_dir())
     options = DaemonOptions.settle(
         addr,
@@ -171,6 +172,7 @@ def redis(
     if no_client_certificates and not requirepass and not common["insecure_listen"]:
         raise UsageError("--no-client-certificates would admit every client", hint="add --requirepass")
     tls = listening_context(options.tls, checks_clients=not no_client_certificates) if options.tls else None
+
     settings = Settings(os.fsencode(requirepass or ""), appendfsync, letters, options.limits.connections_max)
     settings.disk_bytes_max, settings.eviction_policy = disk_bytes_max, maxmemory_policy
     settings.sentinel_name = os.fsencode(sentinel_name)
@@ -223,8 +225,7 @@ def open_database(target: Target, *, tls_dir: str | Tls | None = None, cache_mib
     from nokv.transfer.directory import require_readable
 
     require_readable(target.workdir, write=True)
-    path = Path(target.workdir).absolute()
-    disk_bytes = shutil.disk_usage(next(each for each in (path, *path.parents) if each.exists())).total
+    disk_bytes = _disk_bytes(target.workdir) or 1 << 40  # A file system that reports no size is taken to be large.
     db = nokv.open(
         target.workdir,
         sync_interval_ms=1000,
@@ -234,12 +235,18 @@ def open_database(target: Target, *, tls_dir: str | Tls | None = None, cache_mib
         file_sync_bytes=4 << 20,  # a client's read can wait at the disk behind a whole sync
         # A write reads first and asks each table of level 0, so these are few and large. On a small disk, both sizes
         # shrink to fit into the reserve for a full disk.
-        write_buffer_bytes=min(max(disk_bytes // 16, 1 << 20), 48 << 20) if disk_bytes else 48 << 20,
-        wal_segment_bytes=min(max(disk_bytes // 64, 256 << 10), 16 << 20) if disk_bytes else 16 << 20,
+        write_buffer_bytes=min(max(disk_bytes // 16, 1 << 20), 48 << 20),
+        wal_segment_bytes=min(max(disk_bytes // 64, 256 << 10), 16 << 20),
         l0_files_trigger=8,
         l0_files_slow=16,
     )
     return DirectoryDatabase(db)
+
+
+def _disk_bytes(workdir: str) -> int:
+    """Return the size of the file system that holds a directory, or that will hold it once it is created."""
+    path = Path(workdir).absolute()
+    return shutil.disk_usage(next(folder for folder in (path, *path.parents) if folder.exists())).total
 
 
 def _target(
@@ -253,6 +260,6 @@ def _target(
         from nokv.local.topology import load_scoped
 
         coordinators = (load_scoped(config, scope).coordinator.addr,)
-    if not (found := coordinators_of(coordinators, directory)):
+    if not (addresses := coordinators_of(coordinators, directory)):
         raise UsageError("nothing to serve", hint="--db DIRECTORY, --db HOST:PORT or --raft-config FILE")
-    return Target(None, found)
+    return Target(None, addresses)

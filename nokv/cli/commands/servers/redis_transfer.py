@@ -1,4 +1,11 @@
-"""`nokv redis import` and `nokv redis export`: copy data from Redis and back."""
+"""`nokv redis import` and `nokv redis export`: copy data from Redis and back.
+
+Both directions use Redis's RDB format (`nokv.redis.rdb`). An import reads its source twice. The first pass checks all
+of it, so that a damaged or unsupported file changes nothing. The second stores the keys in many small transactions,
+because the data may be larger than memory. A running Redis is copied as its replicas copy it.
+
+An export reads one snapshot. It writes the keys as a file, or sends them to a running Redis with RESTORE.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +54,8 @@ SILENCE_S = 60.0
 NEARLY_FULL = 0.9
 """A move warns if it fills its target beyond this share of `maxmemory`."""
 ETCD_STEP_BYTES = 16 << 10
-"""A transaction of etcd has at most 128 operations."""
+"""A transaction of etcd has at most 128 operations, so an import into etcd takes smaller steps."""
+GZIP_MAGIC = b"\x1f\x8b"
 
 
 @click.command("import")
@@ -80,26 +88,32 @@ def import_(
     """
     remote = _remote(file, url, "--from")
     with ExitStack() as opened:
-        source, line = _Source(opened, file or "", remote, scratch), opened.enter_context(ProgressLine())
-        reader, now_ms = source.reader(), time.time_ns() // 1_000_000
-        found = loading.survey(source.shown(reader, "checked", line), now_ms)
+        source = _Source(opened, file or "", remote, scratch)
+        line = opened.enter_context(ProgressLine())
+        now_ms = time.time_ns() // 1_000_000  # Both passes must agree on which keys have expired.
+
+        # 1. Check the whole source.
+        reader = source.reader()
+        survey = loading.survey(source.with_progress(reader, "checked", line), now_ms)
         if reader.is_log_base:
             note(
                 f"warning  {source.name} is the base of an append-only log, and lacks all later writes. "
                 "To get them, let Redis load the log, and import from there with --from."
             )
-        left_out = _left_out(found, reader.function_libraries)
+        left_out = _left_out(survey, reader.function_libraries)
         if left_out and not skip_unsupported:
             raise NotSupported(
                 f"nothing was imported, because {source.name} holds {'; '.join(left_out)}",
                 hint="--skip-unsupported imports the rest",
             )
+
+        # 2. Read it again, and store it.
         if not dry_run:
             is_etcd = any(re.match(r"etcds?://", address) for address in target.coordinators)
             step_bytes = ETCD_STEP_BYTES if is_etcd else loading.STEP_BYTES
-            steps = loading.steps(source.shown(source.reader(), "imported", line), found, now_ms, step_bytes)
+            steps = loading.steps(source.with_progress(source.reader(), "imported", line), survey, now_ms, step_bytes)
             _load(target, steps, confirm)
-    payload = {**_counts(found.types), "expired": found.expired, "left_out": left_out, "dry_run": dry_run}
+    payload = {**_counts(survey.types), "expired": survey.expired, "left_out": left_out, "dry_run": dry_run}
     emit("redis-import", payload, output, partial(_summary, "would import" if dry_run else "imported"))
 
 
@@ -138,6 +152,7 @@ def export(target: Target, file: str | None, url: str | None, force: bool, outpu
 
 
 def _remote(file: str | None, url: str | None, option: str) -> Remote | None:
+    """Return the server that the command names, or None if it names a file."""
     if (file is None) == (url is None) or "://" in (file or ""):
         raise UsageError(f"name either a file or {option}", hint=f"dump.rdb, or {option} redis://HOST:PORT")
     return None if url is None else Remote(url, os.environb.get(b"REDISCLI_AUTH", b""), SILENCE_S)
@@ -160,8 +175,9 @@ class _Source:
         self._size = self._file.seek(0, os.SEEK_END)
 
     def reader(self) -> RdbReader:
+        """Return a reader that starts at the beginning. An earlier reader must not be used any more."""
         self._file.seek(0)
-        packed = self._file.read(2) == b"\x1f\x8b"
+        packed = self._file.read(len(GZIP_MAGIC)) == GZIP_MAGIC
         self._file.seek(0)
         read = partial(self._unpack, gzip.GzipFile("", "rb", fileobj=self._file)) if packed else self._file.read
         return RdbReader(read, self.name)
@@ -172,11 +188,12 @@ class _Source:
         except (EOFError, gzip.BadGzipFile, zlib.error) as error:
             raise Corruption(f"gzip: {error}", path=self.name, hint="copy the file again") from None
 
-    def shown(self, keys: Iterable[Key], verb: str, line: ProgressLine) -> Iterator[Key]:
+    def with_progress(self, keys: Iterable[Key], label: str, line: ProgressLine) -> Iterator[Key]:
+        """Yield the keys of a reader, and show how much of the file it has read."""
         for key in keys:
             yield key
             if line.shown:
-                line.update(verb, self._file.tell(), self._size or 0)
+                line.update(label, self._file.tell(), self._size)
         line.clear()
 
 
@@ -189,13 +206,19 @@ def _fetch(remote: Remote) -> Iterator[bytes]:
         yield from remote.full_copy()
 
 
-def _left_out(found: loading.Survey, function_libraries: int) -> list[str]:
-    examples = {reason: name for (_, name), reason in found.left_out.items()}
+def _left_out(survey: loading.Survey, function_libraries: int) -> list[str]:
+    """Describe each kind of data that cannot be imported, with an example."""
+    examples = {reason: name for (_, name), reason in survey.left_out.items()}
     lines = [
-        f"{counted(count, 'key')} with {reason} (such as {repr(examples[reason][:64])[1:]})"
-        for reason, count in Counter(found.left_out.values()).items()
+        f"{counted(count, 'key')} with {reason} (such as {_key_text(examples[reason])})"
+        for reason, count in Counter(survey.left_out.values()).items()
     ]
-    return lines + ["functions of FUNCTION LOAD"] * bool(function_libraries)
+    return [*lines, "functions of FUNCTION LOAD"] if function_libraries else lines
+
+
+def _key_text(name: bytes) -> str:
+    """Quote the beginning of a key for a message."""
+    return repr(name[:64]).removeprefix("b")
 
 
 def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> None:
@@ -211,20 +234,26 @@ def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> 
         database = runner.run(connect())
         opened.callback(lambda: runner.run(database.close()))
         runner.run(database.start())
-        if there := runner.run(database.run(lambda call: sum(call.counts(s)[0] for s in call.spaces), writes=False)):
+        if existing := runner.run(database.run(_live_keys, writes=False)):
             name = name_of(target.workdir or target.directory or "cluster")
-            ask_name(name, confirm, f"{name} has {counted(there, 'Redis key')}: those of the same name are replaced.")
+            question = f"{name} has {counted(existing, 'Redis key')}: those of the same name are replaced."
+            ask_name(name, confirm, question)
         before = runner.run(database.run(read_usage, writes=False)) if database.state.has_peers else None
         done = 0
         try:
             for parts in steps:
                 runner.run(database.run(partial(loading.store, parts)))
-                done += sum(part.last for part in parts)
+                done += sum(part.last for part in parts)  # A large key has several parts.
         except BaseException:
             note(f"stopped after {counted(done, 'key')}, each of them whole; the import can be repeated")
             raise
         if before is not None and isinstance(database, ClusterDatabase):
             _warn_if_full(before.quota, before.used_bytes + database.grown_bytes)
+
+
+def _live_keys(call: Call) -> int:
+    """Return the number of keys in all databases, as DBSIZE counts them."""
+    return sum(keys for keys, _expiring in map(call.counts, call.spaces))
 
 
 def _warn_if_full(quota: Quota, expected_bytes: int) -> None:
@@ -238,6 +267,7 @@ def _warn_if_full(quota: Quota, expected_bytes: int) -> None:
 
 
 def _check_receiver(remote: Remote, info: dict[str, str], force: bool) -> None:
+    """Raise an error if a server cannot take the export, or has keys that it might overwrite."""
     major = info.get("redis_version", "").partition(".")[0]
     if major.isdecimal() and int(major) < 7:
         raise NotSupported(f"{remote.name} is Redis {major}, and the keys have the format of 7.0", hint="update it")
@@ -265,6 +295,7 @@ def _send(remote: Remote, info: dict[str, str], keys: Iterable[Key], snapshot: C
         )
     remote.restore(keys, for_valkey=is_valkey_9)
     after = remote.info()
+    # A receiver at its memory limit accepts each key, and silently evicts others.
     if after.get("evicted_keys") != info.get("evicted_keys"):
         if lost := sum(not _may_have_expired(key) for key in remote.absent(stored_keys(snapshot))):
             raise PreconditionFailed(
@@ -291,18 +322,21 @@ def _number(info: dict[str, str], name: str) -> int:
 
 
 async def _dump(target: Target, take: Callable[[Iterable[Key], Call], None]) -> Counter[str]:
-    """Call `take` with all keys, and with the snapshot that they come from."""
+    """Call `take` with all keys, and with the snapshot that they come from. Return the count of each type."""
     if target.workdir is None or target.family is not None:
         database = open_database(target)
     else:
         require_readable(target.workdir, write=False)
         database = DirectoryDatabase(open_directory(target.workdir, write=False))
-    types, task, line = Counter[str](), asyncio.current_task(), ProgressLine()
+    types = Counter[str]()
+    task = asyncio.current_task()
+    line = ProgressLine()
 
     def keys(call: Call) -> Iterator[Key]:
         total = key_count(call)
         for count, key in enumerate(stored_keys(call), 1):
-            if task is not None and task.cancelling():  # Ctrl-C cannot end a step by itself
+            # Ctrl-C only cancels the task, which cannot stop this synchronous loop.
+            if task is not None and task.cancelling():
                 raise InterruptedError
             types[TYPE_NAMES[key.kind]] += 1
             line.update("exported", count, total, "keys")
@@ -321,12 +355,16 @@ async def _dump(target: Target, take: Callable[[Iterable[Key], Call], None]) -> 
 
 
 def _with_warnings(name: bytes, items: Iterable[Any]) -> Iterator[Any]:
+    """Yield the items of a stream, and warn of each message that newer servers will refuse."""
     for item in items:
-        if isinstance(item, tuple) and (sizes := DISPUTED_BYTES.intersection(map(len, item[1]))):
-            note(
-                f"warning: message {show(item[0]).decode()} of {repr(name[:64])[1:]} has a value of exactly "
-                f"{min(sizes):,} bytes. Redis 7.0 loads it, but Redis 8.8 and Valkey 9.1 take the stream for damaged"
-            )
+        if isinstance(item, tuple):
+            message_id, fields = item
+            if sizes := DISPUTED_BYTES.intersection(map(len, fields)):
+                note(
+                    f"warning: message {show(message_id).decode()} of {_key_text(name)} has a value of exactly "
+                    f"{min(sizes):,} bytes. Redis 7.0 loads it, but Redis 8.8 and Valkey 9.1 take the stream for "
+                    "damaged"
+                )
         yield item
 
 
@@ -334,9 +372,9 @@ def _counts(types: Counter[str]) -> dict[str, Any]:
     return {"keys": types.total(), "types": dict(types.most_common())}
 
 
-def _summary(verb: str, payload: dict[str, Any]) -> str:
+def _summary(action: str, payload: dict[str, Any]) -> str:
     types = ", ".join(f"{name} {count:,}" for name, count in payload["types"].items())
-    lines = [f"{verb} {counted(payload['keys'], 'key')}" + (f" ({types})" if types else "")]
+    lines = [f"{action} {counted(payload['keys'], 'key')}" + (f" ({types})" if types else "")]
     if payload.get("expired"):
         lines.append(f"{counted(payload['expired'], 'key')} had expired")
     return "\n".join(lines + [f"left out: {line}" for line in payload.get("left_out", ())])

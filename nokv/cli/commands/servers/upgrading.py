@@ -46,6 +46,7 @@ class UpgradingCoordinator(CoordinatorServer):
         await super().stop()
 
     async def _upgrade(self) -> None:
+        """Try again until the format is on, or until the cluster turns out to have a process that is too old."""
         assert self.node is not None
         try:
             while not self.node.view.truth.format_v3:
@@ -57,6 +58,7 @@ class UpgradingCoordinator(CoordinatorServer):
         self.waits_for = ""
 
     async def _attempt(self) -> None:
+        """Switch the format on if the meta-root confirms that it is off. Record an obstacle in `waits_for`."""
         assert self.node is not None
         if self.node.view.truth.format_v3:
             return
@@ -72,6 +74,7 @@ class UpgradingCoordinator(CoordinatorServer):
             self.waits_for = waits_for
 
     async def _finish(self) -> str:
+        """Finish the upgrade. Return what prevents that for now, or an empty string."""
         from nokv.maintenance.upgrade import Upgrade
 
         try:
