@@ -1,6 +1,11 @@
 """`nokv hot`, `slow`, `blockers` and `elections`: which keys, requests and clients cause a cluster's trouble.
 
 `nokv release` ends a hold that `blockers` has found.
+
+Each server keeps these records in memory. `nokv.maintenance.diagnostics` asks all of them and merges the answers into
+a report, which is printed as JSON or by the `_..._text` function below its command. A server that does not answer is
+named in a warning, because these commands are needed most when a part of the cluster is down. A directory has no
+servers, so it gets an empty report that says why.
 """
 
 from __future__ import annotations
@@ -10,7 +15,7 @@ import math
 import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
 import click
 
@@ -40,12 +45,13 @@ TOGETHER_MS = 5000
 """Equal leader changes of several regions within this time share one line."""
 OLD_SNAPSHOT_MS = 120_000
 """`blockers` says how to release a snapshot that is older than this. Even a healthy watcher has an old position."""
-_HOLDERS = {"read": "a recent read", "snapshot": "a snapshot", "timestamp": "a timestamp", "watcher": "a watcher"}
+_HOLD_NAMES = {"read": "a recent read", "snapshot": "a snapshot", "timestamp": "a timestamp", "watcher": "a watcher"}
 
 _Report = TypeVar("_Report", bound=Mapping[str, object])
 
 
 def _survey(target: Target, collect: Callable[[Survey], Awaitable[_Report]]) -> _Report:
+    """Collect a report. A local cluster's description supplies the addresses if no coordinator answers."""
     from nokv.maintenance.diagnostics import survey
 
     return survey(
@@ -97,29 +103,18 @@ def hot(target: Target, seconds: float, limit: int, output: str) -> None:
 
 def _hot_text(report: Hot) -> str:
     kinds = {"read": report["reads"], "write": report["writes"], "conflict": report["conflicts"]}
-    rows = [
-        (
-            kind,
-            _rate(row["per_s"]),
-            f"{100 * row['share']:.0f} %",
-            row["region"],
-            row["client"] or "-",
-            _keys(row["key"]),
-        )
-        for kind, busiest in kinds.items()
-        for row in busiest
-    ]
+    rows = []
+    for kind, busiest in kinds.items():
+        for row in busiest:
+            share = f"{100 * row['share']:.0f} %"
+            rows.append((kind, _rate(row["per_s"]), share, row["region"], row["client"] or "-", _keys(row["key"])))
     if not rows:
         return f"no key was read or written in {report['seconds']:g} s"
     text = table(["kind", "per s", "share", "region", "mostly from", "key"], rows)
-    clients = [
-        (
-            one["client"],
-            *map(_rate, (one["reads_per_s"], one["writes_per_s"], one["scanned_per_s"])),
-            "-" if one["key"] is None else _keys(one["key"]),
-        )
-        for one in report["clients"]
-    ]
+    clients = []
+    for client in report["clients"]:
+        rates = map(_rate, (client["reads_per_s"], client["writes_per_s"], client["scanned_per_s"]))
+        clients.append((client["client"], *rates, "-" if client["key"] is None else _keys(client["key"])))
     if clients:
         text += "\n\n" + table(["client", "reads/s", "writes/s", "scanned/s", "scans near"], clients)
     return text
@@ -209,26 +204,28 @@ def _blockers_text(report: Blockers, limit: int) -> str:
 
     locks = [("lock", row["age_ms"], row["client"], _keys(row["key"], row["keys"])) for row in report["locks"]]
     snapshots = []
-    for held in report["snapshots"]:
-        is_open = held["renewed"] and held["kind"] == "snapshot"
-        end = "" if is_open else f", for {duration(held['ends_in_ms'])} more"
-        snapshots.append((held["kind"], held["age_ms"], held["client"], f"old versions{end}"))
+    for hold in report["snapshots"]:
+        # An open snapshot is renewed for as long as its client wants, so its present end would mislead.
+        is_open = hold["renewed"] and hold["kind"] == "snapshot"
+        end = "" if is_open else f", for {duration(hold['ends_in_ms'])} more"
+        snapshots.append((hold["kind"], hold["age_ms"], hold["client"], f"old versions{end}"))
     watchers = []
-    for one in report["watchers"]:
-        if one["key"] is None:
-            holds = f"its last position, for {duration(one['ends_in_ms'] or 0)} more"
+    for watcher in report["watchers"]:
+        if watcher["key"] is None:  # No store serves this watcher now. Only its position is kept.
+            holds = f"its last position, for {duration(watcher['ends_in_ms'] or 0)} more"
         else:
-            holds = f"changes under {_keys(one['key'])}" if one["key"] else "changes of all plain keys"
-        watchers.append(("watcher", one["age_ms"], one["client"], holds))
+            holds = f"changes under {_keys(watcher['key'])}" if watcher["key"] else "changes of all plain keys"
+        watchers.append(("watcher", watcher["age_ms"], watcher["client"], holds))
+
     shown = locks[:limit] + snapshots[:limit] + watchers[:limit]
     rows = [(kind, duration(age_ms), client or "unknown", holds) for kind, age_ms, client, holds in shown]
     lines = [_safe_point_text(report["safe_point"])]
     lines.append(table(["kind", "age", "client", "holds"], rows) if rows else "no locks, snapshots or watchers")
     if hidden := len(locks) + len(snapshots) + len(watchers) - len(shown):
-        lines.append(left_out(f"and {counted(hidden, 'younger one')}; --limit shows more"))
-    for held in report["snapshots"][:1]:
-        if held["age_ms"] > OLD_SNAPSHOT_MS:
-            lines.append(f"if the oldest {held['kind']} was forgotten: release {quoted(held['client'])}")
+        lines.append(left_out(f"and {counted(hidden, 'younger watcher')}; --limit shows more"))
+    oldest = next(iter(report["snapshots"]), None)
+    if oldest is not None and oldest["age_ms"] > OLD_SNAPSHOT_MS:
+        lines.append(f"if the oldest {oldest['kind']} was forgotten: release {quoted(oldest['client'])}")
     return "\n".join(lines)
 
 
@@ -241,9 +238,9 @@ def _safe_point_text(point: SafePointRow | None) -> str:
         wait = duration(point["unknown_for_ms"])
         return f"the safe point stands still for {wait} more, until the holds of the previous lease holder have ended"
     text = f"the safe point is {duration(point['age_ms'])} old"
-    if (holder := point["held_by"]) is None:
+    if (hold := point["held_by"]) is None:
         return f"{text}, and no client holds it back"
-    return f"{text}, held back by {_HOLDERS.get(holder['kind'], 'a hold')} of {holder['client']}"
+    return f"{text}, held back by {_HOLD_NAMES.get(hold['kind'], 'a hold')} of {hold['client']}"
 
 
 @click.command()
@@ -291,17 +288,29 @@ def elections(target: Target, region_id: int | None, limit: int, output: str) ->
     _emit("elections", report, output, functools.partial(_elections_text, limit=limit))
 
 
-def _elections_text(report: Elections, limit: int) -> str:
-    lines: list[tuple[ElectionRow, set[int | None]]] = []  # the newest of equal changes, and their regions
-    latest: dict[object, tuple[ElectionRow, set[int | None]]] = {}
-    for row in report["elections"]:
+class _ElectionLine(NamedTuple):
+    """Equal leader changes of several regions, as the loss of a store causes them."""
+
+    newest: ElectionRow
+    regions: set[int | None]  # None is the meta-root
+
+
+def _election_lines(rows: list[ElectionRow]) -> list[_ElectionLine]:
+    """Group the leader changes, which are sorted newest first. A second change of one region begins a new line."""
+    lines = []
+    open_lines: dict[object, _ElectionLine] = {}
+    for row in rows:
         change = (row["previous"], row["leader"], row["reason"])
-        newest, regions = latest.get(change, (row, set()))
-        if regions and row["region"] not in regions and newest["time_ms"] - row["time_ms"] < TOGETHER_MS:
-            regions.add(row["region"])
-        else:
-            latest[change] = (row, {row["region"]})
-            lines.append(latest[change])
+        line = open_lines.get(change)
+        if line is None or row["region"] in line.regions or line.newest["time_ms"] - row["time_ms"] >= TOGETHER_MS:
+            line = open_lines[change] = _ElectionLine(row, set())
+            lines.append(line)
+        line.regions.add(row["region"])
+    return lines
+
+
+def _elections_text(report: Elections, limit: int) -> str:
+    lines = _election_lines(report["elections"])
     rows = []
     for row, regions in lines[:limit]:
         region = counted(len(regions), "region") if len(regions) > 1 else row["region"] or "-"
@@ -327,6 +336,7 @@ def _emit(kind: str, report: _Report, output: str, human: Callable[[_Report], st
 
 
 def _with_family(row: object) -> object:
+    """Return a row whose raw key is split into the name of a family and the key that a program uses."""
     from nokv.cli.family_names import current_family_names
     from nokv.keyspace import PLAIN, PREFIX_BYTES, RESERVED, in_area
 
@@ -342,6 +352,7 @@ def _with_family(row: object) -> object:
 
 
 def _keys(first: bytes, count: int = 1) -> str:
+    """Format the first of `count` raw keys, and the number of the others."""
     return raw_key_text(first, limit=KEY_CHARS_MAX) + (f" and {count - 1:,} more" if count > 1 else "")
 
 

@@ -1,4 +1,13 @@
-"""`nokv cluster up | status | kill | stop | start | down`: a local cluster, or one machine's part of a larger one."""
+"""`nokv cluster up | status | kill | stop | start | down`: a local cluster, or one machine's part of a larger one.
+
+A cluster's directory has a description, `cluster.json`, which lists its processes with their ports and arguments.
+`nokv.local` plans, starts and stops them. This module decides which of its steps a command line asks for.
+
+`up` can be repeated, and continues from whatever it finds. The directory may be new, may hold a whole cluster, or may
+be the folder of one machine, whose description names the other machines in `outside`. A whole cluster is ready when
+`up` reports it. A machine cannot wait for that, because the others may start later. It starts its own processes, and
+then supervises them.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +62,17 @@ LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed"})
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
+def _is_described(directory: str = ".") -> bool:
+    """Return True if the directory holds the description of a cluster."""
+    return Path(directory, DESCRIPTION).exists()
+
+
 def dir_option(function: _F) -> _F:
     """Add the options that name a local cluster. The command receives `directory`, by default the current one."""
 
     @functools.wraps(function)
     def collect(*args: Any, directory: str | None, **given: Any) -> Any:
-        if directory is None and not Path(DESCRIPTION).exists():
+        if directory is None and not _is_described():
             raise UsageError("no cluster was named", hint="--db DIR, or run this inside the cluster's directory")
         return function(*args, directory=directory or ".", **given)
 
@@ -157,40 +171,47 @@ def up(
     other new values restart the processes that they concern, or are refused.
     """
     sigterm_is_interrupt()
-    if dashboard or drills:
+    dashboard = dashboard or drills
+    if dashboard:
         importlib.import_module("nokv.dashboard.server")  # a missing extra is reported before anything starts
     given = {name: options[name] for name in options if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
+
+    # 1. The folder of a machine takes a path of its own.
     _check_not_missing(directory, given, only_machine=only_machine)
-    if (machine := _machine(directory, given, dashboard=dashboard or drills)) is not None:
+    if (machine := _machine(directory, given, dashboard=dashboard)) is not None:
         _run_machine(machine, output, detach=detach)
         return
     from nokv.local.plan import check_unchanged, plan_cluster
     from nokv.local.status import settled_status
 
-    etcd, members = int(options["etcd"] or 0), None
-    if (Path(directory) / DESCRIPTION).exists():
-        found = LocalCluster.load(directory)
-        if dashboard or drills:
-            found.check_has_coordinator()
-        check_unchanged(found, given, note)
-    else:
+    # 2. Load the cluster, or plan a new one.
+    is_new = not _is_described(directory)
+    if is_new:
         # The dashboard shows the three planes, so they must run even beside etcd members.
-        names = set(given) - {"etcd"} if dashboard or drills else set(given)
-        found, members = plan_cluster(directory, given=names, **options)
-    was_running = any(record.state == "running" for record in found.records)
+        names = set(given) - {"etcd"} if dashboard else set(given)
+        local, members = plan_cluster(directory, given=names, **options)
+    else:
+        local = LocalCluster.load(directory)
+        if dashboard:
+            local.check_has_coordinator()
+        check_unchanged(local, given, note)
+    was_running = any(record.state == "running" for record in local.records)
     try:
-        if members is None:
-            _replan(found, given)
-        if found.promotion is not None and not found.promotion.finished:
-            _promote(found, found.promotion.workdir, detach=detach)
-            _start_missing(found, given)
-        elif members is None:
-            _start_missing(found, given)
-            _replicate(found, given.get("replicas", 1))
+        # 3. Start what does not run.
+        if not is_new:
+            _replan(local, given)
+        if local.promotion is not None and not local.promotion.finished:
+            _promote(local, local.promotion.workdir, detach=detach)
+            _start_missing(local, given)
+        elif is_new:
+            _start_new(local, members, int(options["etcd"] or 0), seeded=options["seed"] is not None)
         else:
-            _start_new(found, members, etcd, seeded=options["seed"] is not None)
-        page = _dashboard(found, start=dashboard or drills, drills=drills)
-        payload = settled_status(found)
+            _start_missing(local, given)
+            _replicate(local, given.get("replicas", 1))
+
+        # 4. Report the status, and stay in the foreground unless the cluster is detached.
+        page = _dashboard(local, start=dashboard, drills=drills)
+        payload = settled_status(local)
         if page:
             payload["dashboard"] = page
         emit("cluster-status", payload, output, status_text)
@@ -201,9 +222,9 @@ def up(
         if was_running:
             stop.add_note("the cluster was running before, and keeps running")
         else:
-            _stop(found)
+            _stop(local)
         raise
-    _stop(found)
+    _stop(local)
 
 
 def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: bool) -> None:
@@ -213,86 +234,94 @@ def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: b
     """
     from nokv.local.units import is_run_by_unit
 
-    if (Path(directory) / DESCRIPTION).exists():
-        if not only_machine or LocalCluster.load(directory).outside is not None:
-            return
-    elif not only_machine:
-        is_named_so = re.fullmatch(r"node-\d+", os.path.basename(os.path.abspath(directory)))
-        if given.keys() & {*LOCAL_ONLY, "topology", "host"} or not (is_named_so or is_run_by_unit(directory)):
-            return
+    if _is_described(directory):
+        is_missing = only_machine and LocalCluster.load(directory).outside is None
+    elif only_machine:
+        is_missing = True
+    else:
+        asks_for_new_cluster = bool(given.keys() & {*LOCAL_ONLY, "topology", "host"})
+        has_machine_name = bool(re.fullmatch(r"node-\d+", os.path.basename(os.path.abspath(directory))))
+        is_missing = not asks_for_new_cluster and (has_machine_name or is_run_by_unit(directory))
+    if not is_missing:
+        return
     hint = "mount its disk, or copy it from the site again"
     hint += "" if only_machine else ". To create a local cluster there, add --stores 3"
     raise NotFound(f"{directory} is not the folder of a machine, so nothing is started", hint=hint)
 
 
-def _promote(found: LocalCluster, seed: str, *, detach: bool) -> None:
+def _promote(local: LocalCluster, seed: str, *, detach: bool) -> None:
     """Replicate and verify the seed, or finish that."""
     from nokv.cli.progress import ProgressLine
     from nokv.local.promote.goal import MigrationGoal
     from nokv.local.promote.run import MigrationRun
     from nokv.local.promote.summary import Summary
 
-    command = f"nokv cluster up --db {quoted(found.directory)}" + " --detach" * detach
+    command = f"nokv cluster up --db {quoted(local.directory)}" + " --detach" * detach
     with ProgressLine() as line:
         summary = Summary("nokv cluster up", line.say, line.update, brief=True)
-        MigrationRun(Path(seed), found.directory, summary, MigrationGoal(only_resumes=True), command=command).run()
+        MigrationRun(Path(seed), local.directory, summary, MigrationGoal(only_resumes=True), command=command).run()
 
 
 def _machine(directory: str, given: dict[str, Any], *, dashboard: bool) -> LocalCluster | None:
     """Return this machine's part of a larger cluster, or None if the command is about a local cluster."""
-    found = LocalCluster.load(directory) if (Path(directory) / DESCRIPTION).exists() else None
-    if "host" not in given and (found is None or found.outside is None):
+    local = LocalCluster.load(directory) if _is_described(directory) else None
+    if "host" not in given and (local is None or local.outside is None):
         if "insecure_listen" in given:
             raise UsageError("--insecure-listen needs --host")
         return None
-    if wrong := sorted(given.keys() & LOCAL_ONLY) or ["dashboard"] * dashboard:
-        raise UsageError(f"{_flag(wrong[0])} is for a whole cluster on this machine")
-    if found is not None and found.outside is None:
+    refused = min(given.keys() & LOCAL_ONLY, default="dashboard" if dashboard else None)
+    if refused is not None:
+        raise UsageError(f"{_flag(refused)} is for a whole cluster on this machine")
+    if local is not None and local.outside is None:
         raise UsageError(f"{directory} holds a whole cluster", hint="leave out --host, or name a new directory")
-    if found is None and "topology" not in given:
+    if local is None and "topology" not in given:
         raise UsageError("--host needs the topology file", hint="--config FILE")
     from nokv.local.machine import machine_of, plan_machine
 
-    if found is None or machine_of(found) is not None:
+    if local is None or machine_of(local) is not None:
         return plan_machine(directory, given, note)
-    found.check_has_processes()
+
+    # What remains is the folder of a directory that was moved into a cluster on other machines.
+    local.check_has_processes()
     if wrong := sorted(given.keys() & {"host", "topology", "insecure_listen", "replicas"}):
         raise UsageError(f"{directory} only has the store of a moved directory", hint=f"leave out {_flag(wrong[0])}")
-    _replan(found, given)
-    return found
+    _replan(local, given)
+    return local
 
 
 def _flag(parameter: str) -> str:
     return "--config" if parameter == "topology" else f"--{parameter.replace('_', '-')}"
 
 
-def _run_machine(found: LocalCluster, output: str, *, detach: bool) -> None:
+def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
     """Start the processes without waiting for other machines. Unless `detach`, keep them running until a signal."""
     from nokv.local.machine import check_own_address, isolation_warning
     from nokv.local.supervisor import MachineSupervisor
     from nokv.local.units import refresh_unit
     from nokv.rpc.folder import Standing, read_members
 
-    if read_members(found.directory).standing is Standing.LEFT:  # This is no failure, or systemd would try forever.
+    if read_members(local.directory).standing is Standing.LEFT:  # This is no failure, or systemd would try forever.
         note("this machine has left its cluster, so nothing is started. `nokv cluster add` gives it a new folder")
         return
-    check_own_address(found)
-    supervisor = MachineSupervisor(found, note)
-    if not detach and not (os.isatty(0) or os.isatty(2)) and threading.current_thread() is threading.main_thread():
+    check_own_address(local)
+    supervisor = MachineSupervisor(local, note)
+    has_terminal = os.isatty(0) or os.isatty(2)
+    if not detach and not has_terminal and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGHUP, supervisor.reload)  # On a terminal, the signal means that it was closed.
     try:
-        with found.locked(wait=True):  # A supervisor may be restarting the processes that got new options.
-            failures = _start_each(found)
-        if failures and (detach or all(record.state != "running" for record in found.records)):
+        with local.locked(wait=True):  # A supervisor may be restarting the processes that got new options.
+            failures = _start_each(local)
+        # The supervisor retries a process that has failed, so in the foreground one running process is enough.
+        if failures and (detach or all(record.state != "running" for record in local.records)):
             raise failures[0]
-        payload = {"directory": str(found.directory), "processes": found.describe()}
-        emit("cluster-machine", payload, output, lambda _: _processes_text(found.describe()))
+        payload = {"directory": str(local.directory), "processes": local.describe()}
+        emit("cluster-machine", payload, output, lambda _: _processes_text(local.describe()))
         for failure in failures:
             note(f"warning  {failure}; {failure.hint}")
-        if isolation := isolation_warning(found):
+        if isolation := isolation_warning(local):
             note(f"waiting  {isolation}")
-        if refresh_unit(found) is not None and "INVOCATION_ID" not in os.environ:  # systemd sets that
-            install = Hint("cluster install --db {}", found.directory, needs=Needs.NOTHING, note="as root")
+        if refresh_unit(local) is not None and "INVOCATION_ID" not in os.environ:  # systemd sets that
+            install = Hint("cluster install --db {}", local.directory, needs=Needs.NOTHING, note="as root")
             note(f"\nto run it at boot:  {install}\n")
         if not detach:
             note("Ctrl-C stops this machine's processes")
@@ -300,85 +329,89 @@ def _run_machine(found: LocalCluster, output: str, *, detach: bool) -> None:
     except KeyboardInterrupt:
         if detach:
             raise
-        _stop(found)
+        _stop(local)
 
 
-def _start_each(found: LocalCluster) -> list[Unavailable]:
+def _start_each(local: LocalCluster) -> list[Unavailable]:
     """Start all stopped processes even if some fail, and return the errors of those."""
     failures = []
-    found.start_all(wait=False)
-    for name in [record.name for record in found.records if not found.is_run_by_others(record)]:
+    local.start_all(wait=False)
+    for name in [record.name for record in local.records if not local.is_run_by_others(record)]:
         try:
-            found.wait_ready([name])
+            local.wait_ready([name])
         except Unavailable as error:
             failures.append(error)
     return failures
 
 
-def _start_new(found: LocalCluster, members: list[tuple[int, int]], etcd: int, *, seeded: bool) -> None:
+def _start_new(local: LocalCluster, members: list[tuple[int, int]], etcd: int, *, seeded: bool) -> None:
+    """Start a planned cluster, or leave nothing running. `members` has the store id and peer id of each replica."""
     from nokv.local.first_start import first_start
 
-    with found.locked():
+    with local.locked():
         try:
-            found.add_etcd(etcd)
-            first_start(found, members, seeded=seeded, say=note)
+            local.add_etcd(etcd)
+            first_start(local, members, seeded=seeded, say=note)
         except Exception:
             with uninterrupted():
-                found.stop_all()
+                local.stop_all()
             raise
 
 
-def _replan(found: LocalCluster, given: dict[str, Any]) -> None:
+def _replan(local: LocalCluster, given: dict[str, Any]) -> None:
+    """Record new options in the description, and stop the processes that must restart to use them."""
     from nokv.local.plan import replan_cluster
 
-    with found.locked():
-        if stopped := replan_cluster(found, given):
+    with local.locked():
+        if stopped := replan_cluster(local, given):
             note(f"stopped for the new settings: {', '.join(stopped)}")
 
 
-def _start_missing(found: LocalCluster, given: dict[str, Any]) -> None:
+def _start_missing(local: LocalCluster, given: dict[str, Any]) -> None:
     """Start the stopped processes of an existing cluster, after adding those that the options ask for."""
     from nokv.local.departures import start_members
 
-    with found.locked():
+    with local.locked():
         added = []
         for role in ("coordinator", "store"):
-            added += [found.add(role).name for _ in range(given.get(f"{role}s", 0) - len(found.role(role)))]
-        added += found.add_etcd(int(given["etcd"])) if "etcd" in given and not found.role("etcd") else []
+            missing = given.get(f"{role}s", 0) - len(local.role(role))
+            added += [local.add(role).name for _ in range(missing)]
+        if "etcd" in given and not local.role("etcd"):
+            added += local.add_etcd(int(given["etcd"]))
         if added:
             note(f"adding {', '.join(added)}")
-        if any(record.state != "running" for record in found.records):
-            note(f"starting the stopped processes of the cluster in {found.directory}")
-        start_members(found, note)
+        if any(record.state != "running" for record in local.records):
+            note(f"starting the stopped processes of the cluster in {local.directory}")
+        start_members(local, note)
 
 
-def _replicate(found: LocalCluster, replicas: int) -> None:
+def _replicate(local: LocalCluster, replicas: int) -> None:
     """Expand the regions that have a single replica, because the coordinators leave those alone."""
     from nokv.cli.commands.cluster.stores import run_repair
     from nokv.local.status import settled_status
     from nokv.maintenance.repair import Goal
 
-    if replicas > 1 and any(len(region["peers"]) == 1 for region in settled_status(found).get("regions", ())):
-        run_repair(load_cluster(str(found.directory)).coordinator_addresses, Goal(replicas=replicas), READY_TIMEOUT_S)
+    if replicas > 1 and any(len(region["peers"]) == 1 for region in settled_status(local).get("regions", ())):
+        run_repair(load_cluster(str(local.directory)).coordinator_addresses, Goal(replicas=replicas), READY_TIMEOUT_S)
 
 
-def _stop(found: LocalCluster) -> None:
+def _stop(local: LocalCluster) -> None:
     """Stop every process. A second Ctrl-C takes effect only afterwards."""
-    with uninterrupted(), found.locked():
+    with uninterrupted(), local.locked():
         note("stopping")
-        _say_killed(found.stop_all())
+        _say_killed(local.stop_all())
 
 
-def _dashboard(found: LocalCluster, *, start: bool, drills: bool) -> dict[str, str]:
+def _dashboard(local: LocalCluster, *, start: bool, drills: bool) -> dict[str, str]:
     """Start the dashboard if `start` is true. Return its links, with their tokens, if the cluster has a dashboard."""
     from nokv.dashboard.tokens import links, load_tokens
     from nokv.local.dashboard import start_dashboard, tokens_file
 
-    if not start and not found.role(DASHBOARD):
+    if not start and not local.role(DASHBOARD):
         return {}
-    with found.locked():  # An existing dashboard keeps its options, and follows a new --tls-dir.
-        start_dashboard(found, drills=drills if start else "--drills" in found.get(DASHBOARD).arguments)
-    record, tokens = found.get(DASHBOARD), load_tokens(tokens_file(found))
+    with local.locked():  # An existing dashboard keeps its options, and follows a new --tls-dir.
+        start_dashboard(local, drills=drills if start else "--drills" in local.get(DASHBOARD).arguments)
+    record, tokens = local.get(DASHBOARD), load_tokens(tokens_file(local))
     return links(f"http://{record.address}", tokens, drills="--drills" in record.arguments)
 
 
@@ -399,7 +432,7 @@ def _etcd_text(etcd: EtcdStatus, tls_dir: str | None) -> str:
 
 
 def _processes_text(processes: list[ProcessRow]) -> str:
-    rows = [(p["name"], p["state"], p["pid"] or "-", p["address"], p["metrics_address"]) for p in processes]
+    rows = [(row["name"], row["state"], row["pid"] or "-", row["address"], row["metrics_address"]) for row in processes]
     return table(["name", "state", "pid", "address", "metrics"], rows)
 
 
@@ -412,7 +445,7 @@ def status_text(payload: ClusterStatus) -> str:
     text = "\n".join(f"PROBLEM  {problem}" for problem in payload["problems"]) or "healthy"
     text += "".join(f"\n  next   {command}" for command in payload["next"])
     text += "".join(f"\nwarning  {risk}" for risk in risks(payload)) + "\n\n"
-    if payload.get("processes"):
+    if payload.get("processes"):  # Only a local cluster knows its processes.
         text += _processes_text(payload["processes"])
     else:
         stores = [(s["id"], s["state"], s["address"], s["regions"], s["leaders"]) for s in payload["stores"]]
@@ -422,15 +455,10 @@ def status_text(payload: ClusterStatus) -> str:
         if not payload["coordinators"]:
             return text + f"\nstop it:  nokv cluster down --db {quoted(payload['directory'])}"
     text += f"\n\nroot leader   {payload['root_leader'] or '-'}\nlease holder  {payload['lease_holder'] or '-'}\n"
-    regions = [
-        (
-            r["id"],
-            f"[{bound(r['start_key'])}, {bound(r['end_key'])})",
-            r["leader"] or "-",
-            ", ".join(map(peer_text, r["peers"])),
-        )
-        for r in payload["regions"]
-    ]
+    regions = []
+    for region in payload["regions"]:
+        keys = f"[{bound(region['start_key'])}, {bound(region['end_key'])})"
+        regions.append((region["id"], keys, region["leader"] or "-", ", ".join(map(peer_text, region["peers"]))))
     if regions:
         text += "\n" + table(["region", "range", "leader", "replicas"], regions) + "\n"
     text += operations_text(payload["operations"]).removeprefix("\n")
@@ -458,15 +486,14 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
     if path is not None and directory is None and not coordinator:
         kind, path, _ = use_target(path)
         coordinator = (path,) if kind == "coordinator" else ()
-    if coordinator:
-        payload = as_status(views.cluster(coordinators_of(coordinator), current_tls()))
-    elif directory is None and path is None and not Path(DESCRIPTION).exists() and coordinators_of(()):
-        payload = as_status(views.cluster(coordinators_of(()), current_tls()))
-    else:
-        chosen = directory or path
-        if chosen is None and not Path(DESCRIPTION).exists():
+    folder = directory or path
+    if coordinator or (folder is None and not _is_described()):
+        coordinators = coordinators_of(coordinator)  # The last resort is NOKV_COORDINATOR.
+        if not coordinator and not coordinators:
             raise UsageError("no cluster was named", hint="--db DIR, or --db HOST:PORT of a coordinator")
-        payload = cluster_status(LocalCluster.load(chosen or "."), current_tls_dir())
+        payload = as_status(views.cluster(coordinators, current_tls()))
+    else:
+        payload = cluster_status(LocalCluster.load(folder or "."), current_tls_dir())
     emit("cluster-status", payload, output, status_text)
 
 
@@ -475,9 +502,9 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
 @dir_option
 def kill(name: str, directory: str) -> None:
     """Kill the process NAME with SIGKILL, as a crash would."""
-    found = LocalCluster.load(directory)
-    with found.locked():
-        found.kill(name)
+    local = LocalCluster.load(directory)
+    with local.locked():
+        local.kill(name)
     click.echo(f"killed {name}")
 
 
@@ -486,9 +513,9 @@ def kill(name: str, directory: str) -> None:
 @dir_option
 def stop(name: str, directory: str) -> None:
     """Stop the process NAME in order. It is not restarted, until `nokv cluster start` or `up`."""
-    found = LocalCluster.load(directory)
-    with found.locked(wait=True):  # A supervisor may be restarting another process.
-        _say_killed([] if found.stop(name) else [name])
+    local = LocalCluster.load(directory)
+    with local.locked(wait=True):  # A supervisor may be restarting another process.
+        _say_killed([] if local.stop(name) else [name])
     click.echo(f"stopped {name}")
 
 
@@ -498,9 +525,9 @@ def stop(name: str, directory: str) -> None:
 @click.option("--no-wait", is_flag=True, help="Return immediately instead of waiting until the process is ready.")
 def start(name: str, directory: str, no_wait: bool) -> None:
     """Restart the process NAME on the same ports."""
-    found = LocalCluster.load(directory)
-    with found.locked():
-        record = found.start(name, wait=not no_wait)
+    local = LocalCluster.load(directory)
+    with local.locked():
+        record = local.start(name, wait=not no_wait)
     click.echo(f"started {name} (pid {record.pid})")
 
 
@@ -508,12 +535,12 @@ def start(name: str, directory: str, no_wait: bool) -> None:
 @dir_option
 def down(directory: str) -> None:
     """Stop the stores, then the coordinators, then the meta-roots. The data stays, and `up` restarts the cluster."""
-    found = LocalCluster.load(directory)
-    found.check_has_processes()
-    with found.locked():
-        _say_killed(found.stop_all())
-    stopped = "the cluster" if found.outside is None else "this machine's processes"
-    click.echo(f"stopped {stopped} in {found.directory}")
+    local = LocalCluster.load(directory)
+    local.check_has_processes()
+    with local.locked():
+        _say_killed(local.stop_all())
+    stopped = "the cluster" if local.outside is None else "this machine's processes"
+    click.echo(f"stopped {stopped} in {local.directory}")
 
 
 def _say_killed(names: list[str]) -> None:

@@ -1,4 +1,9 @@
-"""`nokv cluster install | recover | reset`: the commands that run on one machine of a site, with its folder."""
+"""`nokv cluster install | recover | reset`: the commands that run on one machine of a site, with its folder.
+
+`recover` combines `nokv root recover` and `nokv region recover` for the last machine of a site. Both work on the
+directory of a stopped server, but the second needs a running coordinator, which needs a meta-root. The command
+therefore recovers the meta-root first, and stops each server only while it works on that server's directory.
+"""
 
 from __future__ import annotations
 
@@ -56,25 +61,27 @@ def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, o
     """
     from nokv.local.machine import check_own_address, plan_machine
 
-    found = _machine_folder(directory)
-    _check_owner(found)
-    was_running = any(record.state == "running" for record in found.records)
+    machine = _machine_folder(directory)
+    _check_owner(machine)
+    was_running = any(record.state == "running" for record in machine.records)
     if not was_running:
-        found = plan_machine(directory, {}, note)
-        check_own_address(found)
-    with found.exclusive("recover.lock", "another command is recovering"):
+        machine = plan_machine(directory, {}, note)
+        check_own_address(machine)
+    with machine.exclusive("recover.lock", "another command is recovering"):
         try:
-            with found.locked(wait=True):
-                found.start_all(without=[store.name for store in found.role("store")])
-            payload = _recover(found, confirm, recreate_empty=recreate_empty, dry_run=dry_run)
+            # The plan needs the meta-root and the coordinator. The command leaves the machine running only if it was.
+            with machine.locked(wait=True):
+                machine.start_all(without=[store.name for store in machine.role("store")])
+            payload = _recover(machine, confirm, recreate_empty=recreate_empty, dry_run=dry_run)
             if was_running and not dry_run:
-                with found.locked(wait=True):
-                    found.start_all()
+                with machine.locked(wait=True):
+                    machine.start_all()
         finally:
             if not was_running:
-                with found.locked(wait=True):
-                    found.stop_all()
-    steps = [_recreate_hint(found)] if payload["not_recovered"] else []
+                with machine.locked(wait=True):
+                    machine.stop_all()
+
+    steps = [_recreate_hint(machine)] if payload["not_recovered"] else []
     if not dry_run and not was_running:
         steps.append(Hint("cluster up --db {}", directory, needs=Needs.NOTHING, note="or start its unit"))
     if not payload["keeps"]:
@@ -84,18 +91,20 @@ def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, o
     else:
         text = "the cluster continues on this machine, which may have the only copy of the data"
         steps.append(Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, note="for each lost one"))
-    for one in payload["not_recovered"]:
-        text += f"\nPROBLEM  region {one['region_id']} stays unavailable, because no running machine has all its keys"
+    for region in payload["not_recovered"]:
+        text += (
+            f"\nPROBLEM  region {region['region_id']} stays unavailable, because no running machine has all its keys"
+        )
     text += "".join(f"\n  next   {step}" for step in (*steps, *payload["fill"]))
     emit("cluster-recover", {**payload, "dry_run": dry_run, "next": steps}, output, lambda _: text)
 
 
-def _recover(found: LocalCluster, confirm: str, *, recreate_empty: bool, dry_run: bool) -> dict[str, Any]:
+def _recover(machine: LocalCluster, confirm: str, *, recreate_empty: bool, dry_run: bool) -> dict[str, Any]:
     """Show the plan, carry it out once it is confirmed, and return it."""
     from nokv.local.changes import SiteCluster
 
     # 1. Only a working meta-root can say which regions are lost, so without one their part of the plan is general.
-    cluster_id, keeps, loses = _root_plan(found)
+    cluster_id, keeps, loses = _root_plan(machine)
     needs_root = bool(keeps)
     result: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
     if needs_root and recreate_empty:
@@ -104,9 +113,9 @@ def _recover(found: LocalCluster, confirm: str, *, recreate_empty: bool, dry_run
         keeps.append("this machine's replica of each region without a majority")
         loses.append("the writes to those regions that only the lost machines had")
     else:
-        cluster_id = SiteCluster(found.directory).state().status.cluster_id
-        result = _recover_regions(found, recreate_empty=recreate_empty, dry_run=True)
-        keeps, loses = _lines(result["plan"])
+        cluster_id = SiteCluster(machine.directory).state().status.cluster_id
+        result = _recover_regions(machine, recreate_empty=recreate_empty, dry_run=True)
+        keeps, loses = _keeps_and_loses(result["plan"])
     if keeps:
         note("\n".join([f"cluster {cluster_id}", *_plan_text(keeps, loses)]))
 
@@ -114,79 +123,84 @@ def _recover(found: LocalCluster, confirm: str, *, recreate_empty: bool, dry_run
     if keeps and not dry_run:
         ask_name(cluster_id, confirm, "" if confirm else "Continue only if no majority can come back.")
         if needs_root:
-            _recover_root(found)
-        result = _recover_regions(found, recreate_empty=recreate_empty, dry_run=False)
+            _recover_root(machine)
+        result = _recover_regions(machine, recreate_empty=recreate_empty, dry_run=False)
         if needs_root and result["plan"]:
-            note("\n".join(_plan_text(*_lines(result["plan"]))))
+            note("\n".join(_plan_text(*_keeps_and_loses(result["plan"]))))
     regions = {"regions": result["plan"], "not_recovered": result["not_recovered"], "fill": result["fill"]}
     return {"cluster_id": cluster_id, "keeps": keeps, "loses": loses, **regions}
 
 
 def _machine_folder(directory: str) -> LocalCluster:
-    found = LocalCluster.load(directory)
-    if found.machine is None or not found.machine.topology:
-        raise UsageError(f"{found.directory} is no machine's folder", hint="run this on a machine, with --db node-N")
-    return found
+    machine = LocalCluster.load(directory)
+    if machine.machine is None or not machine.machine.topology:
+        raise UsageError(f"{machine.directory} is no machine's folder", hint="run this on a machine, with --db node-N")
+    return machine
 
 
-def _check_owner(found: LocalCluster) -> None:
-    if (owner := found.directory.stat().st_uid) != os.geteuid() == 0:
+def _check_owner(machine: LocalCluster) -> None:
+    """Refuse to run as root in the folder of another user."""
+    owner = machine.directory.stat().st_uid
+    if os.geteuid() == 0 and owner != 0:
         raise PreconditionFailed(
-            f"{found.directory} belongs to another user, who could not use the files that root would write",
+            f"{machine.directory} belongs to another user, who could not use the files that root would write",
             hint=f"run this command with: sudo -u '#{owner}'",
         )
 
 
 @contextmanager
-def _stopped(found: LocalCluster, *records: ProcessRecord, restarts: bool = True) -> Iterator[None]:
+def _stopped(machine: LocalCluster, *records: ProcessRecord, restarts: bool = True) -> Iterator[None]:
     """Keep these processes stopped during the block, even beside a supervisor.
 
     With `restarts`, those that were running are started again afterwards.
     """
-    with found.locked(wait=True):
-        running = [record.name for record in records if found.get(record.name).state == "running"]
+    with machine.locked(wait=True):
+        running = [record.name for record in records if machine.get(record.name).state == "running"]
         for record in records:
-            found.stop(record.name)
+            machine.stop(record.name)
     try:
         yield
     finally:
-        with found.locked(wait=True):
+        with machine.locked(wait=True):
             for name in reversed(running) if restarts else ():
-                if found.get(name).state != "running":
-                    found.start(name)
+                if machine.get(name).state != "running":
+                    machine.start(name)
 
 
-def _root_plan(found: LocalCluster) -> tuple[str, list[str], list[str]]:
+def _root_plan(machine: LocalCluster) -> tuple[str, list[str], list[str]]:
     """Return the cluster's id and what a recovery of the meta-root keeps and loses, or nothing if it needs none."""
     from nokv.control_clients.blocking import RootAdmin
     from nokv.local.changes import root_answers
     from nokv.maintenance.lost_truth import plan_from_directory
 
-    tls = load_tls(found.client_tls_dir)
-    for own in found.role("meta-root"):
+    tls = load_tls(machine.client_tls_dir)
+    for own in machine.role("meta-root"):
         with RootAdmin(own.address, tls=tls) as root:
             status = root.status()
         voters = [member for member in status.members if member.voter]
-        left = [one for one in voters if one.node_id == own.id or root_answers(one.address, tls)]
+        reachable = [voter for voter in voters if voter.node_id == own.id or root_answers(voter.address, tls)]
         # An interrupted recovery has made a new peer the only voter, and the directory is not that peer yet.
-        is_half_done = [one.node_id for one in voters] == [own.id] and voters[0].peer_id != status.peer_id
-        if is_half_done or (status.last_index and 2 * len(left) <= len(voters)):
-            with _stopped(found, own):  # It has no majority, so nothing depends on it.
+        is_half_done = [voter.node_id for voter in voters] == [own.id] and voters[0].peer_id != status.peer_id
+        has_majority = 2 * len(reachable) > len(voters)
+        if is_half_done or (status.last_index and not has_majority):
+            with _stopped(machine, own):  # It has no majority, so nothing depends on it.
                 plan = plan_from_directory(own.workdir)
             return plan["cluster_id"], plan["keeps"], plan["loses"]
     return "", [], []
 
 
-def _recover_root(found: LocalCluster) -> None:
+def _recover_root(machine: LocalCluster) -> None:
     from nokv.metaroot import recovery
 
-    (own,) = found.role("meta-root")
+    (own,) = machine.role("meta-root")
     note(f"recovering {own.name}")
-    with _stopped(found, *found.role("coordinator"), own):  # The coordinator may have seen events that are now lost.
+    with _stopped(
+        machine, *machine.role("coordinator"), own
+    ):  # The coordinator may have seen events that are now lost.
         recovery.recover(own.workdir, OsFiles(), directory=secrets.token_hex(8), time_ms=time.time_ns() // 1_000_000)
 
 
-def _recover_regions(found: LocalCluster, *, recreate_empty: bool, dry_run: bool) -> dict[str, Any]:
+def _recover_regions(machine: LocalCluster, *, recreate_empty: bool, dry_run: bool) -> dict[str, Any]:
     """Run `nokv region recover --all` on the machine's store, and return its JSON result.
 
     If the recovery fails half-way, the store stays stopped, because it must not run before that is completed.
@@ -196,43 +210,43 @@ def _recover_regions(found: LocalCluster, *, recreate_empty: bool, dry_run: bool
     from nokv.maintenance.recovery import NoCopyLeft, NothingToRecover
 
     nothing: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
-    cluster, (store,) = SiteCluster(found.directory), found.role("store")
+    cluster = SiteCluster(machine.directory)
+    (store,) = machine.role("store")
     was_running = store.state == "running"
     if was_running and cluster.has_majorities():
         return nothing  # Stopping the store for nothing could take a majority away.
     words = ["--workdir", store.workdir, "--all", "--coordinator-addr", cluster.state().holder, "--json"]
     words += ["--recreate-empty"] * recreate_empty
     words += ["--dry-run"] if dry_run else ["--confirm", "recreate all" if recreate_empty else "recover all"]
-    words += ["--tls-dir", found.client_tls_dir] if found.client_tls_dir else []
+    words += ["--tls-dir", machine.client_tls_dir] if machine.client_tls_dir else []
     note(f"{'examining' if dry_run else 'recovering'} the regions of {store.name}")
     try:
-        with _stopped(found, store, restarts=dry_run), redirect_stdout(StringIO()) as printed:
+        with _stopped(machine, store, restarts=dry_run), redirect_stdout(StringIO()) as printed:
             region_recover.main(words, standalone_mode=False)
     except NothingToRecover:
         return nothing
     except PreconditionFailed as refusal:
-        with found.locked(wait=True):
-            found.start_all(without=() if was_running else [store.name])  # A refusal comes before any change.
+        with machine.locked(wait=True):
+            machine.start_all(without=() if was_running else [store.name])  # A refusal comes before any change.
         if isinstance(refusal, NoCopyLeft):
-            raise PreconditionFailed(str(refusal), hint=_recreate_hint(found)) from None
+            raise PreconditionFailed(str(refusal), hint=_recreate_hint(machine)) from None
         raise
     return dict(json.loads(printed.getvalue()))
 
 
-def _recreate_hint(found: LocalCluster) -> Hint:
-    condition = "if no other disk has those keys"
+def _recreate_hint(machine: LocalCluster) -> Hint:
     return Hint(
         "cluster recover --db {} --recreate-empty",
-        found.directory,
+        machine.directory,
         needs=Needs.NOTHING,
-        condition=condition,
+        condition="if no other disk has those keys",
         loses_data=True,
     )
 
 
-def _lines(regions: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
-    keeps = [f"region {one['region_id']}: {one['keeps']}" for one in regions]
-    return keeps, [f"region {one['region_id']}: {text}" for one in regions for text in one["loses"]]
+def _keeps_and_loses(regions: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
+    keeps = [f"region {region['region_id']}: {region['keeps']}" for region in regions]
+    return keeps, [f"region {region['region_id']}: {text}" for region in regions for text in region["loses"]]
 
 
 def _plan_text(keeps: list[str], loses: list[str]) -> list[str]:
@@ -251,23 +265,21 @@ def reset(directory: str, confirm: str) -> None:
     from nokv.local.leftovers import set_aside
 
     path = Path(directory)
-    folders = (
-        [file.parent for file in sorted(path.glob(f"*/{MEMBERS_FILE}"))] if (path / SITE_FILE).exists() else [path]
-    )
+    is_site = (path / SITE_FILE).exists()
+    folders = [file.parent for file in sorted(path.glob(f"*/{MEMBERS_FILE}"))] if is_site else [path]
     described = [LocalCluster.load(folder) for folder in folders]
-    for found in described:
-        if found.outside is None or found.promotion is not None:
-            raise UsageError(f"{found.directory} is no folder of `nokv cluster init`")
-        _check_owner(found)
-    if any(found.records for found in described):
-        ask_name(
-            name_of(directory), confirm, f"The servers of {directory} stop, and begin without their data next time."
-        )
-    for found in described:
-        if found.records:
-            with found.locked(wait=True):
-                found.stop_all()
-                workdirs = [Path(record.workdir) for record in found.records if os.path.isdir(record.workdir)]
-                note(f"the data is now in {set_aside(found, workdirs)}")
-        write_members(found.directory, Members())
+    for machine in described:
+        if machine.outside is None or machine.promotion is not None:
+            raise UsageError(f"{machine.directory} is no folder of `nokv cluster init`")
+        _check_owner(machine)
+    if any(machine.records for machine in described):
+        effect = f"The servers of {directory} stop, and begin without their data next time."
+        ask_name(name_of(directory), confirm, effect)
+    for machine in described:
+        if machine.records:
+            with machine.locked(wait=True):
+                machine.stop_all()
+                workdirs = [Path(record.workdir) for record in machine.records if os.path.isdir(record.workdir)]
+                note(f"the data is now in {set_aside(machine, workdirs)}")
+        write_members(machine.directory, Members())
     click.echo(f"{directory} belongs to no cluster")

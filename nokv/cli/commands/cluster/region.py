@@ -12,12 +12,7 @@ from nokv.cli.notation import typed_option
 from nokv.cli.output import bound, counted, emit, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import locate
-from nokv.cli.target import (
-    POSITIVE,
-    Target,
-    cluster_options,
-    current_tls,
-)
+from nokv.cli.target import POSITIVE, Target, cluster_options, current_tls
 from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
@@ -77,11 +72,14 @@ def split(
     from nokv.maintenance.leader import Waiter
     from nokv.maintenance.split import split_region
 
-    at = _raw_key(coordinators, family, key or "") if key is not None or region_id is None else b""
-    if key is not None and not at:
+    # An empty key means the middle of the region. Without --key and --region, a family splits off at its first key.
+    split_key = _raw_key(coordinators, family, key or "") if key is not None or region_id is None else b""
+    if key is not None and not split_key:
         raise UsageError("--key is empty: no region begins before it")
-    payload = split_region(coordinators, at, region_id or 0, Waiter(wait_s), current_tls())
-    emit("region-split", payload, output, lambda p: "\n".join(map(_range_text, (p["region"], p["child"]))))
+    payload = split_region(coordinators, split_key, region_id or 0, Waiter(wait_s), current_tls())
+    emit(
+        "region-split", payload, output, lambda result: "\n".join(map(_range_text, (result["region"], result["child"])))
+    )
 
 
 def _raw_key(coordinators: list[str], family: str | None, text: str) -> bytes:
@@ -90,8 +88,8 @@ def _raw_key(coordinators: list[str], family: str | None, text: str) -> bytes:
     return key if family is None else space.wrap(key)
 
 
-def _range_text(one: RegionRow) -> str:
-    return f"region {one['id']}  [{bound(one['start_key'])}, {bound(one['end_key'])})"
+def _range_text(row: RegionRow) -> str:
+    return f"region {row['id']}  [{bound(row['start_key'])}, {bound(row['end_key'])})"
 
 
 @click.command()
@@ -129,7 +127,7 @@ def merge(
     elif key is not None or region_id is None or neighbour_id is None:
         raise UsageError("name two regions, or the key at which they meet", hint="nokv region merge 1 302")
     payload = merge_regions(coordinators, region_id, neighbour_id, Waiter(wait_s), current_tls())
-    emit("region-merge", payload, output, lambda p: _range_text(p["region"]))
+    emit("region-merge", payload, output, lambda result: _range_text(result["region"]))
 
 
 @click.command()
@@ -201,18 +199,18 @@ def check(coordinators: list[str], region_id: int | None, output: str) -> None:
 
 def _check_text(payload: Check) -> str:
     lines = []
-    for one in payload["regions"]:
-        replicas = one["replicas"]
-        if one["state"] == "equal":
-            lines.append(f"region {one['id']}  {len(replicas)} equal replicas, {replicas[0]['keys']:,} keys")
+    for row in payload["regions"]:
+        replicas = row["replicas"]
+        if row["state"] == "equal":
+            lines.append(f"region {row['id']}  {len(replicas)} equal replicas, {replicas[0]['keys']:,} keys")
             continue
-        stores = ", ".join(map(str, one["differs"]))
-        lines.append(f"region {one['id']}  " + (f"differs on store {stores}" if stores else one["state"]))
+        stores = ", ".join(map(str, row["differs"]))
+        lines.append(f"region {row['id']}  " + (f"differs on store {stores}" if stores else row["state"]))
         for replica in replicas:
-            found = (
-                replica["error"] or f"{replica['digest']}, {replica['keys']:,} keys, entry {replica['applied_index']}"
-            )
-            lines.append(f"  store {replica['store_id']}  {found}")
+            outcome = replica["error"]
+            if not outcome:
+                outcome = f"{replica['digest']}, {replica['keys']:,} keys, entry {replica['applied_index']}"
+            lines.append(f"  store {replica['store_id']}  {outcome}")
     return "\n".join(lines)
 
 
@@ -224,23 +222,23 @@ def show(coordinators: list[str], region_id: int, output: str) -> None:
     """Show a region's key range, size, load, leader and replicas, with their peer ids."""
     from nokv.maintenance import views
 
-    found = [one for one in views.regions(coordinators, current_tls())["regions"] if one["id"] == region_id]
+    found = [row for row in views.regions(coordinators, current_tls())["regions"] if row["id"] == region_id]
     if not found:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
     emit("region", found[0], output, _show_text)
 
 
-def _show_text(one: RegionRow) -> str:
-    epoch, leader = one["epoch"], one["leader"]
+def _show_text(row: RegionRow) -> str:
+    epoch, leader = row["epoch"], row["leader"]
     lines = [
-        f"region  {one['id']}, {one['state']}",
-        f"range   [{bound(one['start_key'])}, {bound(one['end_key'])})",
-        f"size    about {one['used_bytes'] / 1e6:,.1f} MB, {one['keys']:,} keys",
-        f"load    about {one['reads_per_s']:,} reads and {one['writes_per_s']:,} writes a second",
+        f"region  {row['id']}, {row['state']}",
+        f"range   [{bound(row['start_key'])}, {bound(row['end_key'])})",
+        f"size    about {row['used_bytes'] / 1e6:,.1f} MB, {row['keys']:,} keys",
+        f"load    about {row['reads_per_s']:,} reads and {row['writes_per_s']:,} writes a second",
         f"epoch   {epoch['conf_version']}.{epoch['version']}",
         f"leader  {'peer {peer_id} on store {store_id}'.format(**leader) if leader else 'none'}",
     ]
-    for peer in one["peers"]:
+    for peer in row["peers"]:
         behind = f", {peer['behind']:,} entries behind" if peer["behind"] else ""
         state = "" if peer["there"] else ", not there"
         lines.append(f"peer    {peer['peer_id']} on store {peer['store_id']}, {peer['role']}{behind}{state}")

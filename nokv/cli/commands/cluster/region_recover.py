@@ -1,10 +1,19 @@
-"""`nokv region recover`: continue from the directory of one store, after a region has lost its majority."""
+"""`nokv region recover`: continue from the directory of one store, after a region has lost its majority.
+
+This is the counterpart of TiKV's unsafe recovery. It gives up writes for good, so the command prints what each region
+keeps and loses, and acts only on the plan that the operator has confirmed. `nokv.maintenance.recovery` makes the plan
+and carries it out.
+
+If no copy of some keys is left, their range can only be recreated empty. The command then prints the commands that fill
+exactly this range from a backup. The bounds of a region are raw keys, in which each family is a range under a prefix
+with its id (`nokv.keyspace`), so the second half of this module translates them into families and their keys.
+"""
 
 from __future__ import annotations
 
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -101,6 +110,7 @@ def recover(
     from nokv.maintenance.witness import with_witness
     from nokv.raftstore.meta.localmeta import LocalMeta
 
+    # 1. Open the store's directory, and find its coordinators.
     if every_region and region_ids:
         raise UsageError("--all and --region cannot be used together")
     files = OsFiles()
@@ -109,7 +119,8 @@ def recover(
     if record.mode != "cluster" or record.role != "store":
         raise PreconditionFailed(f"{workdir} is not the directory of a store in a cluster ({record.mode})")
     options = [word for address in addresses for word in ("--coordinator-addr", address)]
-    options += ["--tls-dir", tls_dir] if (tls_dir := current_tls_dir()) else []
+    if tls_dir := current_tls_dir():
+        options += ["--tls-dir", tls_dir]
     with nokv.open(workdir, mode=record.mode, create=False, wal_retainers=("raft",)) as db:
         recovery = Recovery(db, record.store_id, options)
         region_ids = _named_regions(recovery.replicas, region_ids, workdir, every_region=every_region)
@@ -125,26 +136,32 @@ def recover(
             plan = partial(recovery.plan, region_ids=region_ids, recreate_empty=recreate_empty)
             return with_witness(coordinators, current_tls(), plan)
 
+        # 2. Show the plan. With JSON, it goes to stderr, and only if the prompt is about to refer to it.
         chosen = make_plan()
-        plan = [_plan(one, recovery, record.store_id) for one in chosen.regions]
-        emptied = [keys for one in chosen.regions for keys in recovery.missing(one)]
+        plan = [_describe(region, recovery, record.store_id) for region in chosen.regions]
+        emptied = [keys for region in chosen.regions for keys in recovery.missing(region)]
         for reason in chosen.skipped:
             note(f"left out, because {reason}: {reason.hint}")
         if output == "table" or not (dry_run or confirm):
-            click.echo("\n".join(line for item in plan for line in _text(item)), err=output != "table")
+            click.echo("\n".join(line for item in plan for line in _plan_lines(item)), err=output != "table")
+
+        # 3. Have it confirmed, and carry it out.
         if not dry_run:
             words = ("recreate " if recreate_empty else "recover ") + (",".join(map(str, region_ids)) or "all")
-            ask_name(words, confirm, "" if confirm else _EMPTY_WARNING if emptied else _WARNING)
+            warning = _EMPTY_WARNING if emptied else _WARNING
+            ask_name(words, confirm, "" if confirm else warning)
             if not confirm:  # The prompt may have been open for a long time.
                 shown, chosen = chosen.regions, make_plan()
                 if chosen.regions != shown:
                     raise PreconditionFailed("the cluster has changed since this plan was made", hint="run this again")
             with_witness(coordinators, current_tls(), lambda witness: recovery.carry_out(witness, chosen))
+
+    # 4. Say what remains to be done.
     start = f"start the store again: nokv serve --workdir {quoted(workdir)} --store-id {record.store_id} ..."
     result = {
         "plan": plan,
         "next": None if dry_run else start,
-        "not_recovered": [_not_recovered(one, recovery) for one in chosen.gone],
+        "not_recovered": [_not_recovered(region, recovery) for region in chosen.gone],
         "recreate": recovery.nothing_left(chosen.gone).hint if chosen.gone else None,
         "fill": [] if dry_run else _fill_steps(emptied, Target(chosen.state.holder, tls_dir or "")),
     }
@@ -159,7 +176,7 @@ def _named_regions(
         return tuple(dict.fromkeys(region_ids))
     if not replicas:
         raise UsageError(f"{workdir} has no replica of any region", hint="--all names the regions without a majority")
-    if all(one.is_outdated for one in replicas):  # Their keys may belong to any number of regions by now.
+    if all(replica.is_outdated for replica in replicas):  # Their keys may belong to any number of regions by now.
         raise UsageError(f"{workdir} has only outdated data", hint="name the regions to recover: --region N, or --all")
     if len(replicas) > 1:
         raise UsageError(
@@ -169,26 +186,28 @@ def _named_regions(
     return (replicas[0].region.region_id,)
 
 
-def _plan(lost: Region, recovery: Recovery, store_id: int) -> dict[str, Any]:
+def _describe(lost: Region, recovery: Recovery, store_id: int) -> dict[str, Any]:
     """Describe what the recovery of one region keeps and loses."""
     sources, missing = recovery.sources(lost), recovery.missing(lost)
-    replicas = [one for one in sources if not one.is_outdated]
-    outdated_ts = min((one.outdated_ts for one in sources if one.outdated_ts is not None), default=None)
+    replicas = [source for source in sources if not source.is_outdated]
+    outdated_ts = min((source.outdated_ts for source in sources if source.outdated_ts is not None), default=None)
     peers = [peer for peer in lost.peers if peer.store_id != store_id]
     others = ", ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in peers) or "none"
     keeps, loses = [], []
     if replicas:
-        one = max(replicas, key=lambda source: source.region.region_id == lost.region_id)
-        text = f"the replica of store {store_id}, up to entry {one.last_index} of term {one.last_term}"
-        text += f" of region {one.region.region_id}" if one.region.region_id != lost.region_id else ""
-        keeps.append(text + (f" (careful: {one.forgot})" if one.forgot else ""))
+        # This store may have missed a split or a merge, so the keys may be in the replica of another region.
+        kept = next((replica for replica in replicas if replica.region.region_id == lost.region_id), replicas[0])
+        text = f"the replica of store {store_id}, up to entry {kept.last_index} of term {kept.last_term}"
+        if kept.region.region_id != lost.region_id:
+            text += f" of region {kept.region.region_id}"
+        keeps.append(text + (f" (careful: {kept.forgot})" if kept.forgot else ""))
         loses.append(f"every write after that entry which only others had: {others}")
     if outdated_ts is not None:
         keeps.append(f"the outdated copy of store {store_id}, {_age_text(outdated_ts)}")
         loses.append("every later write to the keys of that copy, because the store had not caught up yet")
     for keys in missing:
         loses.append(f"all keys in {_range_text(keys)}, which is empty afterwards")
-        if Region(0, *keys).contains(CATALOG_KEY):
+        if _has_catalog(keys):
             loses.append("the names of the families that were created in the cluster, and with them all their keys")
     return {
         "region_id": lost.region_id,
@@ -196,6 +215,11 @@ def _plan(lost: Region, recovery: Recovery, store_id: int) -> dict[str, Any]:
         "loses": [*loses, f"the membership of the others: {others}"],
         "outdated_since_ms": None if outdated_ts is None else physical_ms(outdated_ts),
     }
+
+
+def _has_catalog(keys: KeyRange) -> bool:
+    """Return True if the range includes the row with the names and ids of the created families."""
+    return Region(0, *keys).contains(CATALOG_KEY)
 
 
 def _age_text(timestamp: int) -> str:
@@ -207,7 +231,8 @@ def _age_text(timestamp: int) -> str:
 
 
 def _range_text(keys: KeyRange) -> str:
-    return f"[{bound(keys[0])}, {bound(keys[1])})"
+    start, end = keys
+    return f"[{bound(start)}, {bound(end)})"
 
 
 def _not_recovered(region: Region, recovery: Recovery) -> dict[str, Any]:
@@ -243,56 +268,71 @@ def _lost_in_families(emptied: list[KeyRange]) -> list[tuple[str, KeyRange]]:
 
     A family may continue in a region that has survived, where an import of all of it would overwrite newer values.
     """
-    lost_catalog = any(Region(0, *keys).contains(CATALOG_KEY) for keys in emptied)
+    lost_catalog = any(map(_has_catalog, emptied))
     id_max = FIRST_CREATED_ID - 1 if lost_catalog else ID_MAX  # Only the promoted families outlive the catalog.
-    found = []
+    lost = []
     for first, last, keys in (part for raw in emptied for part in _family_ranges(raw)):
         first, last = max(first, FIRST_PROMOTED_ID), min(last, id_max)
         if first == last:
-            found.append((f"for the family with the id {first} in db.families()", keys))
+            lost.append((f"for the family with the id {first} in db.families()", keys))
         elif first < last:
             ids = f"of {first} or more" if last == ID_MAX else f"from {first} to {last}"
-            found.append((f"for each family with an id {ids} in db.families()", keys))
+            lost.append((f"for each family with an id {ids} in db.families()", keys))
     if lost_catalog:
-        found.append(("for each family that was created in the cluster", (b"", b"")))
-    return found
+        lost.append(("for each family that was created in the cluster", (b"", b"")))
+    return lost
 
 
-def _family_ranges(raw: KeyRange) -> list[tuple[int, int, KeyRange]]:
-    """Divide a range of raw keys into parts of the form (first family id, last family id, keys in each family)."""
+class _FamilyRange(NamedTuple):
+    """The same range of keys in each of some consecutive families. There are none if `first_id` is the larger one."""
+
+    first_id: int
+    last_id: int
+    keys: KeyRange
+
+
+def _family_ranges(raw: KeyRange) -> list[_FamilyRange]:
+    """Divide a range of raw keys into the end of one family, some whole families, and the beginning of another."""
     inside = intersection(*raw, AREA_START, AREA_END)
     if inside is None:
         return []
-    first, start = _family_and_key(inside[0])
-    last, end = (ID_MAX + 1, b"") if inside[1] == AREA_END else _family_and_key(inside[1])
+    low, high = inside
+    first, start = _family_and_key(low)
+    last, end = (ID_MAX + 1, b"") if high == AREA_END else _family_and_key(high)
+    # The upper bound is exclusive, so an empty `end` means that the range has no key of the family `last`.
     if first == last:
-        return [(first, last, (start, end))] if end else []
-    head = [(first, first, (start, b""))] if start else []
-    tail = [(last, last, (b"", end))] if end else []
-    return [*head, (first + len(head), last - 1, (b"", b"")), *tail]
+        return [_FamilyRange(first, last, (start, end))] if end else []
+    head = [_FamilyRange(first, first, (start, b""))] if start else []
+    whole = _FamilyRange(first + 1 if start else first, last - 1, (b"", b""))
+    tail = [_FamilyRange(last, last, (b"", end))] if end else []
+    return [*head, whole, *tail]
 
 
 def _family_and_key(bound_key: bytes) -> tuple[int, bytes]:
     """Take a region's bound apart. A split may have shortened it to a part of the family's id."""
-    return int.from_bytes(bound_key[len(RESERVED) : PREFIX_BYTES].ljust(4, b"\0")), bound_key[PREFIX_BYTES:]
+    prefix = bound_key[:PREFIX_BYTES].ljust(PREFIX_BYTES, b"\0")
+    return int.from_bytes(prefix[len(RESERVED) :]), bound_key[PREFIX_BYTES:]
 
 
 def _plain_keys(keys: KeyRange) -> list[KeyRange]:
     """Return the range of the plain keys in a range of raw keys, if it has any. An export skips the families itself."""
     parts = outside_area(*keys)
-    return [(parts[0][0], parts[-1][1])] if parts else []
+    if not parts:
+        return []
+    (start, _), (_, end) = parts[0], parts[-1]
+    return [(start, end)]
 
 
-def _text(item: dict[str, Any]) -> list[str]:
+def _plan_lines(item: dict[str, Any]) -> list[str]:
     return [f"region {item['region_id']}", f"keeps: {item['keeps']}", *(f"loses: {text}" for text in item["loses"])]
 
 
 def _result_text(result: dict[str, Any]) -> str:
     lines = []
-    for one in result["not_recovered"]:
-        ranges = " and ".join(_range_text((keys["start_key"], keys["end_key"])) for keys in one["missing"])
+    for region in result["not_recovered"]:
+        ranges = " and ".join(_range_text((keys["start_key"], keys["end_key"])) for keys in region["missing"])
         lines.append(
-            f"region {one['region_id']} stays unavailable: no running store has {ranges}, and nor has this one"
+            f"region {region['region_id']} stays unavailable: no running store has {ranges}, and nor has this one"
         )
     if result["recreate"]:
         lines += [

@@ -1,4 +1,10 @@
-"""`nokv root log | snapshot | status | verify | audit | transitions`: inspect the meta-root."""
+"""`nokv root log | snapshot | status | verify | audit | transitions`: inspect the meta-root.
+
+The meta-root keeps the cluster's metadata as a log of events, and its state is the result of applying them in order.
+`log` prints the events, and `snapshot` and `transitions` print the state. `verify` checks that the two agree, and
+`audit` checks the log against the rules of the coordinator lease. These two can also read the directory of a stopped
+member. None of the commands here changes anything; `root_member.py` and `root_recover.py` have those that do.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +27,7 @@ from nokv.maintenance.truth import Truth, members, read_stopped_truth, read_trut
 __all__ = ["root", "root_options"]
 
 ROUTINE_KINDS = ("lease-renewed", "allocator-fenced", "holds-announced")
+"""The events that a healthy coordinator writes all the time. `log` folds them, because they would hide the others."""
 
 COMMANDS = {
     "log": (".cluster.root:log", "Print the events of the rooted log."),
@@ -56,8 +63,8 @@ def root_options(function: _F, *, stopped: bool = False) -> _F:
 
     text = "Query this meta-root directly, without a coordinator (repeatable)."
     addr = click.option("--addr", multiple=True, metavar="HOST:PORT", help=text)
-    kinds = ("workdir",) * stopped + ("directory", "coordinator")
-    note = "A database directory must be that of a stopped meta-root." * stopped
+    kinds = ("workdir", "directory", "coordinator") if stopped else ("directory", "coordinator")
+    note = "A database directory must be that of a stopped meta-root." if stopped else ""
     return cast(_F, db_option(*kinds, unless=("addr",), note=note)(addr(tls_option(collect))))
 
 
@@ -66,16 +73,17 @@ def _running_or_stopped(function: _F) -> _F:
 
 
 def _addresses(addr: tuple[str, ...], directory: str | None, coordinator: tuple[str, ...]) -> list[str]:
-    found = list(addr)
+    """Return the meta-roots that --addr or a local cluster names. Only if there are none, ask a coordinator."""
+    addresses = list(addr)
     if directory is not None:
-        found += [record.address for record in load_cluster(directory).role("meta-root")]
-    if not found and (coordinators := coordinators_of(coordinator, directory)):
+        addresses += [record.address for record in load_cluster(directory).role("meta-root")]
+    if not addresses and (coordinators := coordinators_of(coordinator, directory)):
         from nokv.maintenance import views
 
-        found = [member["address"] for member in views.cluster(coordinators, current_tls())["meta_roots"]]
-    if not found:
+        addresses = [member["address"] for member in views.cluster(coordinators, current_tls())["meta_roots"]]
+    if not addresses:
         raise UsageError("no meta-root to ask", hint="name a cluster with --db, or a meta-root with --addr HOST:PORT")
-    return found
+    return addresses
 
 
 def _compact(value: Any) -> str:
@@ -86,10 +94,10 @@ def _compact(value: Any) -> str:
         return raw_key_text(value)
     if not isinstance(value, dict):
         return str(value)
-    if "peer_id" in value and set(value) <= {"peer_id", "store_id", "role"}:
+    if "peer_id" in value and set(value) <= {"peer_id", "store_id", "role"}:  # a peer
         learner = "(learner)" if value.get("role") == "learner" else ""
         return f"{value.get('store_id', 0)}:{value['peer_id']}{learner}"
-    if "region_id" in value and "epoch" in value:
+    if "region_id" in value and "epoch" in value:  # a region
         start, end = (_compact(value[side]) if side in value else "-" for side in ("start_key", "end_key"))
         epoch, peers = value["epoch"], _compact(value.get("peers", []))
         versions = f"conf {epoch.get('conf_version', 0)} version {epoch.get('version', 0)}"
@@ -111,15 +119,14 @@ def log(addresses: list[str], from_revision: int, limit: int, kind: str, unfolde
 
     A run of lease renewals and allocator fences is folded into one line, except in JSON or if --kind asks for them.
     """
-    wanted = ("lease", "handoff") if kind == "lease" else (kind,)  # grant, seal, confirm and close
-
-    found = root_events(addresses, current_tls(), from_revision=from_revision)
-    rows = (event for event in found if any(part in event.get("kind", "") for part in wanted))
+    wanted = ("lease", "handoff") if kind == "lease" else (kind,)
+    all_events = root_events(addresses, current_tls(), from_revision=from_revision)
+    rows = (event for event in all_events if any(part in event.get("kind", "") for part in wanted))
 
     def human(row: RootEventRow) -> str:
         token = row.get("token", {})
-        rest = {k: v for k, v in row.items() if k not in ("token", "kind", "time_ms")}
-        details = " ".join(f"{name} {_compact(value)}" for name, value in rest.items())
+        fields = {name: value for name, value in row.items() if name not in ("token", "kind", "time_ms")}
+        details = " ".join(f"{name} {_compact(value)}" for name, value in fields.items())
         return f"{token.get('revision', 0):>6}  {row.get('kind', '?'):<26} {row.get('summary', details)}"
 
     events = limited(rows, limit)
@@ -152,7 +159,7 @@ def folded(events: Iterable[RootEventRow]) -> Iterator[RootEventRow]:
 def snapshot(addresses: list[str], stale: bool, output: str) -> None:
     """Print the current cluster metadata, which is the result of applying every event of `nokv root log`."""
     state = message_values(root_state(addresses, current_tls(), linearizable=not stale))
-    emit("root-snapshot", {"state": state}, output, lambda p: table(["field", "value"], list(p["state"].items())))
+    emit("root-snapshot", {"state": state}, output, lambda _: table(["field", "value"], state.items()))
 
 
 @click.command()
@@ -161,30 +168,30 @@ def snapshot(addresses: list[str], stale: bool, output: str) -> None:
 def status(addresses: list[str], output: str) -> None:
     """Show each meta-root's leader, term and log indexes, and whether it votes. The exit code is 5 if none answers."""
     peers = members(addresses, current_tls())
-    emit("root-status", {"peers": peers}, output, _status_text)
+    emit("root-status", {"peers": peers}, output, lambda _: _status_text(peers))
 
 
-def _status_text(payload: dict[str, list[RootStatus]]) -> str:
+def _status_text(peers: list[RootStatus]) -> str:
     """Format the table of members, followed by the reason for each member that does not vote."""
     rows = [
         (
-            x["address"],
-            x.get("node_id", x.get("error", "-")),
-            x.get("leader_id", "-"),
-            x.get("term", "-"),
-            x.get("commit_index", "-"),
-            x.get("applied_index", "-"),
-            x.get("last", {}).get("revision", "-"),
-            x.get("standing", "-"),
+            peer["address"],
+            peer.get("node_id", peer.get("error", "-")),
+            peer.get("leader_id", "-"),
+            peer.get("term", "-"),
+            peer.get("commit_index", "-"),
+            peer.get("applied_index", "-"),
+            peer.get("last", {}).get("revision", "-"),
+            peer.get("standing", "-"),
         )
-        for x in payload["peers"]
+        for peer in peers
     ]
     heads = ["address", "node", "leader", "term", "commit", "applied", "revision", "standing"]
-    reasons = [f"meta-root {x['node_id']} does not vote: {x['reason']}" for x in payload["peers"] if x.get("reason")]
-    if not any(x.get("leader_id") for x in payload["peers"]):
-        members = sorted({m["node_id"] for x in payload["peers"] for m in x.get("members", [])})
-        votes = sorted(x["node_id"] for x in payload["peers"] if x.get("standing") == "voter")
-        reasons.append(f"there is no leader: a majority of the meta-roots {members} must vote, and {votes} do")
+    reasons = [f"meta-root {peer['node_id']} does not vote: {peer['reason']}" for peer in peers if peer.get("reason")]
+    if not any(peer.get("leader_id") for peer in peers):
+        member_ids = sorted({member["node_id"] for peer in peers for member in peer.get("members", [])})
+        voter_ids = sorted(peer["node_id"] for peer in peers if peer.get("standing") == "voter")
+        reasons.append(f"there is no leader: a majority of the meta-roots {member_ids} must vote, and {voter_ids} do")
     return "\n".join([table(heads, rows), *reasons])
 
 
@@ -201,6 +208,7 @@ def verify(addresses: list[str], workdir: str | None, output: str) -> None:
 
     truth = _truth(addresses, workdir)
     state, records = truth.state, truth.records
+    # A record also stands for the superseded events just before it, which were dropped from the log.
     first = records[0].token.revision - records[0].folded if records else 0
     payload: dict[str, Any] = {
         "revision": state.last.revision,
@@ -210,28 +218,25 @@ def verify(addresses: list[str], workdir: str | None, output: str) -> None:
         **truth.about,
     }
     if state.last.revision and first != 1:
-        emit("root-verify", {**payload, "verdict": "truncated", "differences": []}, output, lambda p: p["verdict"])
+        emit("root-verify", {**payload, "verdict": "truncated", "differences": []}, output, lambda _: "truncated")
         raise PreconditionFailed(
             f"the log was truncated: it starts at revision {first}, so it cannot be replayed",
             hint="check the retained part: nokv root audit",
         )
-    found = verify_state(records, state)
-    payload |= {"verdict": "differs" if found.differences else "equal", "differences": found.differences}
-    emit(
-        "root-verify",
-        payload,
-        output,
-        lambda p: (
-            f"the state at revision {p['revision']} "
-            + ("differs from" if p["differences"] else "equals")
-            + f" the replay of all {p['events']} events"
-            + (f" and {p['folded']} superseded ones" if p["folded"] else "")
-            + "".join(f"\n  differs: {name}" for name in p["differences"])
-            + _stopped_text(p)
-        ),
-    )
-    if found.differences:
-        raise InvariantError(f"state and log differ in {', '.join(found.differences)}")
+    differences = verify_state(records, state).differences
+    payload |= {"verdict": "differs" if differences else "equal", "differences": differences}
+    emit("root-verify", payload, output, _verify_text)
+    if differences:
+        raise InvariantError(f"state and log differ in {', '.join(differences)}")
+
+
+def _verify_text(payload: dict[str, Any]) -> str:
+    relation = "differs from" if payload["differences"] else "equals"
+    text = f"the state at revision {payload['revision']} {relation} the replay of all {payload['events']} events"
+    if payload["folded"]:
+        text += f" and {payload['folded']} superseded ones"
+    text += "".join(f"\n  differs: {name}" for name in payload["differences"])
+    return text + _stopped_text(payload)
 
 
 @click.command()
@@ -247,34 +252,36 @@ def audit(addresses: list[str], workdir: str | None, output: str) -> None:
     from nokv.metaroot.audit import audit as audit_records
 
     truth = _truth(addresses, workdir)
-    found = audit_records(truth.records)
+    report = audit_records(truth.records)
     payload = {
-        "complete": found.complete,
-        "first_revision": found.first_revision,
-        "last_revision": found.last_revision,
-        "folded": found.folded,
-        "eras": found.eras,
-        "handovers": found.handovers,
-        "open_handover": found.open_handover,
+        "complete": report.complete,
+        "first_revision": report.first_revision,
+        "last_revision": report.last_revision,
+        "folded": report.folded,
+        "eras": report.eras,
+        "handovers": report.handovers,
+        "open_handover": report.open_handover,
         "guarantees": [
-            {"name": name, "means": means, "holds": not found.problems[name], "problems": found.problems[name]}
+            {"name": name, "means": means, "holds": not report.problems[name], "problems": report.problems[name]}
             for name, means in GUARANTEES.items()
         ],
         **truth.about,
     }
     emit("root-audit", payload, output, _audit_text)
-    if not found.holds:
+    if not report.holds:
         raise InvariantError("the rooted log breaks a guarantee")
 
 
 def _audit_text(payload: dict[str, Any]) -> str:
-    lines = [
-        f"revisions {payload['first_revision']} to {payload['last_revision']}"
-        + ("" if payload["complete"] else " (older events are no longer kept)")
-        + (f" ({payload['folded']} superseded fences and renewals were dropped)" if payload["folded"] else "")
-        + f": {counted(payload['eras'], 'era')} granted, {counted(payload['handovers'], 'hand-over')}"
-        + (f", the one into era {payload['open_handover']} is under way" if payload["open_handover"] else "")
-    ]
+    heading = f"revisions {payload['first_revision']} to {payload['last_revision']}"
+    if not payload["complete"]:
+        heading += " (older events are no longer kept)"
+    if payload["folded"]:
+        heading += f" ({payload['folded']} superseded fences and renewals were dropped)"
+    heading += f": {counted(payload['eras'], 'era')} granted, {counted(payload['handovers'], 'hand-over')}"
+    if payload["open_handover"]:
+        heading += f", the one into era {payload['open_handover']} is under way"
+    lines = [heading]
     for guarantee in payload["guarantees"]:
         lines.append(f"{'holds' if guarantee['holds'] else 'BROKEN':7} {guarantee['name']:12} {guarantee['means']}")
         lines += [f"        {problem}" for problem in guarantee["problems"]]
@@ -286,6 +293,7 @@ def _truth(addresses: list[str], workdir: str | None) -> Truth:
 
 
 def _stopped_text(payload: dict[str, Any]) -> str:
+    """Return the lines that qualify a result from a stopped member, whose log may be incomplete."""
     if payload["source"] != "stopped":
         return ""
     lines = [f"\nof meta-root {payload['node_id']} of {payload['members']}, stopped"]
@@ -317,12 +325,6 @@ def transitions(addresses: list[str], output: str) -> None:
         }
         for change in list_transitions(state)
     ]
-    emit(
-        "root-transitions",
-        {"transitions": rows},
-        output,
-        lambda p: table(
-            ["transition", "region", "phase", "ended at revision"],
-            [(r["transition_id"], r["region_id"], r["phase"], r["revision"] or "-") for r in p["transitions"]],
-        ),
-    )
+    columns = ["transition", "region", "phase", "ended at revision"]
+    cells = [(row["transition_id"], row["region_id"], row["phase"], row["revision"] or "-") for row in rows]
+    emit("root-transitions", {"transitions": rows}, output, lambda _: table(columns, cells))

@@ -29,13 +29,9 @@ def member() -> None:
 
 
 def _run(
-    addresses: list[str],
-    output: str,
-    action: str,
-    member_text: str = "",
-    dry_run: bool = False,
-    confirm: str = "",
+    addresses: list[str], output: str, action: str, member_text: str = "", *, dry_run: bool = False, confirm: str = ""
 ) -> None:
+    """Carry out a subcommand on the member ID or ID=HOST:PORT, and print the members as they are afterwards."""
     node_id, address = 0, ""
     if "=" in member_text:
         [(node_id, address)] = parse_peers((member_text,), "ID=HOST:PORT").items()
@@ -43,32 +39,36 @@ def _run(
         node_id = int(member_text)
     elif member_text:
         raise UsageError(f"{member_text!r} is not ID=HOST:PORT")
-    tls, done = current_tls(), ""
+
+    tls = current_tls()
+    done = ""
     if action in ("replace", "remove") and not dry_run and wants_name(confirm):
         effect = change_member(addresses, action, node_id, address, dry_run=True, tls=tls)
         ask_name(f"meta-root-{node_id}", confirm, f"{effect}. Its copy of the cluster metadata will no longer be used.")
     if action != "list":
         done = change_member(addresses, action, node_id, address, dry_run=dry_run, tls=tls)
+
+    # "next" is the command that starts a new member.
     expected = (node_id, address) if action in ("add", "replace") and not dry_run else None
-    found: RootMembers = {**members_now(addresses, tls, expected=expected), "done": done}
-    if found["next"] and (folder := current_folder()) is not None and folder.outside is not None:
-        found["next"] = f"nokv cluster up --db node-{node_id}  # on its machine"
-    elif found["next"] and tls is not None:
-        found["next"] += " --tls-dir ITS_CERTIFICATE"
-    emit("root-member", found, output, _text)
+    payload: RootMembers = {**members_now(addresses, tls, expected=expected), "done": done}
+    if payload["next"] and (folder := current_folder()) is not None and folder.outside is not None:
+        payload["next"] = f"nokv cluster up --db node-{node_id}  # on its machine"
+    elif payload["next"] and tls is not None:
+        payload["next"] += " --tls-dir ITS_CERTIFICATE"
+    emit("root-member", payload, output, _text)
 
 
 def _text(payload: RootMembers) -> str:
     rows = [
         (
-            each["node_id"],
-            each.get("address", "-"),
-            "voter" if each.get("voter") else "learner",
-            "yes" if each["node_id"] == payload["leader_id"] else "",
-            each.get("match_index", "-"),
-            "yes" if each.get("active") else "no",
+            row["node_id"],
+            row.get("address", "-"),
+            "voter" if row.get("voter") else "learner",
+            "yes" if row["node_id"] == payload["leader_id"] else "",
+            row.get("match_index", "-"),
+            "yes" if row.get("active") else "no",
         )
-        for each in payload["members"]
+        for row in payload["members"]
     ]
     lines = [payload["done"]] if payload["done"] else []
     lines.append(table(["node", "address", "role", "leads", "log", "heard"], rows))
@@ -92,7 +92,7 @@ def list_(addresses: list[str], output: str) -> None:
 @output_option
 def add(member_text: str, addresses: list[str], dry_run: bool, output: str) -> None:
     """Add a member. Then start it with an empty directory: it receives the log, and votes once it has caught up."""
-    _run(addresses, output, "add", member_text, dry_run)
+    _run(addresses, output, "add", member_text, dry_run=dry_run)
 
 
 @click.command()
@@ -106,7 +106,7 @@ def replace(member_text: str, confirm: str, addresses: list[str], dry_run: bool,
 
     A member that has lost its disk does not need this. Start it with an empty directory, and it is rebuilt.
     """
-    _run(addresses, output, "replace", member_text, dry_run, confirm)
+    _run(addresses, output, "replace", member_text, dry_run=dry_run, confirm=confirm)
 
 
 @click.command()
@@ -117,4 +117,4 @@ def replace(member_text: str, confirm: str, addresses: list[str], dry_run: bool,
 @confirm_option
 def remove(node_id: int, confirm: str, addresses: list[str], dry_run: bool, output: str) -> None:
     """Remove a member. This is refused if the remaining live members would not form a majority."""
-    _run(addresses, output, "remove", str(node_id), dry_run, confirm)
+    _run(addresses, output, "remove", str(node_id), dry_run=dry_run, confirm=confirm)

@@ -65,7 +65,7 @@ def recover(
     from nokv.metaroot import recovery
 
     files, now_ms = OsFiles(), time.time_ns() // 1_000_000
-    directory = secrets.token_hex(8)
+    directory_id = secrets.token_hex(8)
     if stores:
         if not addr:
             raise UsageError("a new meta-root needs an address", hint="--addr HOST:PORT")
@@ -84,24 +84,20 @@ def recover(
             node_id=node_id,
             address=addr or "",
             cluster_id=plan["cluster_id"],
-            directory=directory,
+            directory=directory_id,
             time_ms=now_ms,
         )
     else:
-        machine = recovery.recover(workdir, files, address=addr or "", directory=directory, time_ms=now_ms)
+        machine = recovery.recover(workdir, files, address=addr or "", directory=directory_id, time_ms=now_ms)
     state = machine.state
     root = state.roots[plan["node_id"]]
     start = f"nokv meta-root --node-id {root.node_id} --addr {root.address} --workdir {workdir}"
-    done = {
-        "cluster_id": state.cluster_id,
-        "revision": state.last.revision,
-        "next": _steps_in_folder(workdir)
-        or [
-            start,
-            "restart the coordinators and name this meta-root to them",
-            f"nokv root member add ID=HOST:PORT --addr {root.address}   (for each other member)",
-        ],
-    }
+    steps = _steps_in_folder(workdir) or [
+        start,
+        "restart the coordinators and name this meta-root to them",
+        f"nokv root member add ID=HOST:PORT --addr {root.address}   (for each other member)",
+    ]
+    done = {"cluster_id": state.cluster_id, "revision": state.last.revision, "next": steps}
     emit("root-recover", {"plan": plan, "done": done}, output, lambda _: _done_text(done))
 
 
@@ -112,13 +108,13 @@ def _steps_in_folder(workdir: str) -> list[str]:
     folder = Path(workdir).absolute().parent
     if not (folder / "cluster.json").exists():
         return []
-    found = LocalCluster.load(folder)
-    if not any(Path(record.workdir).name == Path(workdir).name for record in found.role("meta-root")):
+    local = LocalCluster.load(folder)
+    if not any(Path(record.workdir).name == Path(workdir).name for record in local.role("meta-root")):
         return []
-    if found.outside is None:
+    if local.outside is None:
         return []  # `up` would start the lost meta-roots too.
     steps = [Hint("cluster up --db {}", folder, needs=Needs.NOTHING, note="stop it first if it runs")]
-    if found.machine is not None and found.machine.number:
+    if local.machine is not None and local.machine.number:
         condition = "if the regions have lost their majority too"
         steps.append(Hint("cluster recover --db {}", folder, needs=Needs.NOTHING, condition=condition, loses_data=True))
     return list(steps)
@@ -130,10 +126,11 @@ def _done_text(done: dict[str, Any]) -> str:
 
 
 def _confirm(plan: RootRecovery, confirm: str, dry_run: bool, output: str) -> None:
+    """Print the plan and, except in a dry run, have it confirmed. With JSON, the prompt's text goes to stderr."""
     name = plan["cluster_id"] or "recover"
     if output == "table" or not (dry_run or confirm):
-        lines = [f"cluster {plan['cluster_id'] or 'without an id'}", "keeps:", *(f"  {x}" for x in plan["keeps"])]
-        click.echo("\n".join([*lines, "loses:", *(f"  {x}" for x in plan["loses"])]), err=output != "table")
+        lines = [f"cluster {plan['cluster_id'] or 'without an id'}", "keeps:", *(f"  {line}" for line in plan["keeps"])]
+        click.echo("\n".join([*lines, "loses:", *(f"  {line}" for line in plan["loses"])]), err=output != "table")
     if dry_run:
         if output != "table":
             emit("root-recover", {"plan": plan}, output, str)

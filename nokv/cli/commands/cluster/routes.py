@@ -75,26 +75,21 @@ def peer_text(peer: PeerRow) -> str:
 def regions_text(rows: list[RegionRow]) -> str:
     if not rows:
         return "no regions"
-    shows_boundaries = any(r["boundary"] != "automatic" for r in rows)
-    return table(
-        ["region", "start", "end", "epoch", "state", "reads/s", "writes/s", "leader", "replicas"]
-        + ["start kept for"] * shows_boundaries,
-        [
-            (
-                r["id"],
-                bound(r["start_key"]),
-                bound(r["end_key"]),
-                f"{r['epoch']['conf_version']}.{r['epoch']['version']}",
-                r["state"],
-                _rate(r.get("reads_per_s")),
-                _rate(r.get("writes_per_s")),
-                f"store-{r['leader']['store_id']}" if r["leader"] else "-",
-                ", ".join(map(peer_text, r["peers"])),
-                *["-" if r["boundary"] == "automatic" else r["boundary"]] * shows_boundaries,
-            )
-            for r in rows
-        ],
-    )
+    columns = ["region", "start", "end", "epoch", "state", "reads/s", "writes/s", "leader", "replicas"]
+    shows_boundaries = any(row["boundary"] != "automatic" for row in rows)
+    if shows_boundaries:
+        columns.append("start kept for")
+    lines = []
+    for row in rows:
+        epoch = f"{row['epoch']['conf_version']}.{row['epoch']['version']}"
+        leader = f"store-{row['leader']['store_id']}" if row["leader"] else "-"
+        cells = [row["id"], bound(row["start_key"]), bound(row["end_key"]), epoch, row["state"]]
+        cells += [_rate(row.get("reads_per_s")), _rate(row.get("writes_per_s"))]
+        cells += [leader, ", ".join(map(peer_text, row["peers"]))]
+        if shows_boundaries:
+            cells.append("-" if row["boundary"] == "automatic" else row["boundary"])
+        lines.append(cells)
+    return table(columns, lines)
 
 
 def _rate(per_s: int | None) -> str:

@@ -54,9 +54,11 @@ def init(
 
     This command changes only the folders. `nokv cluster add`, `replace` and `remove` also change the running cluster.
     """
-    path, machines = Path(local_path(directory)), [parse_machine(text, "--host") for text in hosts]
+    path = Path(local_path(directory))
+    machines = [parse_machine(text, "--host") for text in hosts]
     origin = None if source is None else parse_machine(source, "--source")
-    before, contact = load_site(path), None if earlier is None else Path(local_path(earlier))
+    before = load_site(path)
+    contact = None if earlier is None else Path(local_path(earlier))
     if contact is not None:
         before = _site_of_cluster(path, before, contact)
     site = edit_site(before, note, machines, source=origin, replaced=replaced, removed=[removed] if removed else [])
@@ -84,13 +86,16 @@ def init(
 
 
 def _site_of_cluster(path: Path, present: Site, contact: Path) -> Site:
+    """Return the site of the running cluster that `contact` leads to. An existing site must have the same machines."""
     from nokv.local.changes import SiteCluster
 
-    found = SiteCluster(contact).site()
-    if present.nodes and [node.machine.host for node in present.active] != [n.machine.host for n in found.active]:
+    running = SiteCluster(contact).site()
+    if present.nodes and [node.machine.host for node in present.active] != [
+        node.machine.host for node in running.active
+    ]:
         hint = "name a new directory, and put only ca.crt and ca.key into it"
         raise PreconditionFailed(f"{path} holds a site with other machines", hint=hint)
-    return present if present.nodes else found
+    return present if present.nodes else running
 
 
 def _start_steps(before: Site, site: Site) -> list[str]:
@@ -110,7 +115,7 @@ def _start_steps(before: Site, site: Site) -> list[str]:
 def _replacement_steps(site: Site, old: Node) -> list[str]:
     new = site.successor_of(old)
     assert new is not None  # `edit_site` refuses to replace a machine that has been removed.
-    leaves = [f"nokv root member remove {old.machine.number} --db admin"] * old.has_meta_root
+    leaves = [f"nokv root member remove {old.machine.number} --db admin"] if old.has_meta_root else []
     joins = _node_steps(new, joins=old.has_meta_root)
     return [
         *(leaves + joins if len(site.active) >= META_ROOTS else joins + leaves),  # The only meta-root cannot go first.
@@ -119,11 +124,13 @@ def _replacement_steps(site: Site, old: Node) -> list[str]:
 
 
 def _node_steps(node: Node, *, joins: bool) -> list[str]:
+    """Return the commands that start a machine. If its meta-root `joins` a running one, it is added first."""
     add = f"nokv root member add {quoted(f'{node.machine.number}={node.root_address}')} --db admin"
-    return [*[add] * joins, f"nokv cluster up --db node-{node.machine.number}  # on {node.machine.host}"]
+    start = f"nokv cluster up --db node-{node.machine.number}  # on {node.machine.host}"
+    return [add, start] if joins else [start]
 
 
 def _text(payload: dict[str, Any]) -> str:
-    rows = [(one["path"], one["host"] or CLIENTS[one["role"]], one["zone"] or "-") for one in payload["folders"]]
+    rows = [(row["path"], row["host"] or CLIENTS[row["role"]], row["zone"] or "-") for row in payload["folders"]]
     steps = "".join(f"\n  {command}" for command in payload["next"])
     return f"{table(['folder', 'for', 'zone'], rows)}\n\nCopy each folder to its machine, and run:{steps}"

@@ -57,8 +57,10 @@ def add(directory: str, hosts: tuple[str, ...], wait_s: float, dry_run: bool, ou
     arriving = [site.find(machine.host) for machine in machines]
     # When a third machine comes, the second one gets a meta-root too.
     roots = {root.node_id for root in change.state.status.meta_roots}
-    running = {number for number, view in change.state.stores.items() if view.liveness == "up"} - roots
-    arriving += [n for n in site.active if n.has_meta_root and n.machine.number in running and n not in arriving]
+    without_root = {number for number, view in change.state.stores.items() if view.liveness == "up"} - roots
+    for node in site.active:
+        if node.has_meta_root and node.machine.number in without_root and node not in arriving:
+            arriving.append(node)
     change.run(site, arriving, None, dry_run=dry_run, output=output)
     if not dry_run and (outdated := change.cluster.outdated_machines(site)):
         names = " and ".join(f"node-{node.machine.number}" for node in outdated)
@@ -119,7 +121,7 @@ class _Change:
         self.cluster = SiteCluster(self._path / "admin", wait_s, self._line.say, advance)
         try:
             self.state = self.cluster.state()
-        except NotTrusted:
+        except NotTrusted:  # This kind of Unavailable is about a certificate, and is no reason for a recovery.
             raise
         except Unavailable as error:
             condition = "on a machine that is left, if most are lost for good"
@@ -136,6 +138,7 @@ class _Change:
         dry_run: bool,
         output: str,
     ) -> None:
+        """Check and show the steps that lead to `site`, write its folders, and then change the running cluster."""
         self.cluster.check(self.state, self.before, site, leaving)
         steps = self.cluster.plan(self.state, arriving, leaving)
         payload = {"plan": steps, "dry_run": dry_run, "machines": [node.machine.host for node in site.active]}

@@ -53,29 +53,24 @@ def stores(coordinators: list[str], output: str) -> None:
 def _text(payload: Stores) -> str:
     stores = payload["stores"]
     columns = ["store", "address", "state", "regions", "leads", "used"]
-    rows = [
-        [
-            s["id"],
-            s["address"],
-            "drains" if s["drains"] and s["state"] == "up" else s["state"],
-            s["regions"],
-            s["leaders"],
-            f"{s['used_bytes'] / 1e6:,.1f} MB",
-        ]
-        for s in stores
-    ]
-    if any(s["zone"] for s in stores):
+    has_zones = any(store["zone"] for store in stores)
+    if has_zones:
         columns.append("zone")
-        rows = [[*row, s["zone"] or "-"] for row, s in zip(rows, stores, strict=True)]
+    rows = []
+    for store in stores:
+        state = "drains" if store["drains"] and store["state"] == "up" else store["state"]
+        used = f"{store['used_bytes'] / 1e6:,.1f} MB"
+        row = [store["id"], store["address"], state, store["regions"], store["leaders"], used]
+        rows.append([*row, store["zone"] or "-"] if has_zones else row)
     problems = [f"PROBLEM  {problem}" for problem in payload["problems"]]
     return "\n".join([*problems, table(columns, rows)]) + operations_text(payload["operations"])
 
 
-def operations_text(found: list[OperationRow]) -> str:
+def operations_text(operations: list[OperationRow]) -> str:
     """Format the coordinator's scheduling operations in progress. Return an empty string if there are none."""
-    if not found:
+    if not operations:
         return ""
-    rows = [(one["region"], one["kind"], one["store"], f"{one['for_s']} s", one["reason"]) for one in found]
+    rows = [(row["region"], row["kind"], row["store"], f"{row['for_s']} s", row["reason"]) for row in operations]
     return "\n\n" + table(["region", "under way", "store", "for", "because"], rows)
 
 
@@ -112,7 +107,8 @@ def _follow_drain(coordinators: list[str], drain: Drain) -> None:
     """Keep `drain` up to date, until the store is empty or another command has undone the drain."""
     from nokv.maintenance import views
 
-    total, confirmed = 0, False  # The coordinator learns of the drain with the store's next heartbeat.
+    total = 0
+    confirmed = False
     with ProgressLine() as line:
         while drain["drains"] and drain["regions"]:
             total = max(total, drain["regions"])
@@ -121,7 +117,10 @@ def _follow_drain(coordinators: list[str], drain: Drain) -> None:
             rows = {row["id"]: row for row in views.stores(coordinators, current_tls())["stores"]}
             if (row := rows.get(drain["store_id"])) is None:
                 raise NotFound(f"store {drain['store_id']} has been removed")
-            if confirmed := confirmed or row["drains"]:
+            # The coordinator learns of the drain with the store's next heartbeat. Until then, its row must not be
+            # taken for an undone drain.
+            confirmed = confirmed or row["drains"]
+            if confirmed:
                 drain.update({"drains": row["drains"], "regions": row["regions"], "used_bytes": row["used_bytes"]})
 
 
@@ -226,7 +225,7 @@ def remove(store_id: int, confirm: str, dry_run: bool, coordinators: list[str], 
             return
         ask_name(f"store-{store_id}", confirm, effect)
     _retire(coordinators, store_id)
-    emit("store-remove", {"store_id": store_id}, output, lambda p: f"store {p['store_id']} has left the cluster")
+    emit("store-remove", {"store_id": store_id}, output, lambda _: f"store {store_id} has left the cluster")
 
 
 def run_repair(coordinators: list[str], goal: Goal, wait_s: float) -> Repaired:

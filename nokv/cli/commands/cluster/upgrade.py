@@ -56,11 +56,10 @@ def wait_option(function: Callable[..., None]) -> Callable[..., None]:
 
         function(waiter=Waiter(wait_s), **given)
 
-    seconds = click.FloatRange(0)
     return click.option(
         "--wait",
         "wait_s",
-        type=seconds,
+        type=click.FloatRange(0),
         default=120.0,
         show_default=True,
         help="Seconds to wait for the cluster to become ready.",
@@ -88,19 +87,19 @@ def status(coordinators: list[str], output: str) -> None:
     emit("upgrade-status", _upgrade(coordinators).status(), output, _text)
 
 
-def _text(found: UpgradeStatus) -> str:
+def _text(payload: UpgradeStatus) -> str:
     rows = [
-        (one["name"], one["address"], one["release"] or "no answer", ", ".join(one["formats"]) or "-")
-        for one in found["processes"]
+        (row["name"], row["address"], row["release"] or "no answer", ", ".join(row["formats"]) or "-")
+        for row in payload["processes"]
     ]
     lines = [table(["process", "address", "release", "supports"], rows), ""]
-    for one in found["formats"]:
-        name = one["format"]
-        if one["enabled"]:
+    for row in payload["formats"]:
+        name = row["format"]
+        if row["enabled"]:
             lines.append(f"format {name} is on: no process can go back to release {FORMATS[name]}")
             continue
         lines.append(f"format {name} is off: every process can go back to release {FORMATS[name]}")
-        lines += [f"  not yet: {blocker}" for blocker in one["blockers"]] or [f"  next: {_enable_command(name)}"]
+        lines += [f"  not yet: {blocker}" for blocker in row["blockers"]] or [f"  next: {_enable_command(name)}"]
     return "\n".join(lines)
 
 
@@ -170,6 +169,7 @@ def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, wait
         return cluster.boundaries() if name == FORMAT_V5 else Boundaries([], [])
 
     def agreed() -> bool:
+        """Show what changes, and ask. `enable` calls this once nothing blocks the format."""
         before = boundaries()
         _list_keys(before.requested, "These boundaries from `nokv region split` will be kept:")
         _list_keys(before.unknown, _UNKNOWN_ORIGIN)
@@ -178,13 +178,13 @@ def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, wait
             ask_name(name, confirm)
         return not dry_run
 
-    found = cluster.enable(name, waiter, agreed)
-    left = boundaries()
-    for number, key in enumerate(() if dry_run else left.requested, 1):
-        note(f"keeping boundary {number:,} of {len(left.requested):,}, at {raw_key_text(key)}")
+    payload = cluster.enable(name, waiter, agreed)
+    after = boundaries()
+    for number, key in enumerate(() if dry_run else after.requested, 1):
+        note(f"keeping boundary {number:,} of {len(after.requested):,}, at {raw_key_text(key)}")
         keep_boundary(coordinators, key, waiter, current_tls())
-    found["boundaries"] = {"kept": left.requested, "unknown": left.unknown}
-    emit("upgrade-status", found, output, _text)
+    payload["boundaries"] = {"kept": after.requested, "unknown": after.unknown}
+    emit("upgrade-status", payload, output, _text)
 
 
 def _list_keys(keys: list[bytes], heading: str) -> None:

@@ -1,4 +1,9 @@
-"""`nokv backup create | mark | list | verify | restore | prune | metrics | keygen | rekey`, and `nokv digest`."""
+"""`nokv backup create | mark | list | verify | restore | prune | metrics | keygen | rekey`, and `nokv digest`.
+
+A repository is a directory or a bucket that holds the backups of one or more databases, its sources. `nokv.backup`
+reads and writes it, and this module checks the options and formats the results. `backup_follow.py` has the command that
+stores the changes between backups. `digest` is here because it shows whether a restored copy equals its original.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from nokv.cli.target import (
     open_target,
     target_options,
 )
-from nokv.errors import NotFound, PreconditionFailed, UsageError
+from nokv.errors import Corruption, NotFound, PreconditionFailed, UsageError
 from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
@@ -89,7 +94,8 @@ def _reporting(line: ProgressLine, label: str) -> dict[str, Any]:
         return {"say": note}
 
     def say(text: str) -> None:
-        if not text.endswith(" bytes"):  # the bar replaces the lines about single files
+        is_about_one_file = text.endswith(" bytes")
+        if not is_about_one_file:  # The bar replaces those lines.
             line.say(text)
 
     return {"say": say, "progress": partial(line.update, label)}
@@ -139,15 +145,16 @@ def create(
     emit("backup-create", payload, output, _created_text)
 
 
-def _row(found: Backup) -> dict[str, Any]:
+def _row(described: Backup) -> dict[str, Any]:
+    """Return the fields that describe a backup in JSON."""
     names = ("id", "created_ms", "source", "timestamp", "digest", "keys", "bytes", "name", "data_ms", "new_bytes")
-    return {**{name: getattr(found, name) for name in names}, "files": len(found.files)}
+    return {**{name: getattr(described, name) for name in names}, "files": len(described.files)}
 
 
-def _created_text(p: dict[str, Any]) -> str:
-    text = f"backup {p['id']}: {counted(p['files'], 'file')}, {p['copied_files']} of them new"
-    if p["digest"]:
-        text += f"\ntimestamp  {p['timestamp']}\nkeys       {p['keys']}\ndigest     {p['digest']}"
+def _created_text(payload: dict[str, Any]) -> str:
+    text = f"backup {payload['id']}: {counted(payload['files'], 'file')}, {payload['copied_files']} of them new"
+    if payload["digest"]:
+        text += f"\ntimestamp  {payload['timestamp']}\nkeys       {payload['keys']}\ndigest     {payload['digest']}"
     return text
 
 
@@ -161,12 +168,8 @@ def mark(coordinators: list[str], output: str) -> None:
     """
     from nokv.backup.mark import mark as keep
 
-    emit(
-        "backup-mark",
-        {"timestamp": keep(coordinators, tls_dir=current_tls_dir())},
-        output,
-        lambda p: str(p["timestamp"]),
-    )
+    timestamp = keep(coordinators, tls_dir=current_tls_dir())
+    emit("backup-mark", {"timestamp": timestamp}, output, lambda _: str(timestamp))
 
 
 @click.command("list")
@@ -179,7 +182,6 @@ def list_(repository: Storage, output: str) -> None:
     """
     from nokv.backup.catalog import read_catalog
     from nokv.backup.replay import joined_spans, summarise
-    from nokv.backup.times import format_time
 
     catalog = read_catalog(repository)
     spans = [
@@ -187,26 +189,32 @@ def list_(repository: Storage, output: str) -> None:
         for name, backups in catalog.sources().items()
         for span in joined_spans(summarise(repository, catalog.followed(backups)))
     ]
-    payload = {"backups": [_row(found) for found in catalog.backups], "not_whole": catalog.not_whole(), "spans": spans}
-    _warn_of_plain_backups(repository)
-
-    def cells(b: dict[str, Any]) -> list[str]:
-        when = datetime.fromtimestamp(b["data_ms"] // 1000).astimezone().isoformat()
-        keys = f"{b['keys']:,}" if b["name"] or b["digest"] else "?"
-        name = b["name"] or f"unknown {b['source']}"
-        return [b["id"], name, when, keys, size_text(b["bytes"]), size_text(b["new_bytes"])]
-
-    def human(p: dict[str, Any]) -> str:
-        rows = [cells(b) for b in p["backups"]]
-        text = table(["backup", "source", "time", "keys", "size", "new"], rows) if rows else "no whole backup"
-        text += "".join(f"\nnot whole: {name}: {why}" for name, why in p["not_whole"].items())
-        rows = [[s["name"], format_time(s["from_ms"]), format_time(s["to_ms"]), s["ends_because"]] for s in p["spans"]]
-        return f"{text}\n\n{table(['source', 'from', 'to', 'ends because'], rows)}" if rows else text
-
-    emit("backup-list", payload, output, human)
+    payload = {"backups": list(map(_row, catalog.backups)), "not_whole": catalog.not_whole(), "spans": spans}
+    _warn_of_unencrypted(repository)
+    emit("backup-list", payload, output, _list_text)
 
 
-def _warn_of_plain_backups(repository: Storage) -> None:
+def _list_text(payload: dict[str, Any]) -> str:
+    from nokv.backup.times import format_time
+
+    rows = []
+    for row in payload["backups"]:
+        when = datetime.fromtimestamp(row["data_ms"] // 1000).astimezone().isoformat()
+        # Earlier formats recorded no name, and counted the keys only together with a digest.
+        keys = f"{row['keys']:,}" if row["name"] or row["digest"] else "?"
+        name = row["name"] or f"unknown {row['source']}"
+        rows.append([row["id"], name, when, keys, size_text(row["bytes"]), size_text(row["new_bytes"])])
+    text = table(["backup", "source", "time", "keys", "size", "new"], rows) if rows else "no whole backup"
+    text += "".join(f"\nnot whole: {name}: {why}" for name, why in payload["not_whole"].items())
+    spans = [
+        [span["name"], format_time(span["from_ms"]), format_time(span["to_ms"]), span["ends_because"]]
+        for span in payload["spans"]
+    ]
+    return f"{text}\n\n{table(['source', 'from', 'to', 'ends because'], spans)}" if spans else text
+
+
+def _warn_of_unencrypted(repository: Storage) -> None:
+    """Name the unencrypted backups in an encrypted repository. Other repositories have no such list."""
     for name in sorted(getattr(repository, "plain_backups", ())):
         note(f"warning: an earlier release has stored {repository.name}/{name} without encryption; delete that folder")
 
@@ -224,19 +232,21 @@ def verify(repository: Storage, backup_id: str | None, output: str) -> int:
 
     with ProgressLine() as line:
         payload = asdict(read_all(repository, backup_id, progress=partial(line.update, "verifying")))
-    _warn_of_plain_backups(repository)
+    _warn_of_unencrypted(repository)
+    emit("backup-verify", payload, output, _verified_text)
+    if payload["damaged"]:
+        return Corruption.exit_code
+    return PreconditionFailed.exit_code if payload["archived"] and not payload["whole"] else 0
 
-    def human(p: dict[str, Any]) -> str:
-        lines = [f"whole      {name}" for name in p["whole"]]
-        lines += [f"damaged    {name}: {why}" for name, why in p["damaged"].items()]
-        lines += [f"not whole  {name}: {why}" for name, why in p["cut_off"].items()]
-        lines += [f"archived   {name}: {why}" for name, why in p["archived"].items()]
-        if p["damaged"]:
-            lines.append("next       make a new backup with --full, then: nokv backup prune REPOSITORY --backup ID")
-        return "\n".join(lines) or "no backup"
 
-    emit("backup-verify", payload, output, human)
-    return 6 if payload["damaged"] else 4 if payload["archived"] and not payload["whole"] else 0
+def _verified_text(payload: dict[str, Any]) -> str:
+    lines = [f"whole      {name}" for name in payload["whole"]]
+    lines += [f"damaged    {name}: {why}" for name, why in payload["damaged"].items()]
+    lines += [f"not whole  {name}: {why}" for name, why in payload["cut_off"].items()]
+    lines += [f"archived   {name}: {why}" for name, why in payload["archived"].items()]
+    if payload["damaged"]:
+        lines.append("next       make a new backup with --full, then: nokv backup prune REPOSITORY --backup ID")
+    return "\n".join(lines) or "no backup"
 
 
 @click.command()
@@ -289,6 +299,7 @@ def restore(
     from nokv.backup.times import format_time
     from nokv.env.files import OsFiles
 
+    # 1. Check the options.
     if bool(workdir) == bool(directory) or (workdir and (stores or meta_roots)):
         raise UsageError(
             "restore needs exactly one destination", hint="--workdir NEW_DIRECTORY, or --dir NEW_CLUSTER [--stores N]"
@@ -297,13 +308,20 @@ def restore(
         raise UsageError("--bump-revision is for a backup of nokv etcd", hint="restore that with --workdir")
     if backup_id is not None and source:
         raise UsageError("--backup excludes --source")
-    first = workdir or os.path.join(str(directory), "store-1")
-    is_resumed = bool(directory) and os.path.isdir(str(directory)) and set(os.listdir(directory)) <= {"store-1.partial"}
-    if if_missing and (why := _reason_to_skip(repository, first if is_resumed else str(workdir or directory))):
-        emit("backup-restore", {"restored": False, "workdir": first}, output, lambda _: f"nothing was restored: {why}")
+
+    # 2. Check the destination. A new cluster begins as a restored directory, which becomes its first store. An
+    #    interrupted attempt has left nothing but that directory's partial copy.
+    destination = str(workdir or directory)
+    data_dir = workdir or os.path.join(destination, "store-1")
+    is_resumed = bool(directory) and os.path.isdir(destination) and set(os.listdir(destination)) <= {"store-1.partial"}
+    if if_missing and (why := _reason_to_skip(repository, data_dir if is_resumed else destination)):
+        text = f"nothing was restored: {why}"
+        emit("backup-restore", {"restored": False, "workdir": data_dir}, output, lambda _: text)
         return
     if directory and not is_resumed:
         check_free(directory, OsFiles())
+
+    # 3. Find the backup, and the changes after it, that lead to the requested state.
     catalog = read_catalog(repository)
     if backup_id is not None and timestamp and catalog.keep_s(backup_id) is None:
         raise UsageError("--backup excludes --at, unless a follower has made that backup")
@@ -315,18 +333,22 @@ def restore(
             from nokv.env.whole import make_private_directory
 
             make_private_directory(directory)
+
+    # 4. Restore it.
     with ProgressLine() as line:
         options = _reporting(line, "reading") | {"stages": line.update}
-        restore_point(repository, point, first, bump_revision=bump_revision, **options)
-    payload = {**_row(point.backup), "workdir": first, "restored": True, "data_ms": point.data_ms}
-    text = f"{workdir or directory} holds backup {payload['id']}"
+        restore_point(repository, point, data_dir, bump_revision=bump_revision, **options)
+    payload = {**_row(point.backup), "workdir": data_dir, "restored": True, "data_ms": point.data_ms}
+    text = f"{destination} holds backup {payload['id']}"
     if point.links:
-        payload["digest"] = ""  # that of the base says nothing about the result
+        payload["digest"] = ""  # The backup's digest does not cover the changes that were applied to it.
         text += f" and its changes up to {format_time(point.data_ms)}"
+
+    # 5. Promote the directory, if a cluster was asked for.
     if directory:
         from nokv.cli.commands.directory.migrate_guide import grow
 
-        grown = grow(first, directory, stores=stores or 3, meta_roots=int(meta_roots or 3))
+        grown = grow(data_dir, directory, stores=stores or 3, meta_roots=int(meta_roots or 3))
         payload |= {"directory": directory, "coordinators": grown.coordinator_addresses}
         text += f"\nstop it:  nokv cluster down --db {quoted(directory)}"
     emit("backup-restore", payload, output, lambda _: text)
@@ -373,18 +395,13 @@ def prune(repository: Storage, dry_run: bool, output: str, **options: Any) -> No
     """
     from nokv.backup.prune import prune as remove_old
 
-    def human(p: dict[str, Any]) -> str:
-        lines = [f"keep    {name}" for name in p["kept"]] + [f"remove  {name}" for name in p["removed"]]
-        if p["deferred"]:
-            return "\n".join([*lines, "a backup is running or being copied, so the next prune frees the space"])
-        return "\n".join([*lines, f"{'would free' if dry_run else 'freed'} {size_text(p['freed_bytes'])}"])
-
-    emit(
-        "backup-prune",
-        {**asdict(remove_old(repository, dry_run=dry_run, **options)), "dry_run": dry_run},
-        output,
-        human,
-    )
+    payload = {**asdict(remove_old(repository, dry_run=dry_run, **options)), "dry_run": dry_run}
+    lines = [f"keep    {name}" for name in payload["kept"]] + [f"remove  {name}" for name in payload["removed"]]
+    if payload["deferred"]:
+        lines.append("a backup is running or being copied, so the next prune frees the space")
+    else:
+        lines.append(f"{'would free' if dry_run else 'freed'} {size_text(payload['freed_bytes'])}")
+    emit("backup-prune", payload, output, lambda _: "\n".join(lines))
 
 
 @click.command()
@@ -398,13 +415,13 @@ def metrics(repository: Storage) -> None:
     registry = CollectorRegistry()
     text = "Unix time of the data in the newest complete backup."
     gauge = Gauge("nokv_backup_newest_timestamp_seconds", text, ["source"], registry=registry)
-    found = freshness(repository)
-    for name, data_ms in found.newest_ms.items():
+    latest = freshness(repository)
+    for name, data_ms in latest.newest_ms.items():
         gauge.labels(name).set(data_ms / 1000)
-    if found.chains:
+    if latest.chains:
         text = "Unix time up to which a follower has stored all changes."
         gauge = Gauge("nokv_backup_followed_timestamp_seconds", text, ["source"], registry=registry)
-        for name, chain in found.chains.items():
+        for name, chain in latest.chains.items():
             gauge.labels(name).set(physical_ms(chain.until) / 1000)
     click.echo(generate_latest(registry).decode(), nl=False)
 
@@ -454,15 +471,17 @@ def digest(target: Target, timestamp: int | None, output: str) -> None:
     from nokv.transfer.bulk import pages_of
     from nokv.transfer.digest import ContentDigest
 
-    found = ContentDigest()
+    content = ContentDigest()
     if timestamp is not None and target.workdir is not None:
         raise UsageError("--at is for a cluster")
     with open_target(target, write=False, timeout_s=30.0, at=timestamp or 0) as db, ProgressLine() as line:
-        families = {"plain": db} | {name: db.family(name) for name in (db.families() if target.family is None else [])}
+        families = {"plain": db}
+        if target.family is None:
+            families |= {name: db.family(name) for name in db.families()}
         total = sum(rows.estimate_bytes() for rows in families.values()) if line.shown else 0
         for name, rows in families.items():
             for page in pages_of(rows.pairs()):
-                found.add(page, name)
-                line.update("reading", found.bytes, total)
-    payload = {"digest": found.digest, "keys": found.keys, "bytes": found.bytes}
-    emit("digest", payload, output, lambda _: f"{found.digest}  {counted(found.keys, 'key')}")
+                content.add(page, name)
+                line.update("reading", content.bytes, total)
+    payload = {"digest": content.digest, "keys": content.keys, "bytes": content.bytes}
+    emit("digest", payload, output, lambda _: f"{content.digest}  {counted(content.keys, 'key')}")

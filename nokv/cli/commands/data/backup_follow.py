@@ -1,4 +1,4 @@
-"""`nokv backup follow`."""
+"""`nokv backup follow`: keep storing the changes of a directory or a cluster, until a signal arrives."""
 
 from __future__ import annotations
 

@@ -26,9 +26,11 @@ if TYPE_CHECKING:
 
 __all__ = ["bench"]
 
-BATCH = 1000
-SYNCED = 200
+BATCH_KEYS = 1000
+SYNCED_PUTS = 200
 SEED = 1
+
+# The defaults of the options.
 KEYS = 200_000
 CLUSTER_KEYS = 1000
 CALLERS = (1, 32)
@@ -41,7 +43,9 @@ SECONDS = 2.0
 )
 @tls_option
 @click.option(
-    "--keys", type=click.IntRange(BATCH, 100_000_000), help="Number of keys.  [default: 200000; 1000 for a cluster]"
+    "--keys",
+    type=click.IntRange(BATCH_KEYS, 100_000_000),
+    help="Number of keys.  [default: 200000; 1000 for a cluster]",
 )
 @click.option(
     "--value-bytes", type=click.IntRange(0, 1 << 20), default=100, show_default=True, help="Size of each value."
@@ -142,11 +146,11 @@ def _measure(path: str, keys: int, value_bytes: int, durability: Any) -> Iterato
             db.put(name, value(n))
 
     def put_many(db: DB) -> None:
-        for at in range(0, keys, BATCH):
-            db.put_many([(name, value(at)) for name in shuffled[at : at + BATCH]])
+        for first in range(0, keys, BATCH_KEYS):
+            db.put_many([(name, value(first)) for name in shuffled[first : first + BATCH_KEYS]])
 
     def put_synced(db: DB) -> None:
-        for name in shuffled[:SYNCED]:
+        for name in shuffled[:SYNCED_PUTS]:
             db.put(name, half, sync=True)
 
     def get(db: DB) -> None:
@@ -154,8 +158,8 @@ def _measure(path: str, keys: int, value_bytes: int, durability: Any) -> Iterato
             db.get(name)
 
     def get_many(db: DB) -> None:
-        for at in range(0, keys, BATCH):
-            db.get_many(shuffled[at : at + BATCH])
+        for first in range(0, keys, BATCH_KEYS):
+            db.get_many(shuffled[first : first + BATCH_KEYS])
 
     def scan(db: DB) -> None:
         for _ in db.scan():
@@ -163,11 +167,11 @@ def _measure(path: str, keys: int, value_bytes: int, durability: Any) -> Iterato
 
     with nokv.open(path, durability=durability) as db:
         yield timed("put, random keys", keys, put)
-        yield timed(f"put_many, {BATCH} random keys each", keys, put_many)
-        yield timed("put, sync=True", SYNCED, put_synced)
+        yield timed(f"put_many, {BATCH_KEYS} random keys each", keys, put_many)
+        yield timed("put, sync=True", SYNCED_PUTS, put_synced)
         yield timed("compact", keys, lambda db: db.compact())
         yield timed("get, random keys", keys, get)
-        yield timed(f"get_many, {BATCH} random keys each", keys, get_many)
+        yield timed(f"get_many, {BATCH_KEYS} random keys each", keys, get_many)
         yield timed("scan, all keys", keys, scan)
     began = time.perf_counter()
     with nokv.open(path, durability=durability) as db:

@@ -38,7 +38,7 @@ TIMEOUT_S = 30.0
 FIRST_ANSWER_S = 5.0
 MARGIN_S = 5.0
 """A store stops measuring this many seconds after the load should have ended, even if it is never told to."""
-US = 1e3
+NS_PER_US = 1e3
 
 
 def bench_cluster(
@@ -50,16 +50,17 @@ def bench_cluster(
     """
     rng = random.Random()
     prefix = PREFIX + rng.randbytes(8).hex().encode() + b"/"
-    names, value = [prefix + b"%08d" % n for n in range(keys)], rng.randbytes(value_bytes)
+    names = [prefix + b"%08d" % number for number in range(keys)]
+    value = rng.randbytes(value_bytes)
     tls, tls_dir = current_tls(), current_tls_dir()
 
     async def work() -> dict[str, Any]:
         async with (
-            AsyncClusterClient(coordinators, timeout_s=TIMEOUT_S, tls_dir=tls_dir) as plain,
+            AsyncClusterClient(coordinators, timeout_s=TIMEOUT_S, tls_dir=tls_dir) as untimed,
             AsyncClusterClient(coordinators, timeout_s=TIMEOUT_S, tls_dir=tls_dir) as timed,
         ):
-            load = ClusterLoad(plain, names, value)
-            await plain.get(names[0], timeout_s=FIRST_ANSWER_S)  # fail early if the cluster is down
+            load = ClusterLoad(untimed, names, value)
+            await untimed.get(names[0], timeout_s=FIRST_ANSWER_S)  # fail early if the cluster is down
             try:
                 await load.fill()
                 return await measure(load, ClusterLoad(timed, names, value), ClientTimer(timed))
@@ -77,37 +78,40 @@ def bench_cluster(
         for operation in OPERATIONS:
             for count in callers:
                 note(f"{operation}, {count} at a time")
-                took = sorted(await load.run(operation, count, seconds))
+                # The throughput comes from a run without timers, and the stages from a second, shorter run.
+                latencies_s = sorted(await load.run(operation, count, seconds))
                 stages = await _run_measured(timed, timer, clocks, operation, count, seconds / 2)
-                rows.append(_row(operation, count, seconds, took, stages))
+                rows.append(_row(operation, count, seconds, latencies_s, stages))
         return {"keys": keys, "value_bytes": value_bytes, "rows": rows, "stores_without_clocks": clocks.older}
 
-    emit("bench-cluster", asyncio.run(work()), output, lambda found: "\n".join(_text(found)))
+    emit("bench-cluster", asyncio.run(work()), output, lambda payload: "\n".join(_text(payload)))
 
 
-def _row(operation: str, callers: int, seconds: float, took: list[float], stages: list[StageTime]) -> dict[str, Any]:
+def _row(
+    operation: str, callers: int, seconds: float, latencies_s: list[float], stages: list[StageTime]
+) -> dict[str, Any]:
     return {
         "verb": operation,
         "callers": callers,
-        "operations": len(took),
-        "per_second": round(len(took) / seconds),
-        "p50_ms": round(took[len(took) // 2] * 1e3, 3),
-        "p99_ms": round(took[len(took) * 99 // 100] * 1e3, 3),
+        "operations": len(latencies_s),
+        "per_second": round(len(latencies_s) / seconds),
+        "p50_ms": round(latencies_s[len(latencies_s) // 2] * 1e3, 3),
+        "p99_ms": round(latencies_s[len(latencies_s) * 99 // 100] * 1e3, 3),
         "stages": [asdict(stage) for stage in stages],
     }
 
 
-def _text(found: dict[str, Any]) -> Iterator[str]:
+def _text(payload: dict[str, Any]) -> Iterator[str]:
     columns = ["verb", "callers", "per_second", "p50_ms", "p99_ms"]
-    yield table(columns, ([row[column] for column in columns] for row in found["rows"]))
-    for row in found["rows"]:
+    yield table(columns, ([row[column] for column in columns] for row in payload["rows"]))
+    for row in payload["rows"]:
         yield ""
         yield _stage_table(
             f"{row['verb']}, {row['callers']} at a time", [StageTime(**stage) for stage in row["stages"]]
         )
-    if found["stores_without_clocks"]:
+    if payload["stores_without_clocks"]:
         yield ""
-        yield f"stores of an earlier release do not report their stages: {', '.join(found['stores_without_clocks'])}"
+        yield f"stores of an earlier release do not report their stages: {', '.join(payload['stores_without_clocks'])}"
 
 
 def _stage_table(title: str, stages: Sequence[StageTime]) -> str:
@@ -141,6 +145,7 @@ class StoreClocks:
         self._begun: list[str] = []
 
     def begin(self, for_s: float) -> None:
+        """Make the stores time their requests for at most `for_s` seconds."""
         self.older, self._begun = [], []
         for address in self._addresses:
             try:
@@ -153,6 +158,7 @@ class StoreClocks:
                 continue  # a store that is down leads no region
 
     def end(self) -> dict[tuple[str, str], Passed]:
+        """Return the sums of all stores, by operation and stage."""
         together: dict[tuple[str, str], Passed] = {}
         for address in self._begun:
             with AdminClient(address, tls=self._tls) as store:
@@ -177,24 +183,30 @@ async def _run_measured(
         with suppress(NoKVError):  # the error of the load is more informative
             await asyncio.to_thread(clocks.end)
         raise
-    found = await asyncio.to_thread(clocks.end)
-    stages = {stage: passed for (of, stage), passed in found.items() if of == operation and passed.operations}
+    measured = await asyncio.to_thread(clocks.end)
+    stages = {stage: passed for (kind, stage), passed in measured.items() if kind == operation and passed.operations}
     return list(_stage_times(timer.whole, timer.away, stages))
 
 
 def _stage_times(whole: Passed, away: Passed, stages: dict[str, Passed]) -> Iterator[StageTime]:
+    """Divide the latency into stages.
+
+    `whole` is the time of the calls, and `away` is the part of it between a request and its response. The client
+    accounts for the difference, and the wire for the part of `away` that no stage of a store explains."""
+
     def mean(passed: Passed) -> tuple[float, float]:
-        per_operation = 1 / max(passed.operations, 1) / US
+        per_operation = 1 / max(passed.operations, 1) / NS_PER_US
         return passed.elapsed_ns * per_operation, passed.processor_ns * per_operation
 
     def row(stage: str, elapsed_us: float, computing_us: float) -> StageTime:
         computing_us = min(max(computing_us, 0.0), elapsed_us)
         return StageTime(stage, computing_us, elapsed_us - computing_us)
 
-    (whole_us, computed_us), (away_us, meanwhile_us) = mean(whole), mean(away)
+    whole_us, whole_computing_us = mean(whole)
+    away_us, away_computing_us = mean(away)
     on_store = {stage: mean(passed) for stage, passed in stages.items()}
-    yield row("client", whole_us - away_us, computed_us - meanwhile_us)
-    rest_us = away_us - sum(elapsed_us for elapsed_us, _ in on_store.values())
-    yield row("wire" if on_store else "wire and store", rest_us, meanwhile_us)
+    yield row("client", whole_us - away_us, whole_computing_us - away_computing_us)
+    wire_us = away_us - sum(elapsed_us for elapsed_us, _ in on_store.values())
+    yield row("wire" if on_store else "wire and store", wire_us, away_computing_us)
     for stage, (elapsed_us, computing_us) in on_store.items():
         yield row(stage, elapsed_us, computing_us)

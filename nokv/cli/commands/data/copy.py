@@ -1,4 +1,9 @@
-"""`nokv copy FROM TO`: between directories, clusters, etcd and TiKV."""
+"""`nokv copy FROM TO`: between directories, clusters, etcd and TiKV.
+
+A copy makes TO equal to one snapshot of FROM (`nokv.backup.copy`). It first looks for keys that TO would lose, and
+needs --replace and a confirmation for those. When FROM is a server, a marker records the snapshot's timestamp. An
+interrupted copy resumes at that timestamp, because at a newer one the keys that it has written might look like losses.
+"""
 
 from __future__ import annotations
 
@@ -83,15 +88,16 @@ def copy(
     """
     from nokv.backup.endpoints import DirectoryEndpoint
 
-    endpoints = _endpoint(source, family, from_tls_dir, timeout_s), _endpoint(target, family, to_tls_dir, timeout_s)
-    if endpoints[0].name == endpoints[1].name:
-        raise UsageError(f"FROM and TO are both {endpoints[0].name}")
-    if options["at"] and isinstance(endpoints[0], DirectoryEndpoint):
+    origin = _endpoint(source, family, from_tls_dir, timeout_s)
+    destination = _endpoint(target, family, to_tls_dir, timeout_s)
+    if origin.name == destination.name:
+        raise UsageError(f"FROM and TO are both {origin.name}")
+    if options["at"] and isinstance(origin, DirectoryEndpoint):
         raise UsageError("--at is for a server: a directory keeps no old versions")
-    wanted = _prefix(prefix, endpoints, family, replace=options["replace"]) if prefix else None
-    done = _copy(*endpoints, _Options(wanted, family, **options))
-    del done["first_loss"]
-    emit("copy", {"from": endpoints[0].name, "to": endpoints[1].name, **done}, output, _text)
+    wanted = _prefix(prefix, (origin, destination), family, replace=options["replace"]) if prefix else None
+    result = _copy(origin, destination, _Options(wanted, family, **options))
+    del result["first_loss"]
+    emit("copy", {"from": origin.name, "to": destination.name, **result}, output, _text)
 
 
 def _prefix(text: str, endpoints: tuple[Endpoint, Endpoint], family: str | None, *, replace: bool) -> bytes:
@@ -112,18 +118,21 @@ def _prefix(text: str, endpoints: tuple[Endpoint, Endpoint], family: str | None,
 
 
 def _endpoint(text: str, family: str | None, tls_dir: str | None, timeout_s: float) -> Endpoint:
+    """Return one side of the copy. Its own certificate, `tls_dir`, takes precedence over any other."""
     from nokv.backup.endpoints import DirectoryEndpoint, ServerEndpoint
 
     kind, address, named_tls_dir = resolve_target(text)
     if kind == "workdir":
         return DirectoryEndpoint(address, family)
-    tls_dir = tls_dir or (named_tls_dir and (given_tls_dir() or named_tls_dir))
+    if named_tls_dir:
+        tls_dir = tls_dir or given_tls_dir() or named_tls_dir
     if kind == "directory":
         from nokv.local.cluster import LocalCluster
 
         local = LocalCluster.load(address)
         address = f"nokv://{','.join(local.coordinator_addresses)}"
-        tls_dir = tls_dir or (local.client_tls_dir and (current_tls_dir() or local.client_tls_dir))
+        if local.client_tls_dir:  # Otherwise the cluster has no TLS, and --tls-dir is meant for the other side.
+            tls_dir = tls_dir or current_tls_dir() or local.client_tls_dir
     elif address.startswith("nokv://"):
         tls_dir = tls_dir or current_tls_dir()
     elif "://" not in address:
@@ -132,12 +141,14 @@ def _endpoint(text: str, family: str | None, tls_dir: str | None, timeout_s: flo
 
 
 def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, Any]:
+    """Run the copy, or only plan it, and return the fields of the result."""
     from nokv.backup.copy import Copy
     from nokv.backup.endpoints import ResumeMarker, ServerEndpoint
 
     prefix, timestamp = options.prefix, None
     marker = ResumeMarker(source, target, prefix, options.family)
     with source.read() as reading, ExitStack() as opened:
+        # 1. Open both sides. In a dry run, `writing` is None if the target does not exist.
         if isinstance(source, ServerEndpoint):
             timestamp = source.pin(options.at or 0, prefix)  # fail before the target is created
         if not options.dry_run and not isinstance(target, ServerEndpoint):
@@ -145,6 +156,8 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
         writing = target.preview() if options.dry_run else target.write()
         if writing is not None:
             opened.enter_context(writing)
+
+        # 2. Go back to the snapshot of an interrupted copy, if that has written anything.
         if isinstance(source, ServerEndpoint):
             earlier = 0 if options.at or options.replace else marker.read()
             if earlier and writing is not None and list(writing.pairs(prefix=prefix, limit=1)):
@@ -154,13 +167,18 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
                 except PreconditionFailed:
                     note("the source no longer has the snapshot of the interrupted copy")
             note(f"reading {source.name} as of {timestamp}")
-        families, rows = reading.families() if options.family is None else [], reading
+
+        # 3. Select the families. The endpoint of a directory has done that already.
+        families = reading.families() if options.family is None else []
+        rows = reading
         if options.family is not None and isinstance(source, ServerEndpoint) and isinstance(target, ServerEndpoint):
             rows = reading.family(options.family)
             writing = target.family(options.family, create=not options.dry_run)
         line = opened.enter_context(ProgressLine())
         progress = line.update if line.shown else None
         job = Copy(rows, prefix=prefix, drop_ttl=options.drop_ttl, say=note, families=families, progress=progress)
+
+        # 4. Find out what the target would lose, and get permission for that.
         if options.dry_run or writing is None:
             changes = job.plan(writing, target.check_rows)
             _permit(changes, target, options)
@@ -168,6 +186,8 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
         losses = job.losses(writing)
         line.clear()
         replace = _permit(losses, target, options)
+
+        # 5. Copy. The marker stays only if the same snapshot should be tried again.
         try:
             if timestamp:
                 marker.write(timestamp)

@@ -1,4 +1,11 @@
-"""`nokv get | exists | put | del | ttl | expire | scan | keys | count | compact`, on a directory or on a cluster."""
+"""`nokv get | exists | put | del | ttl | expire | scan | keys | count | compact`, on a directory or on a cluster.
+
+Each command opens a `Selection` (`nokv.cli.selection`), which turns its arguments into keys and gives it the data. The
+shell runs these same functions on its open database or transaction, and is then their host (`nokv.cli.host`).
+
+The commands serve both people and scripts. On a terminal they format values, count what they delete, and guess why a
+key was not found. In a pipe, `get` prints the stored bytes and `del` prints nothing, because scripts rely on that.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +49,16 @@ limit_option = click.option(
 def _no_pasted_option(ctx: click.Context, _param: click.Parameter, words: tuple[str, ...]) -> tuple[str, ...]:
     """Refuse an option whose dashes have become typographic, instead of reading it as one more key."""
     options = {name for parameter in ctx.command.params for name in parameter.opts}
-    for word in words if len(words) > 1 else ():
+    if len(words) == 1:  # The only word must be the key.
+        return words
+    for word in words:
         if word.startswith(("–", "—")) and "--" + word.lstrip("–—-").partition("=")[0] in options:
             raise click.UsageError(f"{word} is not an option", ctx)
     return words
 
 
 def _note_hint(selection: Selection, key: bytes, command: str = "keys") -> None:
+    """Print the likely reason why `command` has found nothing, if there is one."""
     if hint := selection.hint(key, command):
         note(f"hint: {hint}")
 
@@ -88,14 +98,12 @@ def get(key: tuple[str, ...], target: Target, raw: bool, timeout_s: float, outpu
         return
     wanted, value = _read(target, key[0], timeout_s)
     if output != "table" or (current_host() is not None and not raw):
-        emit("value", {**key_fields()(wanted), "value": value}, output, str)
-        return
-    out = sys.stdout.buffer
-    if sys.stdout.isatty() and not raw:
+        emit("value", {**key_fields()(wanted), "value": value}, output, str)  # JSON, or the shell prints it.
+    elif sys.stdout.isatty() and not raw:
         click.echo(value.decode() if is_text(value) else value_text(value))
-        return
-    out.write(value if raw else value + b"\n")
-    out.flush()
+    else:
+        sys.stdout.buffer.write(value if raw else value + b"\n")
+        sys.stdout.buffer.flush()
 
 
 def _get_several(texts: tuple[str, ...], target: Target, timeout_s: float, output: str) -> None:
@@ -123,10 +131,11 @@ def exists(key: tuple[str, ...], target: Target, timeout_s: float, output: str) 
     with select(target, write=False, timeout_s=timeout_s) as selection:
         wanted = list(map(selection.key, key))
         found = [value is not None for value in selection.data.get_many(wanted)]
-        rows = [{**key_fields()(one), "exists": there} for one, there in zip(wanted, found, strict=True)]
+        rows = [{**key_fields()(name), "exists": is_found} for name, is_found in zip(wanted, found, strict=True)]
         emit_rows("exists", rows, output, lambda row: "yes" if row["exists"] else "no")
         if not any(found) and output == "table":
             _note_hint(selection, wanted[0])
+    # The shell takes any other exit code for a failure, which would end a script.
     return 0 if all(found) or current_host() is not None else NotFound.exit_code
 
 
@@ -179,6 +188,7 @@ def put(
 
 
 def _remaining_ms(data: Data, key: bytes) -> int | None:
+    """Return the time until a key expires, or None if it never does or does not exist."""
     return None if data.get(key) is None else data.ttl(key)
 
 
@@ -209,26 +219,34 @@ def delete(
         db = selection.data
         wanted, bounds = list(map(selection.written_key, key)), selection.deleted_bounds(**where)
         if dry_run and output == "table":
-            click.echo(f"would delete {counted(db.count(**bounds), 'key')}" if bounds else _deletions(db, wanted))
+            click.echo(f"would delete {counted(db.count(**bounds), 'key')}" if bounds else _dry_run_text(db, wanted))
             return
         if bounds and not dry_run and current_host() is not None and at_prompt() and at_terminal():
             _confirm_deletion(selection, bounds)
-        starred = [one for one in wanted or [bounds.get("prefix", b"")] if is_pattern(one)]
-        found, missing = _present(db, wanted, bounds) if reports or starred else (None, [])
+
+        # A deletion reads nothing. The keys are looked up first only for the report, or for a hint about a *.
+        patterns = list(filter(is_pattern, wanted or [bounds.get("prefix", b"")]))
+        deleted, missing = _present(db, wanted, bounds) if reports or patterns else (None, [])
         if bounds and not dry_run:
             db.delete_range(**bounds)
         elif not dry_run:
             selection.delete(wanted)
+
         if reports:
-            more = found is not None and bool(bounds) and found > COUNTED_MAX
-            payload = {"deleted": COUNTED_MAX if more else found, "more": more, "missing": missing, "dry_run": dry_run}
-            emit("del", payload, output, _deleted_text)
-        unmatched = [one for one in starred if one in missing] or (missing if found == 0 else [])
+            more = deleted is not None and bool(bounds) and deleted > COUNTED_MAX
+            payload = {"deleted": COUNTED_MAX if more else deleted, "more": more, "missing": missing}
+            emit("del", {**payload, "dry_run": dry_run}, output, _deleted_text)
+
+        # Explain a pattern that has matched nothing, or else a command that has deleted nothing at all.
+        unmatched = [pattern for pattern in patterns if pattern in missing]
+        if not unmatched and deleted == 0:
+            unmatched = missing
         if unmatched and output == "table":
             _note_hint(selection, unmatched[0], "del --prefix")
 
 
 def _confirm_deletion(selection: Selection, bounds: dict[str, bytes]) -> None:
+    """Show the first keys of a range, and ask whether to delete it. An empty range needs no question."""
     try:
         preview = selection.preview(**bounds)
     except Corruption:
@@ -239,7 +257,9 @@ def _confirm_deletion(selection: Selection, bounds: dict[str, bytes]) -> None:
 
 
 def _present(db: Any, wanted: list[bytes], bounds: dict[str, bytes]) -> tuple[int | None, list[bytes]]:
-    """Return the number of keys that a deletion will remove, and the given keys or the prefix that match nothing."""
+    """Return the number of keys that a deletion will remove, and the given keys or the prefix that match nothing.
+
+    The count of a range stops just above COUNTED_MAX."""
     try:
         if bounds:
             found = sum(1 for _ in db.scan(**bounds, limit=COUNTED_MAX + 1, values=False))
@@ -259,10 +279,11 @@ def _deleted_text(payload: dict[str, Any]) -> str:
     return f"{text}; not found: {missing}" if missing else text
 
 
-def _deletions(db: Data, wanted: list[bytes]) -> str:
+def _dry_run_text(db: Data, wanted: list[bytes]) -> str:
     lines = []
     for key in wanted:
-        label, old = f"{key_text(key, limit=80)}: " * (len(wanted) > 1), db.get(key)
+        label = f"{key_text(key, limit=80)}: " if len(wanted) > 1 else ""
+        old = db.get(key)
         effect = "do nothing: the key is not there" if old is None else f"delete {value_text(old, 80)}"
         lines.append(f"{label}would {effect}")
     return "\n".join(lines)
@@ -332,6 +353,7 @@ def _ttl_text(payload: dict[str, Any]) -> str:
 
 
 def range_options(function: _F) -> _F:
+    """Add the argument and the options that select a range. `_bounds` converts them."""
     for option in (
         click.option("--end", metavar="KEY", help="Stop before this key."),
         click.option("--start", metavar="KEY", help="Start at this key."),
@@ -388,8 +410,8 @@ def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str
             pairs = selection.data.scan(prefix=wanted)
         else:
             glob = wanted.replace(b"[^", b"[!")  # Redis negates a set with ^
-            prefix = re.split(rb"[*?\[]", glob)[0]
-            if glob == prefix + b"*":
+            prefix = re.split(rb"[*?\[]", glob)[0]  # the bytes before the first wildcard
+            if glob == prefix + b"*":  # This means the same as `scan PREFIX`, so it gets the same check.
                 prefix = common_prefix([selection], word._replace(plain=prefix, typed=None))
             pairs = (pair for pair in selection.data.scan(prefix=prefix or None) if fnmatch.fnmatchcase(pair[0], glob))
         if not _print_entries(pairs, limit, output, keys_only=True) and output == "table":
@@ -398,7 +420,7 @@ def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str
 
 def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str, *, keys_only: bool) -> bool:
     """Print up to `limit` pairs (all of them if it is 0), and whether more follow. Return False if there are none."""
-    tail = {"more": False}
+    tail = {"more": False}  # `emit_rows` reads this after the last row.
     fields, formatted = key_fields(), key_formatter()
     found = False
 
@@ -416,8 +438,9 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
         return shown if keys_only else f"{shown}  {value_text(row['value'], 100)}"
 
     printed = emit_rows("entries", rows(), output, human, tail)
-    is_shells_table = not printed and output == "table" and sys.stdout.isatty()  # which ends with its own notice
-    if tail["more"] and not is_shells_table:
+    # If the shell has printed the rows as a table on a terminal, its last line says already that more follow.
+    shell_has_told = not printed and output == "table" and sys.stdout.isatty()
+    if tail["more"] and not shell_has_told:
         note_more(limit)
     return found
 
@@ -434,9 +457,9 @@ def count(target: Target, timeout_s: float, output: str, **where: str | None) ->
 
     with select(target, write=False, timeout_s=timeout_s) as selection:
         bounds = _bounds(selection, **where)
-        found = count_with_progress(target, selection, bounds, timeout_s)
-        emit("count", {"count": found}, output, lambda _: f"{found:,}")
-        if not found and output == "table":
+        total = count_with_progress(target, selection, bounds, timeout_s)
+        emit("count", {"count": total}, output, lambda _: f"{total:,}")
+        if not total and output == "table":
             _note_hint(selection, bounds.get("prefix", b""), "count")
 
 
@@ -459,9 +482,10 @@ def compact(target: Target, start: str | None, end: str | None, timeout_s: float
     with select(target, write=True, timeout_s=timeout_s) as selection:
         db, bounds = selection.data, selection.bounds(start=start, end=end)
         measured = target.workdir is not None and target.family is None
+        before = None
         if measured:
-            db.flush()
-        before = db.table_bytes() if measured else None
+            db.flush()  # The compaction flushes too, which would otherwise look like growth.
+            before = db.table_bytes()
         compact_with_progress(target, selection, bounds)
         after = db.table_bytes() if measured else None
     text = "compacted" if before is None or after is None else f"compacted {size_text(before)} to {size_text(after)}"

@@ -24,6 +24,8 @@ __all__ = ["du", "families"]
 BAR_WIDTH = 20
 SHARE_MIN = 0.005
 """An estimated prefix with less than this share of its family rests on too few samples to be listed."""
+SHARE_APART = 4 * SHARE_MIN
+"""A numbered prefix with this share of its family keeps its own line, and so do those with the same stem."""
 ESTIMATED = "~ marks an estimate; --exact reads all keys"
 Row = dict[str, Any]
 exact_option = click.option("--exact", is_flag=True, help="Read all keys and values instead of estimating.")
@@ -40,8 +42,8 @@ def families(target: Target, exact: bool, timeout_s: float, output: str) -> None
     Small families are counted, and large ones are estimated. The family "plain" is the default one.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        found = _measure(target, selection, b"", 0, timeout_s, exact=exact)
-    emit("families", {"families": list(map(_family_row, found))}, output, _families_text)
+        usages = _measure(target, selection, b"", 0, timeout_s, exact=exact)
+    emit("families", {"families": list(map(_family_row, usages))}, output, _families_text)
 
 
 @click.command()
@@ -70,21 +72,21 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
         # Each family has its own lines, so the typed keys of another one are no reason to refuse text.
         deciding = [selection] if word.typed is None else every_family(selection.store, target.family)
         wanted = common_prefix(deciding, word)
-        found = _measure(target, selection, wanted, limit, timeout_s, exact=exact)
-        filled = sorted((usage for usage in found if usage.keys), key=lambda usage: -usage.size)
+        usages = _measure(target, selection, wanted, limit, timeout_s, exact=exact)
+        filled = sorted((usage for usage in usages if usage.keys), key=lambda usage: -usage.size)
         if not filled and output == "table" and (hint := selection.hint(wanted, "du")):
             note(f"hint: {hint}")
     rows = [{**_family_row(usage), "prefixes": _prefix_rows(usage, len(wanted), limit)} for usage in filled]
     payload: Row = {
         "prefix": wanted,
-        "exact": all(usage.exact for usage in found),
+        "exact": all(usage.exact for usage in usages),
         "keys": sum(row["keys"] for row in rows),
         "bytes": sum(row["bytes"] for row in rows),
         "families": rows,
     }
     if exact:
         largest: list[Row] = [
-            {"family": one.name, "key": key, "bytes": size} for one in found for size, key in one.largest
+            {"family": usage.name, "key": key, "bytes": size} for usage in usages for size, key in usage.largest
         ]
         payload["largest"] = sorted(largest, key=lambda row: (-row["bytes"], row["key"]))[:limit]
     emit("du", payload, output, _du_text)
@@ -93,6 +95,7 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
 def _measure(
     target: Target, selection: Selection, prefix: bytes, largest: int, timeout_s: float, *, exact: bool
 ) -> list[FamilyUsage]:
+    """Estimate the target's families, or scan them if `exact`. A scan keeps the `largest` keys of each."""
     store = selection.store
     chosen = {name: number for name, number in families_of(store).items() if target.family in (None, name)}
     try:
@@ -125,17 +128,23 @@ def _prefix_rows(usage: FamilyUsage, known: int, limit: int) -> list[Row]:
     for prefix, (size, keys) in sorted(_joined(usage, known).items(), key=lambda item: (-item[1][0], item[0])):
         if len(rows) == limit or (not usage.exact and size < SHARE_MIN * usage.size):
             break
-        if keys > 1 or len(usage.prefixes) <= limit or size > 2 * usage.size / usage.keys:
+        stands_out = size > 2 * usage.size / usage.keys  # It has over twice the size of an average key.
+        if keys > 1 or len(usage.prefixes) <= limit or stands_out:
             rows.append({"prefix": prefix, "keys": round(keys), "bytes": round(size)})
     return rows
 
 
 def _joined(usage: FamilyUsage, known: int) -> dict[bytes, tuple[float, float]]:
-    """Return the prefixes with `user1:`, `user2:` and so on joined to `user`, unless one of them stands out."""
+    """Return the prefixes with `user1:`, `user2:` and so on joined to `user`, unless one of them stands out.
+
+    The first `known` bytes are the prefix that the user has asked about, and are not examined."""
     word = re.compile(rb"[A-Za-z][-_.A-Za-z]*+(?=[0-9])")
-    stems = {one: one[: found.end()] if (found := word.match(one, known)) else one for one in usage.prefixes}
+    stems = {}
+    for prefix in usage.prefixes:
+        numbered = word.match(prefix, known)
+        stems[prefix] = prefix[: numbered.end()] if numbered else prefix
     members = Counter(stems.values())
-    apart = {stems[one] for one, (size, _) in usage.prefixes.items() if size >= 4 * SHARE_MIN * usage.size}
+    apart = {stems[prefix] for prefix, (size, _) in usage.prefixes.items() if size >= SHARE_APART * usage.size}
     joined = FamilyUsage(usage.name)
     for prefix, (size, keys) in usage.prefixes.items():
         stem = stems[prefix]
@@ -146,7 +155,8 @@ def _joined(usage: FamilyUsage, known: int) -> dict[bytes, tuple[float, float]]:
 def _numbers(row: Row, *, exact: bool) -> list[str]:
     if exact:
         return [f"{row['keys']:,}", size_text(row["bytes"])]
-    return [f"~{round(row['keys'], 3 - len(str(row['keys']))):,}", f"~{size_text(row['bytes'])}"]
+    keys = round(row["keys"], 3 - len(str(row["keys"])))  # three significant digits
+    return [f"~{keys:,}", f"~{size_text(row['bytes'])}"]
 
 
 def _aligned(cells: list[list[str]]) -> list[list[str]]:
@@ -170,7 +180,10 @@ def _du_text(payload: Row) -> str:
     cells = [["family, prefix", "keys", "size", "share"]]
     for (label, row, exact), share in zip(parts, shares, strict=True):
         cells.append([label, *_numbers(row, exact=exact), f"{share:.0%}"])
-    head, *rows, total = cells = _aligned([*cells, ["total", *_numbers(payload, exact=payload["exact"]), ""]])
+    cells = _aligned([*cells, ["total", *_numbers(payload, exact=payload["exact"]), ""]])
+    head, *rows, total = cells
+
+    # Each row ends with a bar for its share, in the room that the screen has left.
     room = columns() - max(width_of("  ".join(row)) for row in cells) - 3 if sys.stdout.isatty() else BAR_WIDTH
     block = "█" if (sys.stdout.encoding or "utf-8").lower().startswith("utf") else "#"
     barred = [[*row, block * round(share * min(room, BAR_WIDTH))] for row, share in zip(rows, shares, strict=True)]
@@ -185,10 +198,10 @@ def _parts(family: Row) -> list[tuple[str, Row]]:
     """Return the label and the numbers of a family, of each listed prefix, and of the remaining keys."""
     prefixes = family["prefixes"]
     parts = [(family["name"], family), *((f"  {_shown(row['prefix'])}", row) for row in prefixes)]
-    rest = {name: family[name] - sum(row[name] for row in prefixes) for name in ("keys", "bytes")}
-    rounding = 0 if family["exact"] else len(prefixes)
-    if prefixes and rest["keys"] > 0 and rest["bytes"] > rounding:
-        parts.append(("  (the rest)", rest))
+    unlisted = {name: family[name] - sum(row[name] for row in prefixes) for name in ("keys", "bytes")}
+    rounding = 0 if family["exact"] else len(prefixes)  # Each estimate was rounded to a whole byte.
+    if prefixes and unlisted["keys"] > 0 and unlisted["bytes"] > rounding:
+        parts.append(("  (the rest)", unlisted))
     return parts
 
 

@@ -34,7 +34,7 @@ def stats(
     output: str,
 ) -> None:
     """Print the internal counters and sizes of a directory, or of each process of a cluster."""
-    if sum(x is not None for x in (workdir, expvar, directory, coordinator or None)) != 1:
+    if sum(target is not None for target in (workdir, expvar, directory, coordinator or None)) != 1:
         raise UsageError("stats needs one target", hint="give exactly one of --db and --expvar")
     payload: dict[str, Any]
     if workdir is not None:
@@ -51,11 +51,12 @@ def stats(
         payload = {"source": "coordinator", **found}
     else:
         payload = {"source": "cluster", "directory": directory, **_of_processes(records)}
-    for text in payload.get("missing", ()) if output == "table" else ():
-        note(f"warning  {text}")
+    if output == "table":
+        for text in payload.get("missing", ()):
+            note(f"warning  {text}")
     if no_region_metrics:
         payload["stats"] = _without_regions(payload["stats"])
-    emit("stats", payload, output, lambda p: table(["name", "value"], _flat(p["stats"])))
+    emit("stats", payload, output, lambda result: table(["name", "value"], _flat(result["stats"])))
 
 
 def _of_processes(records: Sequence[ProcessRecord]) -> dict[str, Any]:
@@ -63,8 +64,11 @@ def _of_processes(records: Sequence[ProcessRecord]) -> dict[str, Any]:
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(len(records)) as pool:
-        asked = {one.name: pool.submit(_fetch, one.metrics_address) for one in records if one.state == "running"}
-    answers, missing = {}, [f"{one.name} does not run" for one in records if one.state == "dead"]
+        asked = {
+            record.name: pool.submit(_fetch, record.metrics_address) for record in records if record.state == "running"
+        }
+    answers = {}
+    missing = [f"{record.name} does not run" for record in records if record.state == "dead"]
     for name, answer in asked.items():
         try:
             answers[name] = answer.result()
@@ -76,6 +80,7 @@ def _of_processes(records: Sequence[ProcessRecord]) -> dict[str, Any]:
 
 
 def _fetch(address: str) -> dict[str, Any]:
+    """Return the page /debug/vars of a process, given its URL or its metrics address."""
     import http.client
     import urllib.parse
     import urllib.request
@@ -100,15 +105,16 @@ def _fetch(address: str) -> dict[str, Any]:
 
 def _without_regions(stats: Any) -> Any:
     if isinstance(stats, dict):
-        return {k: _without_regions(v) for k, v in stats.items() if k not in ("regions", "groups")}
+        return {name: _without_regions(value) for name, value in stats.items() if name not in ("regions", "groups")}
     return stats
 
 
 def _flat(value: Any, prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield each leaf of nested statistics with its path, such as lsm.levels[0].bytes."""
     if isinstance(value, dict):
         for key, inner in value.items():
             yield from _flat(inner, f"{prefix}.{key}" if prefix else str(key))
-    elif isinstance(value, list) and any(isinstance(x, (dict, list)) for x in value):
+    elif isinstance(value, list) and any(isinstance(item, (dict, list)) for item in value):
         for position, inner in enumerate(value):
             yield from _flat(inner, f"{prefix}[{position}]")
     else:

@@ -66,9 +66,9 @@ def _backup_ages(repository: str | None) -> tuple[dict[str, object], str]:
     ages = {name: int(time.time() - data_ms / 1000) for name, data_ms in found.newest_ms.items()}
     followers = found.followers(time.time())
     lines = [f"\nbackup     {timedelta(seconds=max(age, 0))} old, of {name}" for name, age in ages.items()]
-    for name, one in followers.items():
-        problem = f"; PROBLEM: {one['why']}" if one["why"] else ""
-        lines.append(f"\nfollower   lag of at most {timedelta(seconds=one['lag_s'])}, of {name}{problem}")
+    for name, follower in followers.items():
+        problem = f"; PROBLEM: {follower['why']}" if follower["why"] else ""
+        lines.append(f"\nfollower   lag of at most {timedelta(seconds=follower['lag_s'])}, of {name}{problem}")
     return {"backup_age_s": ages, "backup_followers": followers}, "".join(lines) or "\nbackup     none"
 
 
@@ -80,9 +80,11 @@ def _of_directory(workdir: str) -> dict[str, Any]:
         return {**found, "families": list(db.families()), "table_bytes": db.table_bytes()}
 
 
-def _directory_text(p: dict[str, Any]) -> str:
-    lines = [f"{name}: {p[name]}" for name in ("target", "mode", "version")]
-    return "\n".join([*lines, f"families: {', '.join(p['families'])}", f"tables: {size_text(p['table_bytes'])}"])
+def _directory_text(payload: dict[str, Any]) -> str:
+    lines = [f"{name}: {payload[name]}" for name in ("target", "mode", "version")]
+    return "\n".join(
+        [*lines, f"families: {', '.join(payload['families'])}", f"tables: {size_text(payload['table_bytes'])}"]
+    )
 
 
 def cluster_view(target: Target) -> ClusterStatus:
@@ -100,6 +102,7 @@ def cluster_view(target: Target) -> ClusterStatus:
 
 
 def _of_coordinator(target: Target) -> dict[str, object]:
+    """Return the JSON fields that describe the first coordinator that answers."""
     from nokv.control_clients.blocking import ask_coordinators
 
     try:

@@ -19,7 +19,7 @@ from nokv.errors import NoKVError
 if TYPE_CHECKING:
     from nokv import DB
     from nokv.local.reports import ClusterStatus
-    from nokv.maintenance.reports import StoreRow
+    from nokv.maintenance.reports import RegionRow, StoreRow
 
 __all__ = ["top"]
 
@@ -63,46 +63,54 @@ def top(target: Target, interval_s: float, times: int | None, output: str) -> No
 
 
 class _Directory:
+    """The view of a directory. `sample` returns the fields of one frame, and `text` formats them."""
+
     def __init__(self, db: DB) -> None:
         self._db = db
-        self._before = (time.monotonic(), db.sequence)
+        self._sampled_s = time.monotonic()
+        self._sequence = db.sequence
 
     def sample(self) -> dict[str, Any]:
         self._db.refresh()
         stats = self._db.stats()
-        (then, sequence), self._before = self._before, (time.monotonic(), self._db.sequence)
+        now_s, sequence = time.monotonic(), self._db.sequence
+        writes_per_s = round((sequence - self._sequence) / max(now_s - self._sampled_s, 1e-6))
+        self._sampled_s, self._sequence = now_s, sequence
         return {
             "mode": self._db.mode,
-            "writes_per_s": round((self._before[1] - sequence) / max(self._before[0] - then, 1e-6)),
+            "writes_per_s": writes_per_s,
             "memtable": {"entries": stats["entries"]["memtable"], "bytes": stats["flush"]["memtable_bytes"]},
             "levels": stats["lsm"]["levels"],
         }
 
-    def text(self, p: dict[str, Any]) -> str:
-        parts = [
-            ("memtable", p["memtable"]),
-            *((f"level {n}", one) for n, one in enumerate(p["levels"]) if one["files"]),
+    def text(self, payload: dict[str, Any]) -> str:
+        parts = {"memtable": payload["memtable"]}
+        parts |= {f"level {number}": level for number, level in enumerate(payload["levels"]) if level["files"]}
+        rows = [
+            (name, part.get("files", "-"), f"{part['entries']:,}", size_text(part["bytes"]))
+            for name, part in parts.items()
         ]
-        rows = [(name, one.get("files", "-"), f"{one['entries']:,}", size_text(one["bytes"])) for name, one in parts]
-        head = f"{p['mode']}, {p['writes_per_s']:,} writes a second"
+        head = f"{payload['mode']}, {payload['writes_per_s']:,} writes a second"
         return f"{head}\n\n" + table(["where", "tables", "entries", "size"], rows)
 
 
 class _Cluster:
+    """The view of a cluster. An event is a fact, such as a region's leader, that differs from the previous sample."""
+
     def __init__(self, target: Target) -> None:
         self._target = target
-        self._counters: dict[int, tuple[float, Any]] = {}
+        self._counters: dict[int, tuple[float, Any]] = {}  # the time and the counters of each store's last answer
         self._facts: dict[str, str] = {}
         self._events: deque[str] = deque(maxlen=EVENTS_MAX)
 
     def sample(self) -> dict[str, Any]:
         view = cluster_view(self._target)
-        facts = {f"region {r['id']}": f"is led by {r['leader'] or 'no store'}" for r in view["regions"]}
+        facts = {f"region {region['id']}": f"is led by {region['leader'] or 'no store'}" for region in view["regions"]}
         facts |= {f"store-{store['id']}": f"is {store['state']}" for store in view["stores"]}
         facts |= {"the lease": f"is held by {view['lease_holder'] or 'no coordinator'}"}
         facts |= {"the meta-root": f"is led by {view['root_leader'] or 'no member'}"}
-        for subject, fact in facts.items() if self._facts else ():
-            if self._facts.get(subject) != fact:
+        for subject, fact in facts.items():
+            if self._facts and self._facts.get(subject) != fact:  # The first sample has no events.
                 self._events.append(f"{time.strftime('%H:%M:%S')}  {subject} {fact}")
         self._facts = facts
         stores = [{**store, "load": self._load(store)} for store in view["stores"]]
@@ -125,36 +133,41 @@ class _Cluster:
         except NoKVError:
             return None  # the next sample reports the problem
         new = answer.figures if answer.HasField("figures") else None
-        now, _ = self._counters[store["id"]] = time.monotonic(), new
+        now = time.monotonic()
+        self._counters[store["id"]] = now, new
         if old is None or new is None:
             return None
         names = ("reads", "writes", "compacted_bytes")
         rates = {f"{name}_per_s": round((getattr(new, name) - getattr(old, name)) / (now - then)) for name in names}
         if min(rates.values()) < 0:
-            return None
+            return None  # The store has restarted, and counts from zero again.
         return {**rates, "p99_us": percentile(Counter(dict(new.latencies_us)) - Counter(dict(old.latencies_us)), 0.99)}
 
-    def text(self, p: dict[str, Any]) -> str:
-        stores = [(s["id"], s["state"], f"{s['leaders']}/{s['regions']}", *_load_cells(s["load"])) for s in p["stores"]]
-        busiest = sorted(p["regions"], key=lambda r: (bool(r["leader"]), -r["reads_per_s"] - r["writes_per_s"]))
-        regions = [
-            (
-                r["id"],
-                r["leader"] or "none",
-                f"{r['reads_per_s'] + r['writes_per_s']:,}",
-                max((peer["behind"] or 0 for peer in r["peers"]), default=0),
-                size_text(r["used_bytes"]),
-                bound(r["start_key"]),
-            )
-            for r in busiest[:REGIONS_MAX]
+    def text(self, payload: dict[str, Any]) -> str:
+        stores = [
+            (store["id"], store["state"], f"{store['leaders']}/{store['regions']}", *_load_cells(store["load"]))
+            for store in payload["stores"]
         ]
+        # Regions without a leader come first, and then the busiest ones.
+        ranked = sorted(payload["regions"], key=lambda region: (bool(region["leader"]), -_operations_per_s(region)))
+        regions = list(map(_region_cells, ranked[:REGIONS_MAX]))
         parts = [
-            health_text(cast("ClusterStatus", {**p, "next": []})),
+            health_text(cast("ClusterStatus", {**payload, "next": []})),
             table(["store", "state", "leads", "reads/s", "writes/s", "p99", "compacts/s"], stores),
-            "\n".join(p["events"]),
+            "\n".join(payload["events"]),
             table(["region", "leader", "ops/s", "lag", "size", "from"], regions),
         ]
         return "\n\n".join(filter(None, parts))
+
+
+def _operations_per_s(region: RegionRow) -> int:
+    return region["reads_per_s"] + region["writes_per_s"]
+
+
+def _region_cells(region: RegionRow) -> list[object]:
+    lag = max((peer["behind"] or 0 for peer in region["peers"]), default=0)
+    load, size = f"{_operations_per_s(region):,}", size_text(region["used_bytes"])
+    return [region["id"], region["leader"] or "none", load, lag, size, bound(region["start_key"])]
 
 
 def _load_cells(load: dict[str, Any] | None) -> list[str]:

@@ -1,6 +1,11 @@
 """`nokv import | export`: move keys and values between files and a directory or a cluster.
 
 The formats and the file handling are in `nokv.transfer`. Export writes exactly what import reads back.
+
+An import checks its options and its source first, so that a mistake creates no directory. A reader for the format
+then yields batches of rows, and `_Loader` stores each batch as it arrives. The import is not atomic, because a file may
+be larger than memory. An error therefore says how many rows were stored. A dry run takes the same path, with `_DryRun`
+in the place of the target.
 """
 
 from __future__ import annotations
@@ -14,7 +19,6 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
@@ -64,8 +68,10 @@ if TYPE_CHECKING:
 
 __all__ = ["FORMATS", "export", "import_", "read_rows", "reading", "write_rows"]
 
+# A batch from LevelDB or RocksDB ends at either limit. The readers of files make their own batches.
 BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
+
 KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV", "json": "JSON", "parquet": "Parquet"}
 SKIPPED_FILES_SHOWN = 5
 SEPARATOR_NAMES = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "pipe": "|"}
@@ -76,20 +82,22 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, value: str | None) -
     if value is None:
         return None
     try:
-        found = codecs.lookup(value).name
-        b"a".decode(found, "ignore")  # rejects Python's bytes-to-bytes codecs
+        name = codecs.lookup(value).name
+        b"a".decode(name, "ignore")  # rejects Python's bytes-to-bytes codecs
     except (LookupError, UnicodeError):
         raise UsageError(
             f"unknown encoding {value!r}", hint="for example utf-8, utf-16-le, cp1252, shift_jis"
         ) from None
-    return found
+    return name
 
 
 def _separator(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
-    found = SEPARATOR_NAMES.get(value, value) if value is not None else None
-    if found is not None and (len(found) != 1 or found in '"\r\n'):
+    if value is None:
+        return None
+    separator = SEPARATOR_NAMES.get(value, value)
+    if len(separator) != 1 or separator in '"\r\n':
         raise UsageError(f"--separator takes one character, not {value!r}", hint=" | ".join(SEPARATOR_NAMES))
-    return found
+    return separator
 
 
 def _columns(value: str | None, *, keyed: bool) -> tuple[str, ...] | None:
@@ -124,8 +132,8 @@ class _Source:
     """A file or a directory of Parquet files, and the user's options for reading it."""
 
     path: str
-    folder: Folder | None
-    kind: str | None
+    folder: Folder | None  # the files, if `path` is a directory
+    kind: str | None  # the format that --format names; None means that it is detected
     encoding: str | None
     layout: Layout
     partition_types: dict[str, str]
@@ -142,8 +150,8 @@ def reading(path: str) -> Iterator[tuple[BinaryIO, int | None]]:
         yield sys.stdin.buffer, None
         return
     with open(path, "rb") as raw:
-        found = os.fstat(raw.fileno())
-        yield raw, found.st_size if stat.S_ISREG(found.st_mode) else None
+        status = os.fstat(raw.fileno())
+        yield raw, status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
 def _check_source(file: str | None, foreign: dict[str, str], *, ignore_log: bool) -> Folder | None:
@@ -181,7 +189,7 @@ class _DryRun:
         if target.workdir is not None:
             require_readable(target.workdir, write=True)
             if not os.path.exists(target.workdir) or not os.listdir(target.workdir):
-                return
+                return  # The import would create the database, so no row replaces anything.
         try:
             self._db = opened.enter_context(open_data(target, write=False, timeout_s=timeout_s))
         except NotFound:
@@ -197,7 +205,9 @@ class _DryRun:
 
 
 class _Loader:
-    """Stores batches of rows in order, and counts the rows stored."""
+    """Stores batches of rows in order, and counts the rows stored.
+
+    If the rows come from a `file` of known `size`, the position in it shows the progress."""
 
     def __init__(
         self, db: BulkRows | _DryRun, repeats: RepeatedKeys, file: BinaryIO | None = None, size: int | None = None
@@ -208,15 +218,15 @@ class _Loader:
         self._file, self._size = file, size
         self._repeats = repeats
 
-    def all(self, batches: Iterable[list[Row]]) -> None:
+    def store(self, batches: Iterable[list[Row]]) -> None:
         label = "checked" if isinstance(self._db, _DryRun) else "imported"
         with ProgressLine() as line:
             for batch in filter(None, batches):
                 self._db.put_many(batch)
                 self.rows += len(batch)
                 now_ms = time.time_ns() // 1_000_000
-                self.expired += sum(expiry <= now_ms for expiry in filter(None, map(itemgetter(2), batch)))
-                self._repeats.add([row[0] for row in batch])
+                self.expired += len([key for key, _, expiry_ms in batch if expiry_ms and expiry_ms <= now_ms])
+                self._repeats.add([key for key, _, _ in batch])
                 if self._file is not None and self._size:
                     line.update(label, self._file.tell(), self._size, rows=self.rows)
                 else:
@@ -224,18 +234,19 @@ class _Loader:
         self._repeats.finish()
 
     def so_far(self) -> str:
+        """Describe what an import that ends now has stored."""
         if not self.rows or isinstance(self._db, _DryRun):
             return "nothing was stored"
         return f"the first {self.rows:,} rows are stored; importing them again does no harm"
 
 
 @contextmanager
-def _noting_progress(store: _Loader) -> Iterator[None]:
+def _noting_progress(loader: _Loader) -> Iterator[None]:
     """Attach a note with the number of stored rows to any exception that ends the import."""
     try:
         yield
     except BaseException as error:
-        error.add_note(store.so_far())
+        error.add_note(loader.so_far())
         raise
 
 
@@ -249,9 +260,8 @@ def _noting_progress(store: _Loader) -> Iterator[None]:
     "--from-rocksdb", metavar="DIR", type=click.Path(), help="Import this RocksDB directory instead of a file."
 )
 @click.option("--column-family", help="The RocksDB column family to import.")
-@click.option(
-    "--create", is_flag=True, hidden=True, expose_value=False
-)  # accepted for release 0.1.0; a missing directory is always created
+# Scripts for release 0.1.0 give --create. It has no effect, because a missing directory is always created.
+@click.option("--create", is_flag=True, hidden=True, expose_value=False)
 @click.option(
     "--format",
     "kind",
@@ -359,14 +369,23 @@ def import_(
     column family that does not exist is created. Of several rows with one key the last is kept, and the result says how
     many rows were replaced in this way.
     """
-    foreign = {k: d for k, d in (("leveldb", from_leveldb), ("rocksdb", from_rocksdb)) if d is not None}
+    # 1. Check the options and the source, before anything is created.
+    foreign_options = {"leveldb": from_leveldb, "rocksdb": from_rocksdb}
+    foreign = {engine: path for engine, path in foreign_options.items() if path is not None}
     names = _columns(columns, keyed=bool(key_column) or number_rows)
     folder = _check_source(file, foreign, ignore_log=ignore_table_log)
     if partition_types and folder is None:
         raise UsageError("--partition-type is for a directory of Parquet files", hint="leave it out")
-    made = target.workdir is not None and not os.path.exists(target.workdir)
     layout = Layout(
-        separator, names, skip_lines, verbatim, cell_mib << 20, key_column, quoted_cells, number_rows, pad_rows
+        separator=separator,
+        columns=names,
+        skip=skip_lines,
+        verbatim=verbatim,
+        cell_characters_max=cell_mib << 20,
+        key_column=key_column,
+        quoted=quoted_cells,
+        number_rows=number_rows,
+        pad_rows=pad_rows,
     )
     if layout.keys() is not None and foreign:
         raise UsageError("--key-column and --number-rows are for a file", hint="leave them out")
@@ -374,13 +393,18 @@ def import_(
         raise UsageError("--format, --encoding, --columns and the like are for a file", hint="leave them out")
     if column_family is not None and from_rocksdb is None:
         raise UsageError("--column-family is for --from-rocksdb", hint="--family NAME chooses the family to write")
+
+    # 2. Open a foreign database first, so that one that cannot be read leaves no empty target behind. Then copy.
+    is_new = target.workdir is not None and not os.path.exists(target.workdir)
     with ExitStack() as opened:
-        pairs, repeats = None, opened.enter_context(closing(RepeatedKeys()))
-        for kind, directory in foreign.items():
+        repeats = opened.enter_context(closing(RepeatedKeys()))
+        pairs = None
+        if foreign:
+            kind, file = foreign.popitem()
             scratch = None if target.workdir is None else _existing_folder(target.workdir)
-            pairs = opened.enter_context(open_foreign(kind, directory, scratch, column_family))
+            pairs = opened.enter_context(open_foreign(kind, file, scratch, column_family))
         db = _DryRun(opened, target, timeout_s) if dry_run else _destination(opened, target, timeout_s, confirm)
-        if made and not dry_run:
+        if is_new and not dry_run:
             note(f"{target.workdir} is a new directory")
         try:
             if pairs is not None:
@@ -389,9 +413,10 @@ def import_(
                 assert file is not None
                 rows, kind = _import_file(db, _Source(file, folder, kind, encoding, layout, partition_types), repeats)
         finally:
-            db.sync()
-    source = file if file is not None else directory
-    payload: dict[str, Any] = {"file": source, "format": kind, "rows": rows}
+            db.sync()  # An error reports the rows before it as stored, so they must be durable too.
+
+    # 3. Report the result.
+    payload: dict[str, Any] = {"file": file, "format": kind, "rows": rows}
     text = f"{rows} rows imported"
     if isinstance(db, _DryRun):
         payload |= {"dry_run": True, "replaced": db.replaced}
@@ -407,6 +432,7 @@ def import_(
 
 
 def _destination(opened: ExitStack, target: Target, timeout_s: float, confirm: str) -> BulkRows:
+    """Open or create the target, and ask for confirmation if it has keys already."""
     db = opened.enter_context(open_target(target, write=True, timeout_s=timeout_s, create_family=True, create=True))
     if wants_name(confirm) and list(db.pairs(limit=1)):
         name = name_of(target.workdir or target.directory or "cluster")
@@ -427,36 +453,43 @@ def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys)
     file, layout = source.path, source.layout
     is_folder = source.folder is not None
     with nullcontext((None, None)) if is_folder else reading(file) as (raw, size):
-        store = _Loader(db, repeats, raw, size)
+        loader = _Loader(db, repeats, raw, size)
         left_out: set[str] = set()
-        odd = OddRows()
+        odd_rows = OddRows()
         try:
-            with _noting_progress(store), packed_errors(file):
+            with _noting_progress(loader), packed_errors(file):
                 kind, batches = _file_batches(raw, source, left_out)
-                store.all(odd.watch(batches) if kind in ("csv", "tsv") and layout.keys() is not None else batches)
+                if kind in ("csv", "tsv") and layout.keys() is not None:
+                    batches = odd_rows.watch(batches)
+                loader.store(batches)
         except MemoryError:
             refusal = UsageError(f"{file}: there is not enough memory for the next rows", hint=MEMORY_HINT)
-            refusal.add_note(store.so_far())
+            refusal.add_note(loader.so_far())
             raise refusal from None
+
+    # The rows are stored. Point out what the user has probably not intended.
     if not layout.key_column and layout.columns is None:
-        for text in odd.header_notes():
+        for text in odd_rows.header_notes():
             note(text)
-    for warning in odd.warnings():
+    for warning in odd_rows.warnings():
         _warn(warning)
-    outside = ", ".join(map(shown, partition_of(file if is_folder else os.path.dirname(file))))
-    if outside and kind == "parquet" and layout.keys() is not None:
-        _warn(f"the path names the column {outside}; only an import of the whole table stores that")
+    path_columns = ", ".join(map(shown, partition_of(file if is_folder else os.path.dirname(file))))
+    if path_columns and kind == "parquet" and layout.keys() is not None:
+        _warn(f"the path names the column {path_columns}; only an import of the whole table stores that")
     if left_out:
         _warn(f"these fields are not stored: {', '.join(sorted(left_out))}; --key-column stores whole objects")
-    if store.expired:
-        _warn(f"{counted(store.expired, 'row')} had expired already, so reads do not find them")
-    return store.rows, kind
+    if loader.expired:
+        _warn(f"{counted(loader.expired, 'row')} had expired already, so reads do not find them")
+    return loader.rows, kind
 
 
 def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> tuple[str, Iterator[list[Row]]]:
-    """Detect the format of a file, and return it with the rows. `raw` is None for a directory."""
+    """Detect the format of a file, and return it with the rows. `raw` is None for a directory.
+
+    While the rows are read, the names of the JSON fields that are not stored are added to `left_out`."""
     file, kind, layout = source.path, source.kind, source.layout
-    for_csv = layout != Layout(
+    # Parquet or JSON can use the four options below. Any other that differs from its default is only for CSV.
+    has_csv_options = layout != Layout(
         columns=layout.columns, skip=layout.skip, key_column=layout.key_column, number_rows=layout.number_rows
     )
     head = raw.peek(len(PARQUET_MAGIC)) if isinstance(raw, io.BufferedReader) else b""
@@ -464,7 +497,7 @@ def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> 
     if raw is None or kind == "parquet" or (kind is None and looks_like_parquet):
         from nokv.transfer.parquet import ReadOptions, read_parquet, read_parquet_folder
 
-        if for_csv or layout.skip or source.encoding or kind not in (None, "parquet"):
+        if has_csv_options or layout.skip or source.encoding or kind not in (None, "parquet"):
             raise UsageError("this is Parquet: --encoding, --separator, --skip-lines and the like are for text")
         options = ReadOptions(layout.keys(), layout.columns, source.partition_types, _warn)
         if raw is not None:
@@ -473,7 +506,7 @@ def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> 
         return "parquet", read_parquet_folder(source.folder, options)
     stream = open_text(raw, file, source.encoding)
     kind = kind or kind_of(file, beginning(stream, layout.skip))
-    if (for_csv or layout.columns) and kind in ("jsonl", "json"):
+    if (has_csv_options or layout.columns) and kind in ("jsonl", "json"):
         raise UsageError(f"this is {KIND_NAMES[kind]}: --separator, --columns and the like are for CSV")
     return kind, read_batches(stream, kind, file, layout, left_out)
 
@@ -492,10 +525,10 @@ def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
 
 def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]], repeats: RepeatedKeys) -> int:
     """Import the pairs, and return their number."""
-    store = _Loader(db, repeats)
-    with _noting_progress(store):
-        store.all(_batches(pairs))
-    return store.rows
+    loader = _Loader(db, repeats)
+    with _noting_progress(loader):
+        loader.store(_batches(pairs))
+    return loader.rows
 
 
 # -- export -----------------------------------------------------------------------------------------------------------
@@ -546,38 +579,44 @@ def export(
     if (prefix, start, end) != (None, None, None):
         with select(target, write=False, timeout_s=timeout_s) as selection:
             bounds = selection.bounds(prefix, start, end)
+
+    # Choose the format, and refuse a file name that promises one that cannot be written.
     hint = "name it .parquet, or .jsonl, .json, .csv or .tsv, each also with .gz; - writes to standard output"
     name = file.lower().removesuffix(".gz")
     kind = kind or ("parquet" if promised_format(name) == "Parquet" else kind_of(file))
-    texts = [each for each in KIND_NAMES.values() if each != "Parquet"]
-    check_format(file, ["Parquet"] if kind == "parquet" else ["gzip", *texts], hint=hint)
+    text_formats = [title for title in KIND_NAMES.values() if title != "Parquet"]
+    check_format(file, ["Parquet"] if kind == "parquet" else ["gzip", *text_formats], hint=hint)
     if promised_format(name) not in (None, KIND_NAMES[kind]):
         _warn(f"{file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
-    if kind == "parquet":
+    if kind == "parquet":  # A missing extra is reported before the file is created.
         from nokv.transfer.parquet import text_columns, write_parquet
+
     encoder = CellEncoder(verbatim=verbatim)
     with open_target(target, write=False, timeout_s=timeout_s) as db:
         private = target.workdir is None or is_private(target.workdir)
         with writing(file, private=private, force=force) as stream, ProgressLine() as line:
-            shown = line.shown and not stream.isatty()
-            total = db.estimate_bytes(**bounds) if shown else 0
+            shows_progress = line.shown and not stream.isatty()
+            total = db.estimate_bytes(**bounds) if shows_progress else 0
 
             def read(label: str) -> Iterator[Row]:
-                return line.follow(label, db.rows(**bounds), total) if shown else db.rows(**bounds)
+                return line.follow(label, db.rows(**bounds), total) if shows_progress else db.rows(**bounds)
 
             if kind == "parquet":
                 if bom or stream.isatty():
                     raise UsageError("Parquet is not text", hint="write it to a file or a pipe, without --bom")
-                text, expiring = text_columns(read("examined")), db.expiring(**bounds)
+                # The schema comes before the rows, so a first pass finds out which columns hold only text.
+                text = text_columns(read("examined"))
+                expiring = db.expiring(**bounds)
                 written = write_parquet(read("exported"), cast(BinaryIO, stream.stream), text, expiring=expiring)
             else:
                 stream.write("\ufeff" if bom else "")
-                expiring = kind in ("csv", "tsv") and db.expiring(**bounds)  # is there a third column?
+                expiring = kind in ("csv", "tsv") and db.expiring(**bounds)  # The header needs a column for that.
                 written = write_rows(
                     read("exported"), stream, kind, expiring=expiring, terminal=stream.isatty(), encoder=encoder
                 )
-            rows = sum(1 for _ in written)
+            rows = sum(1 for _ in written)  # The writers are generators, so this does the writing.
         left_out = db.left_out()
+
     note("\n".join([f"{rows} rows exported", *left_out]))
     if encoder.escaped:
         _warn(

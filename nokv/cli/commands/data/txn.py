@@ -63,7 +63,8 @@ def txn(lines: tuple[str, ...], target: Target, any_shape: bool, dry_run: bool, 
         selection = Selection(db, target.family)
         steps = [_operation(selection, *words) for words in parsed]
         puts = [] if any_shape else [step for step in steps if step.action == "put"]
-        if sum(selection.check_shape(put.key, put.value or b"") for put in puts[:CHECKED_PUTS_MAX]) and not dry_run:
+        doubted = [put for put in puts[:CHECKED_PUTS_MAX] if selection.check_shape(put.key, put.value or b"")]
+        if doubted and not dry_run:
             ask_yes("Run the transaction anyway?")
         reads = db.run(attempt, sync=True)
     writes = sum(step.action in ("put", "del") for step in steps)
@@ -80,13 +81,16 @@ def _database(target: Target, timeout_s: float) -> AbstractContextManager[Any]:
 
 def _step(line: str) -> list[str]:
     """Return the action of a step, and its key and value as arguments of `nokv`."""
-    action, *rest = tokens = tokenize(line)
+    tokens = tokenize(line)
     require_closed(tokens)
+    action, *arguments = tokens
     operation = action.text.lower()
-    if operation not in STEPS or len(rest) != len(STEPS[operation].split()):
+    if operation not in STEPS or len(arguments) != len(STEPS[operation].split()):
         known = ", ".join(f"'{name} {words}'" for name, words in STEPS.items())
         raise UsageError(f"{line.strip()[:80]!r} is not a step", hint=f"steps are {known}")
-    return [operation, *(token.argument(is_value=at > 0, prompt=at_prompt()) for at, token in enumerate(rest))]
+    key, *values = arguments
+    prompt = at_prompt()
+    return [operation, key.argument(prompt=prompt), *(value.argument(is_value=True, prompt=prompt) for value in values)]
 
 
 def _operation(selection: Selection, action: str, key: str, value: str = "") -> TxnOperation:
@@ -105,7 +109,7 @@ def _run(steps: list[TxnOperation], data: Data) -> list[dict[str, Any]]:
             data.delete(key)
         elif action == "get":
             reads.append({"key": key, "value": data.get(key)})
-        elif (found := data.get(key)) != value:
+        elif (found := data.get(key)) != value:  # expect, or absent, whose value is None
             raise PreconditionFailed(
                 f"{key_text(key, limit=80)} is {_shown(found, 80)}, not {_shown(value, 80)}: nothing was written"
             )

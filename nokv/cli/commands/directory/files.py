@@ -75,11 +75,11 @@ def dump(workdir: str | None, directory: str | None, payload: bool, counts: bool
     if (workdir is None) == (directory is None):
         raise UsageError("name exactly one directory", hint="give DIR, or --db DIR")
     path = str(workdir or directory)
-    found, damage = log_records(OsFiles(), path, describe=describe_record, payload=payload and not counts)
+    records, damage = log_records(OsFiles(), path, describe=describe_record, payload=payload and not counts)
     if counts:
-        emit("wal-counts", count_records(found), output, _counts_text)
+        emit("wal-counts", count_records(records), output, _counts_text)
     else:
-        emit_rows("wal-records", found, output, _record_line)
+        emit_rows("wal-records", records, output, _record_line)
     if damage is not None:
         raise damage
 
@@ -123,21 +123,23 @@ def show_manifest(workdir: str | None, output: str) -> None:
 def _manifest_text(payload: ManifestReport) -> str:
     columns = ["level", "table", "size", "entries", "smallest", "largest"]
     shown = [
-        (r["level"], r["number"], r["size"], r["entries"], _key(r["smallest"]), _key(r["largest"]))
-        for r in payload["tables"]
+        (row["level"], row["number"], row["size"], row["entries"], _key(row["smallest"]), _key(row["largest"]))
+        for row in payload["tables"]
     ]
     named = ", ".join(f"{family}={number}" for family, number in payload["families"].items())
     parts = [f"{payload['path']}: {payload['edits']} edits, last sequence {payload['last_sequence']}"]
     parts += [f"families: {named}", table(columns, shown)]
     if payload["value_files"]:
         keys = ["number", "size", "records", "value_bytes", "dead_bytes"]
-        parts.append(table(["value file", *keys[1:]], ([r.get(k) for k in keys] for r in payload["value_files"])))
+        parts.append(
+            table(["value file", *keys[1:]], ([row.get(key) for key in keys] for row in payload["value_files"]))
+        )
     return "\n".join(parts)
 
 
-def _key(prefix: bytes) -> str:
+def _key(key: bytes) -> str:
     """Format an internal key as family:key, using the syntax of `nokv.literal`."""
-    return f"{prefix[0]}:{format_literal(prefix[1:], limit=KEY_CHARACTERS)}" if prefix else "-"
+    return f"{key[0]}:{format_literal(key[1:], limit=KEY_CHARACTERS)}" if key else "-"
 
 
 # -- sst show ---------------------------------------------------------------------------------------------------------

@@ -1,4 +1,11 @@
-"""`nokv migrate`: promote a directory and change its region's replicas. `migrate_back.py` has the way back."""
+"""`nokv migrate`: promote a directory and change its region's replicas.
+
+The commands here are the single steps of a promotion. `plan` looks for blockers, and `init` turns the directory into a
+store with one region. `expand`, `transfer-leader` and `remove-peer` then change that region's replicas on running
+stores. Each step can be interrupted and repeated, so it passes its own command line down for the hints of errors.
+
+`nokv.promotion` does the work. `migrate_run.py` runs all steps as one command, and `migrate_back.py` has the way back.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +33,7 @@ from nokv.cli.target import (
     tls_option,
     workdir_option,
 )
-from nokv.errors import NoKVError, NotFound, Unavailable, UsageError
+from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 
 if TYPE_CHECKING:
     from nokv.local.cluster import LocalCluster
@@ -74,6 +81,7 @@ def migrate() -> None:
 
 
 def failpoints() -> Failpoints:
+    """Return the points at which a test wants the promotion to fail."""
     from nokv.promotion.failpoints import parse_failpoints
 
     return parse_failpoints(os.environ.get("NOKV_FAILPOINT", ""))
@@ -100,15 +108,17 @@ def described_cluster(workdir: str) -> LocalCluster | None:
 
 
 def lines(payload: Mapping[str, object], *names: str) -> str:
+    """Format those of the named fields that `payload` has, one to a line, with aligned values."""
     width = max(len(name) for name in names)
     return "\n".join(f"{name.replace('_', ' '):<{width}}  {payload[name]}" for name in names if name in payload)
 
 
 def _plan_text(payload: Plan) -> str:
     text = lines(payload.as_dict(), "workdir", "mode", "eligible")
-    text += "".join(f"\nblocker   {b.name}: {b.detail}" for b in payload.blockers)
-    text += "".join(f"\n  next    {b.hint}" for b in payload.blockers[1:] if b.hint)
-    text += "".join(f"\nwarning   {w}" for w in payload.warnings)
+    text += "".join(f"\nblocker   {blocker.name}: {blocker.detail}" for blocker in payload.blockers)
+    # The hint of the first blocker is `payload.next`, which comes last.
+    text += "".join(f"\n  next    {blocker.hint}" for blocker in payload.blockers[1:] if blocker.hint)
+    text += "".join(f"\nwarning   {warning}" for warning in payload.warnings)
     if payload.eligible:
         behind = "".join(f" --leave-behind {shlex.quote(name)}" for name in payload.families_left_behind)
         whole = f"nokv migrate run --db {shlex.quote(payload.workdir)} --keep{behind}"
@@ -122,13 +132,18 @@ def _plan_text(payload: Plan) -> str:
 @output_option
 def plan(workdir: str, leave_behind: tuple[str, ...], output: str) -> int:
     """Check whether a directory can be promoted. If not, list the blockers and exit with code 4. Changes nothing."""
+    return _print_plan(workdir, leave_behind, output)
+
+
+def _print_plan(workdir: str, leave_behind: tuple[str, ...], output: str) -> int:
+    """Print the plan of a promotion, and return the command's exit code."""
     from nokv.promotion.plan import plan as make_plan
 
     with ProgressLine() as line:
         line.update("plan")
-        found = make_plan(workdir, leave_behind=leave_behind)
-    emit("migrate-plan", found.as_dict(), output, lambda _: _plan_text(found))
-    return 0 if found.eligible else 4
+        result = make_plan(workdir, leave_behind=leave_behind)
+    emit("migrate-plan", result.as_dict(), output, lambda _: _plan_text(result))
+    return 0 if result.eligible else PreconditionFailed.exit_code
 
 
 @click.command("rename-family")
@@ -178,12 +193,9 @@ def init(
     run it again.
     """
     from nokv.promotion.init import init as promote
-    from nokv.promotion.plan import plan as make_plan
 
     if dry_run:
-        found = make_plan(workdir, leave_behind=leave_behind)
-        emit("migrate-plan", found.as_dict(), output, lambda _: _plan_text(found))
-        return 0 if found.eligible else 4
+        return _print_plan(workdir, leave_behind, output)
     with ProgressLine() as line:
         line.update("init")
         result = promote(
@@ -195,12 +207,8 @@ def init(
             failpoints=failpoints(),
             say=line.say,
         )
-    emit(
-        "migrate-init",
-        result.as_dict(),
-        output,
-        lambda p: lines(p, "outcome", "workdir", "mode", "store_id", "region_id", "peer_id", "snapshot_files", "next"),
-    )
+    shown = ("outcome", "workdir", "mode", "store_id", "region_id", "peer_id", "snapshot_files", "next")
+    emit("migrate-init", result.as_dict(), output, lambda payload: lines(payload, *shown))
     return 0
 
 
@@ -269,12 +277,17 @@ def _store_of(region_id: int, coordinators: list[str]) -> str:
     raise Unavailable(f"no store of region {region_id} answers", hint="nokv stores")
 
 
-def _rerun(subcommand: str, *parts: str) -> str:
-    directory = current_tls_dir()
-    return shlex.join(["nokv", "migrate", subcommand, *parts, *(("--tls-dir", directory) if directory else ())])
+def _rerun(subcommand: str, *options: tuple[str, object]) -> str:
+    """Return the command line that resumes a subcommand. An option whose value is None or empty is left out."""
+    words = ["nokv", "migrate", subcommand]
+    for flag, value in (*options, ("--tls-dir", current_tls_dir())):
+        if value not in (None, ""):
+            words += [flag, str(value)]
+    return shlex.join(words)
 
 
-def _tools(workdir: str | None, wait_s: float, poll_s: float) -> dict[str, Any]:
+def _rollout_arguments(workdir: str | None, wait_s: float, poll_s: float) -> dict[str, Any]:
+    """Return the arguments that every change of replicas takes."""
     from nokv.maintenance.leader import Waiter
     from nokv.promotion.rollout import RolloutLog
 
@@ -282,8 +295,8 @@ def _tools(workdir: str | None, wait_s: float, poll_s: float) -> dict[str, Any]:
     return {"waiter": Waiter(wait_s, poll_s), "log": log, "say": note, "tls": current_tls()}
 
 
-def members_text(rows: Iterable[Member]) -> str:
-    return ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in rows)
+def members_text(members: Iterable[Member]) -> str:
+    return ", ".join(f"{member['store_id']}:{member['peer_id']} {member['role']}" for member in members)
 
 
 @click.command()
@@ -326,12 +339,14 @@ def expand(
     from nokv.promotion.rollout import parse_target
 
     parsed = [parse_target(text) for text in targets]
-    workdir_part = ("--workdir", workdir) if workdir else ()
-    target_part = [part for text in targets for part in ("--target", text)]
-    target_part += ("--part-size", str(part_mib)) if part_mib << 20 != PART_BYTES else ()
-    coordinator_part = ("--db", ",".join(coordinators)) if coordinators else ()
     command = _rerun(
-        "expand", "--addr", addr, "--region", str(region_id), *workdir_part, *target_part, *coordinator_part
+        "expand",
+        ("--addr", addr),
+        ("--region", region_id),
+        ("--workdir", workdir),
+        *(("--target", text) for text in targets),
+        ("--part-size", None if part_mib << 20 == PART_BYTES else part_mib),
+        ("--db", ",".join(coordinators)),
     )
 
     def resolve(store_id: int) -> str:
@@ -349,12 +364,12 @@ def expand(
             dry_run=dry_run,
             part_bytes=part_mib << 20,
             show=line.update,
-            **_tools(workdir, wait_s, poll_s) | {"say": line.say},
+            **_rollout_arguments(workdir, wait_s, poll_s) | {"say": line.say},
         )
     if dry_run:
-        effect = "; ".join(f"{t['store_id']}:{t['peer_id']} {t['outcome']}" for t in result.targets)
+        effect = "; ".join(f"{row['store_id']}:{row['peer_id']} {row['outcome']}" for row in result.targets)
         dry = {"dry_run": True, "targets": list(targets), "effect": effect, "command": command}
-        emit("migrate-expand", dry, output, _dry)
+        emit("migrate-expand", dry, output, _dry_run_text)
         return
     payload = {
         "region_id": result.region_id,
@@ -363,13 +378,10 @@ def expand(
         "membership_after": result.membership_after,
         **({"parts": result.parts, "bytes": result.bytes} if result.parts else {}),
     }
-
-    def human(p: dict[str, Any]) -> str:
-        rows = [(t["store_id"], t["peer_id"], t["outcome"]) for t in p["targets"]]
-        members = f"\n\nbefore  {members_text(p['membership_before'])}\nafter   {members_text(p['membership_after'])}"
-        return table(["store", "peer", "outcome"], rows) + members
-
-    emit("migrate-expand", payload, output, human)
+    columns = ["store", "peer", "outcome"]
+    text = table(columns, [(row["store_id"], row["peer_id"], row["outcome"]) for row in result.targets])
+    text += f"\n\nbefore  {members_text(result.membership_before)}\nafter   {members_text(result.membership_after)}"
+    emit("migrate-expand", payload, output, lambda _: text)
 
 
 @contextmanager
@@ -382,13 +394,15 @@ def _resumable(command: str) -> Iterator[None]:
         raise
 
 
-def _dry(payload: Mapping[str, object]) -> str:
+def _dry_run_text(payload: Mapping[str, object]) -> str:
     return f"would do: {payload['effect']}\nwould run: {payload['command']}"
 
 
-def peer_options(which: str) -> Callable[[_F], _F]:
+def peer_options(peer_help: str) -> Callable[[_F], _F]:
+    """Add the options of a command that concerns one replica."""
+
     def decorate(function: _F) -> _F:
-        function = click.option("--peer", "peer_id", type=POSITIVE, required=True, help=which)(function)
+        function = click.option("--peer", "peer_id", type=POSITIVE, required=True, help=peer_help)(function)
         return click.option(
             "--target-addr",
             default="",
@@ -414,28 +428,26 @@ def _peer_request(
 ) -> PeerRequest:
     from nokv.promotion.peer_changes import PeerRequest
 
-    extra = [*(("--workdir", workdir) if workdir else ()), *(("--target-addr", target_addr) if target_addr else ())]
+    options = {"--addr": addr, "--region": region_id, "--peer": peer_id, "--workdir": workdir}
     return PeerRequest(
         address=addr,
         region_id=region_id,
         peer_id=peer_id,
-        command=_rerun(subcommand, "--addr", addr, "--region", str(region_id), "--peer", str(peer_id), *extra),
+        command=_rerun(subcommand, *options.items(), ("--target-addr", target_addr)),
         target_address=target_addr,
         dry_run=dry_run,
         cluster=",".join(coordinators) or recorded_coordinators(workdir),
-        **_tools(workdir, wait_s, poll_s),
+        **_rollout_arguments(workdir, wait_s, poll_s),
     )
 
 
 def _emit_change(subcommand: str, payload: PeerChange, output: str, *shown: str) -> None:
+    """Print the result of a change, of which a table has the fields `shown`. "remaining" is a command to run next."""
     if "remaining" in payload and (tls_dir := current_tls_dir()):
         payload["remaining"] = completed(payload["remaining"], ["--tls-dir", tls_dir], cli)
-    emit(
-        f"migrate-{subcommand}",
-        payload,
-        output,
-        _dry if "effect" in payload else lambda p: lines(p, *shown, "remaining"),
-    )
+    is_dry_run = "effect" in payload
+    text = _dry_run_text(payload) if is_dry_run else lines(payload, *shown, "remaining")
+    emit(f"migrate-{subcommand}", payload, output, lambda _: text)
 
 
 @click.command("transfer-leader")
@@ -464,7 +476,7 @@ def remove_peer(confirm: str, output: str, **given: Any) -> None:
     request = _peer_request("remove-peer", **given)
     if wants_name(confirm) and not request.dry_run:
         effect = act(replace(request, dry_run=True))["effect"]
-        if not effect.startswith("nothing"):
+        if not effect.startswith("nothing"):  # A replica that is gone already needs no confirmation.
             ask_name(f"peer-{request.peer_id}", confirm, f"{effect}. That store deletes its copy of the region.")
     with _resumable(request.command):
         _emit_change("remove-peer", act(request), output, "outcome", "region_id", "peer_id")

@@ -51,12 +51,12 @@ def rollback(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
         effect = check_rollback(workdir)
     if dry_run:
         payload = {"workdir": workdir, "dry_run": True, "effect": effect}
-        emit("migrate-rollback", payload, output, lambda p: f"would do: {p['effect']}")
+        emit("migrate-rollback", payload, output, lambda _: f"would do: {effect}")
         return
-    if not effect.startswith("nothing"):
+    if not effect.startswith("nothing"):  # A directory that is standalone already needs no confirmation.
         ask_name(name_of(workdir), confirm, effect)
     result = go_back(workdir, failpoints=failpoints(), say=note)
-    emit("migrate-rollback", result.as_dict(), output, lambda p: lines(p, "outcome", "workdir", "mode", "next"))
+    emit("migrate-rollback", result.as_dict(), output, lambda done: lines(done, "outcome", "workdir", "mode", "next"))
 
 
 @click.command()
@@ -88,11 +88,11 @@ def collapse(
     from nokv.backup.collapse import collapse as copy
 
     check_free(workdir, OsFiles())
-    found: dict[str, object] = {"workdir": workdir}
+    fields: dict[str, object] = {"workdir": workdir}
     source: ClusterReader | StoreReader
     if directory is not None and os.path.exists(os.path.join(directory, "CURRENT")):
         source = _open_store(directory, workdir, timestamp, partial=partial)
-        found["may_lack_writes"] = source.may_lack_writes
+        fields["may_lack_writes"] = source.may_lack_writes
         verdict = [MAY_LACK_WRITES if source.may_lack_writes else HAS_ALL_WRITES]
     else:
         if partial:
@@ -101,12 +101,14 @@ def collapse(
     with closing(source):
         if dry_run:
             effect = f"would copy the cluster as of {source.timestamp} into {workdir}"
-            emit("migrate-collapse", found | {"dry_run": True, "timestamp": source.timestamp}, output, lambda _: effect)
+            emit(
+                "migrate-collapse", fields | {"dry_run": True, "timestamp": source.timestamp}, output, lambda _: effect
+            )
         else:
             with ProgressLine() as line:
                 copied = copy(source, workdir, say=line.say, progress=line.update if line.shown else None)
             shown = ("workdir", "timestamp", "keys", "bytes", "digest")
-            emit("migrate-collapse", found | copied.as_dict(), output, lambda p: lines(p, *shown))
+            emit("migrate-collapse", fields | copied.as_dict(), output, lambda result: lines(result, *shown))
         for sentence in [*source.left_out(), *verdict]:
             note(sentence)
 

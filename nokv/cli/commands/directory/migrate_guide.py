@@ -41,7 +41,7 @@ REPLICAS = click.IntRange(1, 9)
 @click.option("--replicas", type=REPLICAS, help="Number of stores, each with a replica.  [default: prompt, or 3]")
 @click.option("--meta-roots", type=click.Choice(["1", "3", "5"]), help="Number of meta-roots.  [default: 3]")
 @click.option(
-    "--backup", "place", type=click.Path(), help="First create a backup in this repository.  [default: prompt]"
+    "--backup", "repository", type=click.Path(), help="First create a backup in this repository.  [default: prompt]"
 )
 @artifacts_option
 @leave_option
@@ -53,7 +53,7 @@ def guide(
     directory: str | None,
     replicas: int | None,
     meta_roots: str | None,
-    place: str | None,
+    repository: str | None,
     artifacts: str,
     leave_behind: tuple[str, ...],
     confirm: str,
@@ -68,6 +68,7 @@ def guide(
     from nokv.local.promote.goal import MigrationGoal, begun_cluster, replicas_of
     from nokv.local.promote.run import MigrationRun
 
+    # 1. Plan the promotion. `planned` is None if it has begun already, and is only resumed.
     directory = directory or cluster_beside(workdir)
     goal = MigrationGoal(
         meta_roots=int(meta_roots) if meta_roots else None, leave_behind=leave_behind, automatic_placement=True
@@ -76,6 +77,8 @@ def guide(
     command = shlex.join(words + [word for name in leave_behind for word in ("--leave-behind", name)])
     begun = begun_cluster(workdir, directory, goal, command)
     planned = _plan(workdir, leave_behind)
+
+    # 2. Ask for what the options leave open, and for a confirmation.
     asks = at_terminal() and not (confirm or dry_run)
     if begun is not None:
         replicas = replicas or replicas_of(begun)
@@ -83,28 +86,30 @@ def guide(
         note("With 3 replicas the cluster survives the loss of a store.")
         replicas = click.prompt("How many replicas?", default=3, type=REPLICAS, err=True)
     replicas = replicas or 3
-    if planned is not None and place is None and asks:
+    if planned is not None and repository is None and asks:
         beside = cluster_beside(workdir).removesuffix(".cluster") + ".backups"
-        place = beside if click.confirm(f"Make a backup in {beside} first?", default=True, err=True) else None
+        repository = beside if click.confirm(f"Make a backup in {beside} first?", default=True, err=True) else None
     effect = (
         f"{workdir} becomes store 1 of a cluster with {counted(replicas, 'store')} in {directory}. Programs then use"
         " nokv.connect instead of nokv.open. `migrate collapse` leads back."
     )
     payload = {"workdir": workdir, "directory": directory, "replicas": replicas, "dry_run": dry_run}
     if dry_run:
-        emit("migrate-guide", {**payload, "effect": effect}, output, lambda p: f"would do: {effect}")
+        emit("migrate-guide", {**payload, "effect": effect}, output, lambda _: f"would do: {effect}")
         return
     ask_name(name_of(workdir), confirm, effect)
-    if planned is None and place is not None:
+    if planned is None and repository is not None:
         note(
             "warning  --backup has no effect, because the promotion has begun. Back up the cluster: nokv backup create"
         )
+
+    # 3. Make the backup, and promote.
     goal = replace(goal, replicas=replicas)
     sigterm_is_interrupt()
     with _summarized(Path(artifacts)) as summary:
-        if planned is not None and place is not None:
+        if planned is not None and repository is not None:
             summary.progress("backup", 0, 0)
-            summary.say(f"backup   {_save(workdir, place)} in {place}")
+            summary.say(f"backup   {_save(workdir, repository)} in {repository}")
         job = MigrationRun(Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command)
         job.plan = planned
         job.run()
@@ -158,22 +163,22 @@ def _plan(workdir: str, leave_behind: tuple[str, ...]) -> Plan | None:
         return None
     with ProgressLine() as line:
         line.update("plan")
-        found = plan(workdir, leave_behind=leave_behind)
-    for blocker in found.blockers[1:]:
+        result = plan(workdir, leave_behind=leave_behind)
+    for blocker in result.blockers[1:]:
         note(f"blocker  {blocker.detail}")
-    if found.blockers:
-        first = found.blockers[0]
+    if result.blockers:
+        first = result.blockers[0]
         raise PreconditionFailed(f"{workdir} cannot be promoted: {first.detail}", hint=first.hint)
     note(f"plan     {workdir} can be promoted; no data is rewritten")
-    for warning in found.warnings:
+    for warning in result.warnings:
         note(f"warning  {warning}")
-    return found
+    return result
 
 
-def _save(workdir: str, place: str) -> str:
+def _save(workdir: str, repository: str) -> str:
     """Make a backup, and return its id."""
     from nokv.backup.create import create_from_database
     from nokv.transfer.directory import open_directory
 
     with open_directory(workdir, write=True) as db:
-        return create_from_database(db, place).backup.id
+        return create_from_database(db, repository).backup.id

@@ -17,7 +17,7 @@ from nokv.cli.paths import TargetPath
 from nokv.cli.progress import ProgressLine
 from nokv.cli.summary import KIND, artifacts_option, check_artifacts, summary_text, write_summary
 from nokv.cli.target import coordinators_at, current_folder, current_tls_dir, tls_option, workdir_option
-from nokv.errors import UsageError
+from nokv.errors import PreconditionFailed, UsageError
 from nokv.literal import printable
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.local.promote.destination import Destination
@@ -28,6 +28,7 @@ from nokv.promotion.plan import plan
 
 __all__ = ["run"]
 
+# The options that need --to, and those that it excludes.
 WITH_TO = ("leave", "addr", "advertise_addr", "insecure_listen")
 WITHOUT_TO = ("meta_roots", "foreground")
 
@@ -112,6 +113,7 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
 
 
 def _promote(job: MigrationRun, *, keep: bool) -> None:
+    """Run the promotion, and stop its cluster afterwards unless `keep` is set or the cluster is in use."""
     if not keep and job.recall_finished():
         return
     # A running cluster that no unfinished promotion has left behind is in use.
@@ -124,10 +126,13 @@ def _promote(job: MigrationRun, *, keep: bool) -> None:
 
 
 def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
-    to, destination = options["to"], None
-    for name in WITHOUT_TO if to is not None else (*WITH_TO, "tls_dir"):
+    """Return the goal that the options describe. Raise UsageError for one that does not go with the others."""
+    to = options["to"]
+    refused, problem = ((*WITH_TO, "tls_dir"), "needs") if to is None else (WITHOUT_TO, "cannot be combined with")
+    for name in refused:
         if _is_given(ctx, name):
-            raise UsageError(f"--{name.replace('_', '-')} {'needs' if to is None else 'cannot be combined with'} --to")
+            raise UsageError(f"--{name.replace('_', '-')} {problem} --to")
+    destination = None
     if to is not None:
         destination = Destination(
             coordinators=coordinators_at(to.rstrip(", ")),  # A list from a script may end with its separator.
@@ -161,13 +166,15 @@ def _command(ctx: click.Context, workdir: str) -> str:
             continue
         value = values.get(name, False)
         if isinstance(value, bool):
-            words += [flag] * value
+            words += [flag] if value else []  # --stop is the default, so it need not be repeated.
         else:
-            words += [word for one in (value if isinstance(value, tuple) else [value]) for word in (flag, str(one))]
+            for item in value if isinstance(value, tuple) else [value]:  # A repeatable option has a tuple.
+                words += [flag, str(item)]
     return shlex.join(words)
 
 
 def _next_steps(job: MigrationRun) -> str:
+    """Return the commands that the user is likely to need after the promotion."""
     cluster, directory = job.running, quoted(job.directory)
     if cluster.outside is None:
         if any(record.state == "running" for record in cluster.records):
@@ -193,7 +200,7 @@ def _dry_run(job: MigrationRun, line: ProgressLine, output: str) -> int:
     lines += [printable(f"blocker {blocker.name}: {blocker.detail}") for blocker in blockers]
     payload = {"dry_run": True, "eligible": not blockers, "plan": found.as_dict(), "steps": steps}
     emit("migrate-run", payload, output, lambda _: "\n".join([*lines, *(f"would {step}" for step in steps)]))
-    return 4 if blockers else 0
+    return PreconditionFailed.exit_code if blockers else 0
 
 
 def _planned_steps(job: MigrationRun) -> list[str]:

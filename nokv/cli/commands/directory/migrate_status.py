@@ -56,16 +56,15 @@ def status(output: str, **target: Any) -> None:
     This works while the store is running, and then shows the cluster's view too. Given only an address, it shows that
     view alone.
     """
-    found = _runnable_status(**target)
-    text = lines(
-        found.as_dict(), *("workdir", "mode", "milestone") * bool(found.workdir), "store_id", "region_id", "peer_id"
-    )
-    if (rollout := found.rollout) is not None:
+    result = _runnable_status(**target)
+    directory_fields = ("workdir", "mode", "milestone") if result.workdir else ()
+    text = lines(result.as_dict(), *directory_fields, "store_id", "region_id", "peer_id")
+    if (rollout := result.rollout) is not None:
         text += f"\nrollout       {rollout['stage']} {rollout['current']}"
         if rollout["targets"]:
             text += f" ({rollout['completed']} of {len(rollout['targets'])} targets)"
-    text += _view_text(found.cluster) + f"\nresume hint   {found.resume_hint}"
-    emit("migrate-status", found.as_dict(), output, lambda _: text)
+    text += _view_text(result.cluster) + f"\nresume hint   {result.resume_hint}"
+    emit("migrate-status", result.as_dict(), output, lambda _: text)
 
 
 @click.command()
@@ -74,22 +73,23 @@ def report(output: str, **target: Any) -> None:
     """Print the migration's stage, its readiness, the cluster's view and the next steps as one document."""
     from nokv.promotion.status import report as make_report
 
-    found = make_report(_runnable_status(**target))
+    result = make_report(_runnable_status(**target))
     names = ("mode", "stage", "summary", "ready_for_init", "ready_for_serve")
-    text = lines(found.as_dict(), *["workdir"] * bool(found.workdir), *names) + _view_text(found.cluster)
-    steps = [found.resume_hint, *found.next_steps] if found.stage == "standalone-ready" else found.next_steps
+    directory_fields = ("workdir",) if result.workdir else ()
+    text = lines(result.as_dict(), *directory_fields, *names) + _view_text(result.cluster)
+    steps = [result.resume_hint, *result.next_steps] if result.stage == "standalone-ready" else result.next_steps
     text += "".join(f"\nnext          {step}" for step in steps)
-    emit("migrate-report", found.as_dict(), output, lambda _: text)
+    emit("migrate-report", result.as_dict(), output, lambda _: text)
 
 
 def _runnable_status(**target: Any) -> Status:
     """Return the status, with the cluster and the certificate added to the commands that it suggests."""
-    found = _find_status(**target)
-    if found.cluster is None:
-        return found
+    result = _find_status(**target)
+    if result.cluster is None:
+        return result
     options = {"--db": ",".join(current_coordinators()), "--tls-dir": current_tls_dir()}
     words = [f"{name}={value}" for name, value in options.items() if value]
-    return replace(found, resume_hint=completed(found.resume_hint, words, cli))
+    return replace(result, resume_hint=completed(result.resume_hint, words, cli))
 
 
 def _find_status(
@@ -100,41 +100,48 @@ def _find_status(
     from nokv.promotion.status import status as directory_status
     from nokv.promotion.status import status_of_cluster, with_view
 
+    # 1. Find the other half of the target: the cluster of a directory, or the promoted directory of a cluster.
     beside = None if workdir is None else described_cluster(workdir)
     folder = directory if beside is None else str(beside.directory)
     cluster = None if folder is None else load_cluster(folder)  # This also selects its certificate.
     if workdir is None and cluster is not None:
         stores = [store.workdir for store in cluster.role("store")]
         workdirs = stores[:1] if cluster.promotion is None else [cluster.promotion.workdir]
-        workdir = next((one for one in workdirs if os.path.exists(os.path.join(one, "CURRENT"))), None)
+        workdir = next((path for path in workdirs if os.path.exists(os.path.join(path, "CURRENT"))), None)
     coordinators = coordinators_of(coordinator) if cluster is None else cluster.coordinator_addresses
     if workdir is None:
         if addr is None and not coordinators:
             raise UsageError("no target was given", hint="name a directory or a cluster with --db")
         return status_of_cluster(coordinators, addr, region_id, current_tls())
 
-    now = directory_status(workdir)
-    is_live = cluster is not None and now.mode == "cluster"
-    running = [] if cluster is None or not is_live else [one for one in cluster.records if one.state == "running"]
-    if addr is None and not running and not (is_live and directory is not None):
+    # 2. Read the directory. That is all, unless a store is known to run or the user has named one or its cluster.
+    stored = directory_status(workdir)
+    running = []
+    if cluster is not None and stored.mode == "cluster":
+        running = [record for record in cluster.records if record.state == "running"]
+    names_cluster = directory is not None and stored.mode == "cluster"
+    if addr is None and not running and not names_cluster:
         if region_id is not None:
             note("warning: --region has no effect, because no running store is known; name one with --addr")
-        return now
+        return stored
     try:
         tls = current_tls()
     except (UsageError, OSError) as error:
         if addr is not None:
             raise
         note(f"warning: the cluster was not asked: {error}")
-        return now
-    stage = now.rollout["stage"] if now.rollout else ""
-    if store := addr or next((one.address for one in running if (one.role, one.id) == ("store", now.store_id)), None):
+        return stored
+
+    # 3. Ask the directory's own store, and otherwise the coordinators.
+    stage = stored.rollout["stage"] if stored.rollout else ""
+    own = (record.address for record in running if record.role == "store" and record.id == stored.store_id)
+    if store := addr or next(own, None):
         name = recorded_coordinators(workdir) if cluster is None else ",".join(coordinators)
-        view = view_at(store, region_id or now.region_id or 1, stage, name, tls)
+        view = view_at(store, region_id or stored.region_id or 1, stage, name, tls)
         # If the region has moved to other stores, only they can describe it.
         if addr or view.error or view.local_hosted or stage.startswith("remove-peer"):
-            return with_view(now, view)
-    return with_view(now, view_through(coordinators, region_id, tls))
+            return with_view(stored, view)
+    return with_view(stored, view_through(coordinators, region_id, tls))
 
 
 def _view_text(view: ClusterView | None) -> str:
@@ -148,5 +155,5 @@ def _view_text(view: ClusterView | None) -> str:
         f"\nlocal hosted  {view.local_hosted}"
         f"\nmembership    {view.membership_size}: {members_text(view.membership)}"
         f"\napplied       index {view.applied_index}, term {view.applied_term}"
-        f"\nregions       {len(view.regions)} on this store, which leads {sum(one['leads'] for one in view.regions)}"
+        f"\nregions       {len(view.regions)} on this store, which leads {sum(row['leads'] for row in view.regions)}"
     )

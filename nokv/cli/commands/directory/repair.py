@@ -26,14 +26,9 @@ def check(workdir: str, output: str) -> None:
     """Read every byte of a directory and verify it, without changing it. The exit code is 6 if it is damaged."""
     with ProgressLine() as line:
         report = nokv.check(workdir, progress=lambda done, total: line.update("checking", done, total))
-
-    def human(p: dict[str, Any]) -> str:
-        head = f"{workdir}: {p['tables']} tables, {p['entries']} entries, {p['size_bytes']} bytes"
-        return "\n".join(
-            [head, *(f"damaged: {line}" for line in p["problems"])] if p["problems"] else [head + ": healthy"]
-        )
-
-    emit("check", {**dataclasses.asdict(report), "healthy": report.healthy}, output, human)
+    text = f"{workdir}: {report.tables} tables, {report.entries} entries, {report.size_bytes} bytes"
+    text += "".join(f"\ndamaged: {problem}" for problem in report.problems) or ": healthy"
+    emit("check", {**dataclasses.asdict(report), "healthy": report.healthy}, output, lambda _: text)
     if not report.healthy:
         count = len(report.problems)
         raise Corruption(
@@ -70,10 +65,11 @@ def repair(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
     emit("repair", {**dataclasses.asdict(report), "dry_run": False}, output, _repair_text)
 
 
-def _repair_text(p: dict[str, Any]) -> str:
-    if not p["changed"]:
-        return f"{p['path']}: healthy, nothing was changed"
-    repaired, moved = ("would be repaired", "would move") if p["dry_run"] else ("repaired", "moved")
-    head = f"{p['path']}: {repaired}, {p['tables_kept']} tables, {p['batches_recovered']} batches from the damaged log"
-    lines = [f"found: {line}" for line in p["problems"]] + [f"{moved}: {name}" for name in p["lost"]]
-    return "\n".join([head, *lines, *(f"note:  {note}" for note in p["notes"])])
+def _repair_text(plan: dict[str, Any]) -> str:
+    if not plan["changed"]:
+        return f"{plan['path']}: healthy, nothing was changed"
+    repaired, moved = ("would be repaired", "would move") if plan["dry_run"] else ("repaired", "moved")
+    salvaged = f"{plan['tables_kept']} tables, {plan['batches_recovered']} batches from the damaged log"
+    head = f"{plan['path']}: {repaired}, {salvaged}"
+    lines = [f"found: {line}" for line in plan["problems"]] + [f"{moved}: {name}" for name in plan["lost"]]
+    return "\n".join([head, *lines, *(f"note:  {note}" for note in plan["notes"])])
