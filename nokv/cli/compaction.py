@@ -28,7 +28,9 @@ def compact_with_progress(target: Target, selection: Selection, bounds: dict[str
         if type(db) is DB and not bounds:
             db._compact_reporting(lambda done, total: line.update("compacting", done, total))
             return
-        ended, follower = threading.Event(), None
+        # Only a whole directory reports its own progress. For anything else, a thread watches the engines' counters.
+        ended = threading.Event()
+        follower = None
         if line.shown:
             with suppress(NoKVError):  # The compaction needs no estimate, and reports a failure by itself.
                 follower = threading.Thread(target=_Counters(target, selection, bounds).follow, args=(line, ended))
@@ -57,7 +59,8 @@ class _Counters:
         while not is_last:
             is_last = ended.wait(POLL_S)
             with suppress(NoKVError):  # The line stays as it is while a store does not answer.
-                line.update("compacting", max(self._ask()[0] - self._read_before, 0), self._total)
+                read_bytes, _ = self._ask()
+                line.update("compacting", max(read_bytes - self._read_before, 0), self._total)
 
     def _ask(self) -> tuple[int, int]:
         """Return the bytes that compactions have read so far, and those of the tables."""

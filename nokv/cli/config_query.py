@@ -33,11 +33,11 @@ def config_query() -> None:
     """Print one part of a topology file, for use in scripts."""
 
 
-def _stores(found: Topology) -> list[Row]:
-    return [{"store_id": store.store_id, "addr": store.addr, "work_dir": store.work_dir} for store in found.stores]
+def _stores(topology: Topology) -> list[Row]:
+    return [{"store_id": store.store_id, "addr": store.addr, "work_dir": store.work_dir} for store in topology.stores]
 
 
-def _regions(found: Topology) -> list[Row]:
+def _regions(topology: Topology) -> list[Row]:
     return [
         {
             "id": region.id,
@@ -45,15 +45,15 @@ def _regions(found: Topology) -> list[Row]:
             "end_key": region.end_key,
             "peers": [f"{peer.store_id}:{peer.peer_id}" for peer in region.peers],
         }
-        for region in found.regions
+        for region in topology.regions
     ]
 
 
-def _coordinator(found: Topology) -> list[Row]:
-    return [{"addr": found.coordinator.addr, "work_dir": found.coordinator.work_dir}]
+def _coordinator(topology: Topology) -> list[Row]:
+    return [{"addr": topology.coordinator.addr, "work_dir": topology.coordinator.work_dir}]
 
 
-def _catalog(found: Topology) -> list[Row]:
+def _catalog(topology: Topology) -> list[Row]:
     """Return the initial replicas of each store, one row per peer."""
     return [
         {
@@ -63,7 +63,7 @@ def _catalog(found: Topology) -> list[Row]:
             "start_key": region.start_key,
             "end_key": region.end_key,
         }
-        for region in found.regions
+        for region in topology.regions
         for peer in region.peers
     ]
 
@@ -85,7 +85,11 @@ def _print(rows: list[Row], form: str, field: str | None) -> None:
         click.echo("\t".join(_text(value) for value in row.values()))
 
 
-def _command(name: str, rows: Callable[[Topology], list[Row]], text: str, *, hidden: bool = False) -> None:
+def _command(
+    name: str, rows: Callable[[Topology], list[Row]], text: str, *, only: type | None = None, hidden: bool = False
+) -> None:
+    """Add a subcommand that prints `rows`. `only` is the class of the section that it reads, for `load_scoped`."""
+
     @config_query.command(name, help=text, hidden=hidden)
     @click.option(
         "--config",
@@ -112,14 +116,13 @@ def _command(name: str, rows: Callable[[Topology], list[Row]], text: str, *, hid
     )
     @click.option("--field", help="Print only this field.")
     def command(path: str, form: str, scope: str, field: str | None) -> None:
-        only = StoreSection if rows is _stores else CoordinatorSection if rows is _coordinator else None
         _print(rows(load_scoped(path, scope, only)), form, field)
 
 
-_command("stores", _stores, "List the stores: store_id, addr, work_dir.")
+_command("stores", _stores, "List the stores: store_id, addr, work_dir.", only=StoreSection)
 _command("regions", _regions, "List the initial regions: id, start_key, end_key, peers (store:peer).")
-_command("coordinator", _coordinator, "Print the coordinator: addr, work_dir.")
-_command("pd", _coordinator, "Alias of coordinator.", hidden=True)
+_command("coordinator", _coordinator, "Print the coordinator: addr, work_dir.", only=CoordinatorSection)
+_command("pd", _coordinator, "Alias of coordinator.", only=CoordinatorSection, hidden=True)
 _command("catalog", _catalog, "List the initial replicas: store_id, region_id, peer_id, start_key, end_key.")
 
 

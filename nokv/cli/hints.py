@@ -37,12 +37,14 @@ def completed(hint: str, words: Sequence[str], root: click.Command) -> str:
     """
     if isinstance(hint, Hint) and hint.needs is Needs.NOTHING:
         return hint
+    # The user's line may not parse, so each word is taken as an option, with the next word as its value.
     given: list[tuple[str, str]] = []
     for word, following in pairwise([*words, ""]):
         name, equals, value = word.partition("=")
         given.append((name, value if equals else following))
 
     def complete(found: re.Match[str]) -> str:
+        """Return one command of the hint, with the options that it lacks."""
         line = found[0].removesuffix(_ANY_CLUSTER)
         try:
             own = shlex.split(line)[1:]
@@ -52,14 +54,19 @@ def completed(hint: str, words: Sequence[str], root: click.Command) -> str:
             return found[0]  # It is a sentence about a command, or the user's target is itself the problem.
         takes = {name: parameter for parameter in command.params for name in parameter.opts}
         missing: list[str] = []
-        # An optional argument may be the target itself, or a part of an example.
-        has_target = {"--db", "--addr", "--help", *_ALIASES} & set(own) or any(not one.required for one in arguments)
+
+        # 1. Add the target, unless the command has one. An optional argument may be a target, or part of an example.
+        has_target = {"--db", "--addr", "--help", *_ALIASES} & set(own) or any(not arg.required for arg in arguments)
         if not has_target:
             if own[:1] == list(words[:1]):
-                missing = [word for pair in given if pair[0] in _OF_GROUP and pair[0] in takes for word in pair]
-            fits = any(one.name == kind for one in command.params) and (kind != "workdir" or line == found[0])
-            missing += target if "--db" in takes and fits else []
-        # A server receives `--tls-dir` as a parameter, and that names its own certificate.
+                for name, value in given:
+                    missing += [name, value] if name in _OF_GROUP and name in takes else []
+            takes_kind = "--db" in takes and any(parameter.name == kind for parameter in command.params)
+            needs_cluster = line != found[0]  # It has ended with the placeholder for a cluster's address.
+            if takes_kind and not (needs_cluster and kind == "workdir"):
+                missing += target
+
+        # 2. Add the certificate. A server receives `--tls-dir` as a parameter, and that names its own certificate.
         is_client = "--tls-dir" in takes and not takes["--tls-dir"].expose_value and "--tls-dir" not in own
         names_server = "--addr" in own or any(re.search(r":(\d+|PORT)$", word) for word in own)
         if is_client and tls_dir and (names_server or (missing and "--tls-dir" in dict(given))):
@@ -67,7 +74,7 @@ def completed(hint: str, words: Sequence[str], root: click.Command) -> str:
         return f"{line} {shlex.join(missing)}" if missing else found[0]
 
     text = COMMAND.sub(complete, hint)
-    return hint if text == hint else text
+    return hint if text == hint else text  # An unchanged Hint keeps its class.
 
 
 def parse(words: Sequence[str], root: click.Command) -> tuple[click.Command, list[click.Argument]]:
@@ -75,13 +82,16 @@ def parse(words: Sequence[str], root: click.Command) -> tuple[click.Command, lis
 
     Raise click.UsageError if its parser refuses the words. Their values are not checked, as they may be placeholders.
     """
-    command, rest = root, list(words)
-    while rest and isinstance(command, click.Group) and (inner := command.get_command(click.Context(command), rest[0])):
-        command, rest = inner, rest[1:]
-    values, extra, _ = command.make_parser(click.Context(command)).parse_args(rest)
-    arguments = [one for one in command.params if isinstance(one, click.Argument)]
-    filled = [one for one in arguments if isinstance(value := values.get(one.name or ""), str | tuple) and value]
-    if extra or any(one.required and one not in filled for one in arguments):
+    command, unread = root, list(words)
+    while unread and isinstance(command, click.Group):
+        inner = command.get_command(click.Context(command), unread[0])
+        if inner is None:
+            break
+        command, unread = inner, unread[1:]
+    values, extra, _ = command.make_parser(click.Context(command)).parse_args(unread)
+    arguments = [arg for arg in command.params if isinstance(arg, click.Argument)]
+    filled = [arg for arg in arguments if isinstance(value := values.get(arg.name or ""), str | tuple) and value]
+    if extra or any(arg.required and arg not in filled for arg in arguments):
         raise click.UsageError(f"wrong arguments: {shlex.join(words)}")
     return command, filled
 
@@ -91,11 +101,12 @@ def _target(given: Sequence[tuple[str, str]]) -> tuple[str, list[str], str | Non
     named = [(name, value) for name, value in given if name == "--db" or name in _ALIASES]
     kind, tls_dir = "", None
     if named:
-        kind, address, tls_dir = resolve_target(named[0][1])
+        first_flag, first_value = named[0]
+        kind, address, tls_dir = resolve_target(first_value)
         if kind == "directory" and tls_dir is None:
             from nokv.local.cluster import LocalCluster
 
             tls_dir = LocalCluster.load(address).client_tls_dir
-        kind = _ALIASES.get(named[0][0], kind)
-        named = [pair for pair in named if _ALIASES.get(pair[0], kind) == kind]
+        kind = _ALIASES.get(first_flag, kind)
+        named = [(name, value) for name, value in named if _ALIASES.get(name, kind) == kind]
     return kind, [word for pair in named for word in pair], dict(given).get("--tls-dir", tls_dir)

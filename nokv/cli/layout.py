@@ -15,6 +15,8 @@ from nokv.cli.theme import paint, paint_states
 __all__ = ["columns", "cut", "fit_table", "fit_text", "padded", "width_of"]
 
 LAST_COLUMN_MIN = 18
+"""A table is printed as records if its last column would get fewer cells than this, and needs more."""
+# The label at the start of a line: a few characters before a gap, such as "warning  ", or a word such as "hint: ".
 _LABEL = re.compile(r" *(?:\S.{0,14}?  +|[a-z]+: )?")
 
 
@@ -77,14 +79,15 @@ def fit_table(cells: Sequence[Sequence[str]], width: int) -> str:
 
 
 def _record(names: Sequence[str], row: Sequence[str], width: int) -> list[str]:
+    """Format one row as pairs of a name and a value, as many to a line as fit."""
     lines = [paint(f"{names[0]} {row[0]}", "accent")]
     for name, cell in zip(names[1:], row[1:], strict=True):
         if not cell:
             continue
-        first, *rest = _wrapped(f"{name} {cell}", width - 2, 2)
+        first, *more = _wrapped(f"{name} {cell}", width - 2, 2)
         field = paint(name, "faint") + first[len(name) :]
-        if rest or width_of(lines[-1]) + 2 + width_of(field) > width:
-            lines += [f"  {line}" for line in (field, *rest)]
+        if more or width_of(lines[-1]) + 2 + width_of(field) > width:
+            lines += [f"  {line}" for line in (field, *more)]
         else:
             lines[-1] += f"  {field}"
     return lines

@@ -41,24 +41,24 @@ def show_live(
     `sample` also returns whether the frame is the last one, and this function returns whether that point was reached.
     On a terminal, q and Ctrl-C also end the view, and the last frame stays on the screen.
     """
-    whole = not plain and sys.stdout.isatty() and sys.stdin.isatty() and os.environ.get("TERM") != "dumb"
+    full_screen = not plain and sys.stdout.isatty() and sys.stdin.isatty() and os.environ.get("TERM") != "dumb"
     frame, last = "", False
     try:
-        with _whole_screen() if whole else nullcontext():
+        with _whole_screen() if full_screen else nullcontext():
             for number in itertools.count(1):
                 due = time.monotonic() + interval_s
                 frame, last = sample()
-                click.echo(_screen(title, frame) if whole else frame, nl=not whole)
+                click.echo(_screen(title, frame) if full_screen else frame, nl=not full_screen)
                 if last or number == times:
                     break
-                if not whole:
+                if not full_screen:
                     time.sleep(max(due - time.monotonic(), 0))
                 elif _quits_before(due):
                     break
     except KeyboardInterrupt:
-        if not whole:
+        if not full_screen:
             raise
-    if whole:
+    if full_screen:
         click.echo(frame)
     return last
 

@@ -4,6 +4,14 @@ Exit codes: 0 success, 1 failure, 2 usage error or missing extra, 3 not found, 4
 unavailable or timed out, 6 corruption, 7 certificate refused, 130 interrupted. An error is printed to stderr as up to
 three lines: what happened, why, and what to do next. A traceback is printed only with `--debug` or NOKV_DEBUG=1. A
 closed output pipe is not reported.
+
+Scripts run `nokv get` in loops, so a command must not pay for importing the others, or gRPC. `SECTIONS` therefore names
+each command's module as text, and `LazyGroup` imports it on first use. For the same reason, this package imports many
+modules inside the functions that need them.
+
+A command does not print its own errors. It raises a NoKVError, whose class has the exit code and whose hint becomes the
+"next" line. `run_command` is the one place that catches them, and `explained` converts any other exception. The shell
+uses both, so an error reads the same there.
 """
 
 from __future__ import annotations
@@ -61,8 +69,10 @@ class LazyGroup(click.Group):
         self.lazy = lazy
         self.hidden_names = hidden
         self.sections = sections or {}
+        # A group without an example of its own shows that of its first subcommand that has one.
         if self.epilog is None and "Example" not in (self.help or "") and not self.invoke_without_command:
-            self.epilog = next(filter(None, (epilog_of(lazy[name][0]) for name in self.summaries())), None)
+            examples = (epilog_of(lazy[name][0]) for name in self.summaries())
+            self.epilog = next(filter(None, examples), None)
 
     def summaries(self) -> dict[str, str]:
         """Return the name and one line of help of each subcommand, without the aliases."""
@@ -82,12 +92,13 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in self.lazy:
             return None
-        module, attribute = self.lazy[cmd_name][0].split(":")
+        location, _ = self.lazy[cmd_name]
+        module, attribute = location.split(":")
         command = getattr(importlib.import_module(module, "nokv.cli.commands"), attribute)
         assert isinstance(command, click.Command)
         interpret_paths(command)
         if command.epilog is None:
-            command.epilog = epilog_of(self.lazy[cmd_name][0])
+            command.epilog = epilog_of(location)
         return command
 
     def resolve_command(
@@ -97,9 +108,12 @@ class LazyGroup(click.Group):
             from nokv.cli.suggestions import nearest, suggested_command
 
             word = args[0]
-            near = nearest(word, self.lazy) if ctx.parent else suggested_command(word, self.lazy, self.inner_paths())
+            if ctx.parent:
+                near = nearest(word, self.lazy)
+            else:  # At the top level, the word may also be a subcommand whose group was left out.
+                near = suggested_command(word, self.lazy, self.inner_paths())
             hint = f" Did you mean `{near.replace(', or ', '` or `')}`?" if near else ""
-            raise click.UsageError(f"no such command `{args[0]}`.{hint}", ctx)
+            raise click.UsageError(f"no such command `{word}`.{hint}", ctx)
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
@@ -111,10 +125,11 @@ class LazyGroup(click.Group):
         return [*(CompletionItem(name, help=self.lazy[name][1]) for name in names), *options]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        rest = self.summaries()
-        width = max(map(len, rest), default=0)
-        for heading, names in [*self.sections.items(), ("Commands", list(rest))]:
-            if rows := [(name.ljust(width), rest.pop(name)) for name in names if name in rest]:
+        """List the commands under their headings, and those that belong to no section under "Commands"."""
+        unlisted = self.summaries()
+        width = max(map(len, unlisted), default=0)
+        for heading, names in [*self.sections.items(), ("Commands", list(unlisted))]:
+            if rows := [(name.ljust(width), unlisted.pop(name)) for name in names if name in unlisted]:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
 
@@ -134,6 +149,16 @@ _OS_HINTS = {
     errno.EROFS: "the file system is read-only",
     errno.EMFILE: "raise the limit of open files: ulimit -n",
 }
+
+_EXTRAS = {
+    "starlette": "dashboard",
+    "uvicorn": "dashboard",
+    "anycrc": "redis",
+    "cryptography": "tls",
+    "prompt_toolkit": "shell",
+    "pygments": "shell",
+}
+"""The extra that installs a package. The packages that are not listed come with the extra `server`."""
 
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Read and write": {
@@ -217,6 +242,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "version": ("nokv.cli.version:version", "Print the versions of NoKV and its dependencies."),
     },
 }
+"""Every command by its heading in `nokv help all`, with its location and its line of help (see `LazyGroup`)."""
 ALIASES = {"pd": "coordinator", "delete": "del"}
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 COMMANDS |= {alias: COMMANDS[name] for alias, name in ALIASES.items()}
@@ -338,9 +364,13 @@ def run_command(
 
 @contextmanager
 def _terminating_cleanly() -> Iterator[None]:
-    """SIGTERM and SIGHUP unwind the command as Ctrl-C does, and then end the process by that signal."""
-    received: list[int] = []
-    raised: list[KeyboardInterrupt] = []
+    """SIGTERM and SIGHUP unwind the command as Ctrl-C does, and then end the process by that signal.
+
+    By default these signals end a process at once, which would leave temporary files and child processes behind. A
+    signal that is ignored, as under `nohup`, or that has a handler already is left alone.
+    """
+    received: list[int] = []  # the numbers of the signals that have arrived
+    raised: list[KeyboardInterrupt] = []  # the exception that is unwinding the command, if there is one
     report_unraisable = sys.unraisablehook
 
     def interrupt(number: int, _frame: object) -> None:
@@ -363,7 +393,7 @@ def _terminating_cleanly() -> Iterator[None]:
 
     numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
     if threading.current_thread() is not threading.main_thread():
-        numbers = []
+        numbers = []  # Only the main thread may install handlers.
     for number in numbers:
         signal.signal(number, interrupt)
     if numbers:
@@ -371,6 +401,7 @@ def _terminating_cleanly() -> Iterator[None]:
     try:
         yield
     finally:
+        # Remove only our own handlers, because a command such as a server may have installed others.
         if sys.unraisablehook is unraisable:
             sys.unraisablehook = report_unraisable
         for number in numbers:
@@ -426,28 +457,31 @@ def explained(error: BaseException, words: list[str]) -> tuple[NoKVError, str]:
         if pasted := [word for word in words if word.startswith(("–", "—"))]:
             hint = f"retype the dashes of {pasted[0]}: they are typographic, probably from copying"
         return UsageError(error.format_message(), hint=hint), ""
-    _debug()
-    full = _full_disk(error)
+
+    _print_traceback_if_debugging()
+    full_disk = _full_disk(error)
     if isinstance(error, KeyLocked):
         from nokv.hints import Hint
 
         error.hint = error.hint or Hint("blockers", note="names the client that holds the lock")
     if isinstance(error, NoKVError):
-        error.hint = error.hint or (_OS_HINTS[errno.ENOSPC] if full else "")
+        error.hint = error.hint or (_OS_HINTS[errno.ENOSPC] if full_disk else "")
         return error, _why(error)
     if isinstance(error, ModuleNotFoundError):
-        if (error.name or "").partition(".")[0] == "nokv":
+        package = (error.name or "").partition(".")[0]
+        if package == "nokv":
             what, hint = f"this build of nokv has no module {error.name}", "reinstall nokv, or build its extensions"
         else:
             what = f"this command needs the package {error.name}"
-            hint = f"in a clone of NoKV, run: pip install '.[{_extra(error.name)}]'"
+            hint = f"in a clone of NoKV, run: pip install '.[{_EXTRAS.get(package, 'server')}]'"
         return UsageError(what, hint=hint), ""
     if isinstance(error, OSError):
         where = f"{error.filename}: " if error.filename else ""
         kind = NotFound if error.errno == errno.ENOENT else NoKVError
         return kind(f"{where}{error.strerror or error}", hint=_OS_HINTS.get(error.errno or 0, "")), _why(error)
-    if full is not None:
-        return NoKVError(f"{full.strerror}: {full.filename or 'the disk'}", hint=_OS_HINTS[errno.ENOSPC]), str(error)
+    if full_disk is not None:  # The error is a consequence of the full disk, and not a bug.
+        what = f"{full_disk.strerror}: {full_disk.filename or 'the disk'}"
+        return NoKVError(what, hint=_OS_HINTS[errno.ENOSPC]), str(error)
     bug = NoKVError(f"{type(error).__name__}: {error}", hint="run again with --debug and report it")
     return bug, "this is a bug in nokv"
 
@@ -461,15 +495,6 @@ def _full_disk(error: BaseException | None) -> OSError | None:
     return None
 
 
-def _extra(package: str | None) -> str:
-    """Return the name of the extra that installs `package`."""
-    if package in ("starlette", "uvicorn"):
-        return "dashboard"
-    return {"anycrc": "redis", "cryptography": "tls", "prompt_toolkit": "shell", "pygments": "shell"}.get(
-        (package or "").partition(".")[0], "server"
-    )
-
-
 def _why(error: BaseException) -> str:
     """Return the text of the "why" line: the cause, unless the message contains it, and the notes of both errors.
 
@@ -477,32 +502,28 @@ def _why(error: BaseException) -> str:
     and is left out.
     """
     cause = error.__cause__
-    text = "" if cause is None else f"{cause}".strip()
-    notes = [
-        note
-        for one in (error, cause)
-        for note in getattr(one, "__notes__", ())
-        if note != f"hint: {getattr(one, 'hint', '')}"
-    ]
-    return "; ".join([*([text] if text and text not in str(error) else []), *notes])
+    cause_text = "" if cause is None else str(cause).strip()
+    reasons = [] if cause_text in str(error) else [cause_text]
+    for exception in (error, cause):
+        repeated_hint = f"hint: {getattr(exception, 'hint', '')}"
+        reasons += [note for note in getattr(exception, "__notes__", ()) if note != repeated_hint]
+    return "; ".join(reasons)
 
 
 def report_error(error: NoKVError, why: str) -> None:
+    """Print an error to stderr, with one line each for what happened, why, and what to do next."""
     from nokv.literal import printable
 
-    what, hint = str(error), error.hint
-    lines = [f"nokv: error: {' '.join(what.split())}"]
+    lines = [f"nokv: error: {' '.join(str(error).split())}"]
     if why:
         lines.append(f"  why:  {' '.join(why.split())}")
-    if hint:
-        lines.append(f"  next: {hint}")
-    try:
+    if error.hint:
+        lines.append(f"  next: {error.hint}")
+    with suppress(OSError):  # If stderr is closed or full, the exit code still reports the error.
         sys.stderr.write("\n".join(map(printable, lines)) + "\n")
-    except OSError:
-        return
 
 
-def _debug() -> None:
+def _print_traceback_if_debugging() -> None:
     if os.environ.get("NOKV_DEBUG", "") not in ("", "0"):
         import traceback
 

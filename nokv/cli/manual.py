@@ -103,6 +103,7 @@ def man(words: tuple[str, ...], folder: str | None) -> int:
 
 
 def _pages() -> dict[str, tuple[click.Context, str]]:
+    """Return the command and the one-line summary of each man page, by the name of the page."""
     from nokv.cli.config_query import config_query
 
     found = [(context_of(()), "A key-value store that grows from a library into a cluster.")]
@@ -116,12 +117,10 @@ def _pages() -> dict[str, tuple[click.Context, str]]:
 
 
 def man_page(context: click.Context, summary: str) -> str:
+    """Return the roff source of a command's man page."""
     command, name = context.command, context.command_path.replace(" ", "-")
-    description, *examples = re.split(
-        r"\x08?\n*^Examples?:",
-        "\n\n".join(inspect.cleandoc(t or "") for t in (command.help, command.epilog)),
-        flags=re.M,
-    )
+    text = "\n\n".join(inspect.cleandoc(part or "") for part in (command.help, command.epilog))
+    description, *examples = re.split(r"\x08?\n*^Examples?:", text, flags=re.M)  # \x08 is click's \b
     options = [p.get_help_record(context) for p in command.get_params(context) if isinstance(p, click.Option)]
     sections = {
         "NAME": [f"{_roff(name)} \\- {_roff(summary.rstrip('.'))}"],
@@ -140,11 +139,12 @@ def man_page(context: click.Context, summary: str) -> str:
 
 
 def _paragraphs(text: str) -> list[str]:
+    """Convert help text to roff. A paragraph that click would not rewrap keeps its line breaks here too."""
     lines = []
     for part in filter(str.strip, text.split("\n\n")):
         body = _roff(part.strip("\b\n"))
         lines += [".PP", ".nf", body, ".fi"] if "\b" in part else [".PP", body]
-    return lines[1:]
+    return lines[1:]  # The section's heading begins the first paragraph.
 
 
 def _terms(terms: dict[str, str]) -> list[str]:

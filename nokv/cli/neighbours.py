@@ -43,7 +43,7 @@ class Neighbours:
             del found[EACH_SIDE:]
         if key and self._backwards:
             found += scan(None, key, reverse=True, limit=EACH_SIDE, values=False, **self._options)
-        return [one for one in found if owner_of(one) is None]
+        return [other for other in found if owner_of(other) is None]
 
     def expected_shapes(self) -> list[str]:
         """Return the shapes that decide whether a value such as int(4) is typed. Rows of any size count.
@@ -88,6 +88,7 @@ def _kind_of(key: bytes) -> bytes | str:
 
 
 def _compare(what: str, given: bytes, stored: list[bytes]) -> str | None:
+    """Return a sentence with advice if a key or a value lacks the shape that the stored ones share."""
     shape_of = key_shape if what == "key" else value_shape
     shapes = list(map(shape_of, stored))
     wanted = shared_shape(shapes)

@@ -143,18 +143,19 @@ def value_word(text: str) -> Word:
 
 
 def _word(text: str, what: str, choice: bool | None) -> Word:
-    rest = text.removeprefix("typed:")
-    if typed_end(rest) == len(rest):
-        plain = rest.encode("utf-8", "surrogateescape")
-        is_certain = rest != text if choice is None else choice
+    """Parse an argument. `choice` is that of --typed, and overrides the prefix `typed:` unless it is None."""
+    body = text.removeprefix("typed:")
+    if typed_end(body) == len(body):
+        plain = body.encode("utf-8", "surrogateescape")
+        is_certain = body != text if choice is None else choice
         try:
-            return Word(plain, parse_typed(rest), is_certain)
+            return Word(plain, parse_typed(body), is_certain)
         except UsageError:
             if is_certain:
                 raise
             return Word(plain)
     if text.startswith('typed:"') and text.endswith('"'):
-        plain = parse_literal(rest)
+        plain = parse_literal(body)
         return Word(plain, is_text=is_text(plain))
     plain = parse_bytes(text, what, stdin=what == "value")
     return Word(plain, is_text=plain == text.removeprefix("text:").encode("utf-8", "surrogateescape"))

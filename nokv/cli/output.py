@@ -43,6 +43,7 @@ __all__ = [
 ]
 
 SCHEMA_VERSION = 1
+# The control sequences that output may contain: line feeds, tabs and the colours of `theme.paint`.
 _LAYOUT = re.compile(r"([\n\t]|\x1b\[(?:38;5;\d{1,3}|0)m)")
 _Row = TypeVar("_Row", bound=Mapping[str, object])
 _T = TypeVar("_T")
@@ -93,8 +94,8 @@ def json_text(kind: str, payload: Mapping[str, object], indent: int | None = Non
 
 def to_json(value: Mapping[str, object], indent: int | None = None) -> str:
     """Serialize `value`. Non-ASCII characters are escaped unless standard output uses a Unicode encoding."""
-    plain = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
-    return printable_json(json.dumps(value, indent=indent, default=_default, ensure_ascii=not plain))
+    is_unicode = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
+    return printable_json(json.dumps(value, indent=indent, default=_default, ensure_ascii=not is_unicode))
 
 
 def emit(kind: str, payload: _Row, output: str, human: Callable[[_Row], str]) -> None:
@@ -135,6 +136,7 @@ def emit_rows(
             write(to_json({**head, **row}) + "\n")
             count += 1
         return count
+    # The document is streamed, so the closing brace of `head` and the opening one of `tail` are cut off.
     write(json.dumps(head)[:-1] + ', "rows": [')
     for row in rows:
         write(("," if count else "") + "\n  " + to_json(row))
@@ -180,6 +182,7 @@ def harmless(text: str) -> str:
     """Escape every control character except line feeds, tabs and the colours of `theme.paint`."""
     if text.isprintable():
         return text
+    # `split` returns the text and the allowed sequences in turn.
     return "".join(part if number % 2 else printable(part) for number, part in enumerate(_LAYOUT.split(text)))
 
 

@@ -36,9 +36,10 @@ class Stage:
     """Shown after the label, unless it is 0."""
 
     def text(self, now_s: float) -> str:
-        elapsed_s, bar = now_s - self.began_s, ""
+        elapsed_s = now_s - self.began_s
         rate = (self.done - self.first) / max(elapsed_s, 1e-3)
         unit = "" if self.unit == "bytes" else f" {self.unit}"
+        bar = ""
         parts = []
         if self.total:
             total = max(self.total, self.done)
@@ -75,7 +76,8 @@ class ProgressLine:
         """Record the progress. Another label or unit begins a new stage, with a new estimate of the time left."""
         stage = self._stage
         if stage is not None and (stage.label, stage.unit) == (label, unit):
-            stage.done, stage.total, stage.rows, stage.first = done, total, rows, min(stage.first, done)
+            stage.done, stage.total, stage.rows = done, total, rows
+            stage.first = min(stage.first, done)  # If the work has started over, the rate must not become negative.
         else:
             self._stage = Stage(label, unit, time.monotonic(), done, done, total, rows)
             self._draw()

@@ -1,6 +1,15 @@
 """Opens the family on which a data command works, in its own target or in the database that the shell lends it.
 
 Every command gets its keys, ranges and values from a `Selection`, so the same words always name the same rows.
+
+The difficulty is that the database stores only bytes. A program that uses `db.typed` stores the key ("ada", 450) as
+a tag and a payload for each part, while a script may store that same text literally. An argument therefore has up to
+two readings (`Word` in `notation.py`), and a `Selection` chooses by looking at the rows nearby. Text wins unless the
+stored keys are typed, so that a script for text keys keeps its meaning.
+
+The same look at the data guards writes. A deletion is refused if a text prefix or bound selects typed keys by chance,
+and so is a write to the rows that the Redis server or a cache keeps in its own format. `--no-typed` turns these
+refusals off.
 """
 
 from __future__ import annotations
@@ -31,10 +40,13 @@ NAMED_MAX = 8
 COUNTED_MAX = 100_000
 """Maximum number of keys that a deletion counts for the user, because the deletion itself reads none."""
 PREVIEWED = 5
+"""Number of keys that are shown before a range is deleted."""
 PREFIX_KEYS_MAX = 10_000
 """Maximum number of keys under a text prefix that are examined. A deletion counts only those that are not text."""
 CHECK_TIMEOUT_S = 2.0
 """A put waits this long for its neighbours, which may be in a region that is unavailable."""
+INT_TAGS = (b"\x7f", b"\x80")
+"""The first byte of a key such as int(450), which has eight bytes: one for negative numbers, one for the others."""
 _T = TypeVar("_T")
 
 
@@ -44,11 +56,12 @@ def families_of(store: Any) -> dict[str, int]:
         listed = sorted(store.families().items())
     except NotSupported:  # etcd and TiKV have none
         listed = []
-    found = {PLAIN_NAME: 0}
-    for name, number in listed:
-        if number >= FIRST_PROMOTED_ID or (number and _belongs_to_a_program(store, name)):
-            found[name] = number
-    return found
+    ids = {PLAIN_NAME: 0}
+    for name, family_id in listed:
+        # The ids below FIRST_PROMOTED_ID are those of the default family and of the families that a store uses.
+        if family_id >= FIRST_PROMOTED_ID or (family_id and _belongs_to_a_program(store, name)):
+            ids[name] = family_id
+    return ids
 
 
 def _belongs_to_a_program(store: Any, name: str) -> bool:
@@ -65,16 +78,25 @@ def is_pattern(key: bytes) -> bool:
 
 
 def _first_keys(keyspace: Any, prefix: bytes | None = None) -> list[bytes]:
+    """Return a list with the first key that has the prefix, or an empty one."""
     return list(keyspace.scan(prefix=prefix, limit=1, values=False))
 
 
 def _has_typed_neighbour(keyspace: Any, key: bytes) -> bool:
     """Return True if `key` itself, or the key before or after it, is typed and begins with a part of the same type."""
-    low, high = (b"\x7f", b"\x81") if key[0] in b"\x7f\x80" else (key[:1], successor(key[:1]))
-    after = keyspace.scan(key, high, limit=1, values=False)
-    if any(found.startswith(key) or typed_text(found) for found in list(after)):
+    tag = key[:1]
+    first_tag, last_tag = INT_TAGS if tag in INT_TAGS else (tag, tag)
+    after = list(keyspace.scan(key, successor(last_tag), limit=1, values=False))
+    if after and (after[0].startswith(key) or typed_text(after[0])):
         return True
-    return any(map(typed_text, list(keyspace.scan(low, key, reverse=True, limit=1, values=False))))
+    before = list(keyspace.scan(first_tag, key, reverse=True, limit=1, values=False))
+    return any(map(typed_text, before))
+
+
+def _first_if_mostly_typed(keys: Sequence[bytes]) -> bytes | None:
+    """Return the first typed key if more than half of the keys are typed. A few binary keys look typed by chance."""
+    typed = [key for key in keys if typed_text(key)]
+    return typed[0] if 2 * len(typed) > len(keys) else None
 
 
 def _writable(word: Word, key: bytes) -> bytes:
@@ -113,6 +135,7 @@ class Selection:
         self.store = store
         self.family = None if family == PLAIN_NAME else family
         self._transaction = transaction
+        # `_committed` is the family outside the transaction.
         try:
             self._committed = store if self.family is None else store.family(family)
         except NotFound as error:
@@ -171,7 +194,10 @@ class Selection:
             raise UsageError("--start is after --end", hint="keys are ordered by their bytes, as `scan` lists them")
         if prefix is not None or not bounds or typed_choice() is False:
             return bounds
+
+        # Harmless bounds may still enclose rows that the user does not mean.
         self._check_owners(bounds.get("start", b""), bounds.get("end"))
+        # A bound is text if it was written so, or if it looks typed but the stored keys have decided otherwise.
         if any(word.is_text or (word.typed and word.plain == bounds[name]) for name, word in words.items()):
             self._check_text_range(bounds)
         return bounds
@@ -202,7 +228,8 @@ class Selection:
 
         Only the prompt compares shapes. --no-typed turns that off, but a text key among typed ones still gets a
         warning, in scripts too."""
-        options = {} if hasattr(self.store, "path") else {"timeout_s": CHECK_TIMEOUT_S}
+        is_directory = hasattr(self.store, "path")
+        options = {} if is_directory else {"timeout_s": CHECK_TIMEOUT_S}
         doubts: list[str] = []
         try:
             if typed_choice() is False:
@@ -224,10 +251,10 @@ class Selection:
         if reading is None and self.family in (None, PLAIN_NAME) and not at_prompt():
             return  # Text is usual here, and two scans for each put would slow a script down.
         keys = self._neighbours(reading or key, **options).keys
-        if 2 * len(typed := list(filter(typed_text, keys))) > len(keys):
+        if (typed := _first_if_mostly_typed(keys)) is not None:
             note(
                 f"warning  --no-typed stores the key {key.decode()[:80]} as text, among typed keys such as "
-                f"{format_key(typed[0], limit=60)}; to allow any value, use --any-shape instead"
+                f"{format_key(typed, limit=60)}; to allow any value, use --any-shape instead"
             )
 
     def check_text_prefix(self, prefix: bytes, *, deletes: bool) -> None:
@@ -242,18 +269,20 @@ class Selection:
     def _check_owners(self, start: bytes, end: bytes | None) -> None:
         """Raise PreconditionFailed if a range has rows of the Redis server or a cache, which follow most other keys."""
         for mark in (REDIS_MARK, CACHE_MARK):
+            # The part of the range in which the keys begin with this mark.
             low, high = max(start, mark), min(filter(None, [end, successor(mark)]))
             with suppress(Corruption):  # Damaged keys can still be deleted.
                 found = list(self._committed.scan(low, high, limit=1, values=False)) if low < high else []
                 if found and (owner := owner_of(found[0])) is not None:
-                    hint = f"give an earlier --end, or use {owner[1]}; --no-typed deletes them too"
-                    raise PreconditionFailed(f"this range includes rows of {owner[0]}", hint=hint)
+                    name, tool = owner
+                    hint = f"give an earlier --end, or use {tool}; --no-typed deletes them too"
+                    raise PreconditionFailed(f"this range includes rows of {name}", hint=hint)
 
     def _check_text_range(self, bounds: dict[str, bytes]) -> None:
         """Raise UsageError if a range with a text bound has typed keys, as every int key follows the text 100."""
         shared = os.path.commonprefix([bounds.get("start", b""), bounds.get("end", b"")])  # noqa: RUF071 - no paths
         if shared and not Word(shared, is_text=True).may_match_a_tag:
-            return
+            return  # Every key in the range begins with this text, which does not begin typed keys.
         if (typed := self._typed_key_in(bounds, None)) is not None:
             raise UsageError(
                 f"a bound is text, but the range has typed keys such as {format_key(typed, limit=60)}",
@@ -267,8 +296,7 @@ class Selection:
             binary = list(islice(filterfalse(is_text, found), PREFIX_KEYS_MAX))
         except Corruption:  # A read reports that itself, and damaged keys can still be deleted.
             return None
-        typed: list[bytes] = list(filter(typed_text, binary))
-        return typed[0] if 2 * len(typed) > len(binary) else None
+        return _first_if_mostly_typed(binary)
 
     def _neighbours(self, key: bytes, **options: float) -> Neighbours:
         backwards = self.store.mode != "etcd"  # etcd reads a whole range to return its last keys.
@@ -293,11 +321,11 @@ class Selection:
         """Return the number of keys within `bounds`, and a line for each of the first few, or "" if there is none."""
         keys = iter(self.data.scan(**bounds, limit=COUNTED_MAX + 1, values=False))
         lines = [format_key(key, limit=80) for key in islice(keys, PREVIEWED)]
-        found = len(lines) + sum(1 for _ in keys)
-        if found > PREVIEWED:
+        count = len(lines) + sum(1 for _ in keys)
+        if count > PREVIEWED:
             lines.append("...")
-        title = f"more than {COUNTED_MAX:,} keys" if found > COUNTED_MAX else counted(found, "key")
-        return "\n  ".join([f"{title}:", *lines]) if found else ""
+        title = f"more than {COUNTED_MAX:,} keys" if count > COUNTED_MAX else counted(count, "key")
+        return "\n  ".join([f"{title}:", *lines]) if count else ""
 
     def missing(self, key: bytes) -> NotFound:
         return NotFound(f"no key {key_text(key, limit=80)}", hint=self.hint(key))
@@ -314,7 +342,7 @@ class Selection:
             if key and first and typed_text(first[0]) and not typed_text(key):
                 return f"keys here are written like {format_key(first[0], limit=60)}"
             if first and self.family is not None:
-                return ""
+                return ""  # The user has chosen this family, and it has data.
             others = (name for name in families_of(self.store) if name != (self.family or PLAIN_NAME))
             filled = list(islice((name for name in others if _first_keys(self.store.family(name))), NAMED_MAX + 1))
         except NoKVError:  # The command has its answer, which a failure in another region must not replace.
@@ -330,7 +358,7 @@ def every_family(store: Any, only: str | None) -> list[Selection]:
 
 def common_prefix(selections: Sequence[Selection], word: Word, *, deletes: bool = False) -> bytes:
     """Return the meaning of a prefix for several families. It is typed if it is typed in any of them."""
-    if word.typed is not None and any(one.meaning(word) == word.typed for one in selections):
+    if word.typed is not None and any(selection.meaning(word) == word.typed for selection in selections):
         return word.typed
     if word.may_match_a_tag:
         for selection in selections:

@@ -28,7 +28,7 @@ def key_shape(key: bytes) -> str:
     if is_text(key):
         return TEXT
     parts = leading_parts(key)
-    if parts and parts[-1][1] == len(key):
+    if parts and parts[-1][1] == len(key):  # The last part ends where the key does.
         return f"of the type ({', '.join(type(part).__name__ for part, _ in parts)})"
     if is_text(key.translate(None, b"\t\r\n")):
         return TEXT
@@ -39,7 +39,9 @@ def value_shape(value: bytes) -> str:
     if (shape := JSON_SHAPES.get(value.lstrip()[:1])) and _is_json(value):
         return shape
     shape = key_shape(value)
-    return "a pickle" if shape == BYTES and re.match(rb"\x80[\2-\5]", value) and value.endswith(b".") else shape
+    # A pickle begins with the opcode PROTO and the number of its protocol, and ends with the opcode STOP.
+    is_pickle = shape == BYTES and re.match(rb"\x80[\2-\5]", value) and value.endswith(b".")
+    return "a pickle" if is_pickle else shape
 
 
 def _is_json(value: bytes) -> bool:

@@ -49,6 +49,7 @@ def write_summary(summary: Summary, artifacts: Path) -> bool:
 
 
 def _has_better(summary: Summary, artifacts: Path) -> bool:
+    """Return True if the folder records a successful promotion of this directory, to which `summary` adds nothing."""
     try:
         earlier = json.loads((artifacts / "summary.json").read_bytes())
     except (FileNotFoundError, ValueError):
@@ -61,20 +62,19 @@ def _has_better(summary: Summary, artifacts: Path) -> bool:
 
 def summary_text(summary: Summary) -> str:
     """Format the outcome, the stages, the digest of each replica, and the membership before and after."""
-    found = summary.as_dict()
-    lines = [
-        f"{summary.title}: {'ok' if summary.ok else 'FAILED: ' + summary.error} in {found['duration_s']:.1f} s",
-        "",
-    ]
+    outcome = "ok" if summary.ok else f"FAILED: {summary.error}"
+    lines = [f"{summary.title}: {outcome} in {summary.as_dict()['duration_s']:.1f} s", ""]
     rows = []
     for stage in summary.stages:
-        scalars = {k: v for k, v in stage["details"].items() if isinstance(v, str | int | float)}
-        details = ", ".join(f"{k.replace('_', ' ')} {v}" for k, v in scalars.items())
+        scalars = {name: value for name, value in stage["details"].items() if isinstance(value, str | int | float)}
+        details = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in scalars.items())
         rows.append((stage["name"], "ok" if stage["ok"] else "FAILED", f"{stage['duration_s']:.2f}", details))
     lines.append(table(["stage", "result", "seconds", "details"], rows))
     digests = summary.facts.get("digests", {})
     if digests:
-        shown = [(n, d["digest"], d["keys"], d["bytes"], d["applied_index"]) for n, d in digests.items()]
+        shown = [
+            (name, row["digest"], row["keys"], row["bytes"], row["applied_index"]) for name, row in digests.items()
+        ]
         lines += ["", table(["replica", "digest", "keys", "bytes", "applied"], shown)]
     for restart in summary.facts.get("restarted", []):
         lines.append(f"died unexpectedly, restarted: {restart['name']} (during {restart['stage']})")
@@ -83,6 +83,8 @@ def summary_text(summary: Summary) -> str:
             lines.append(f"{name.replace('_', ' ')}: {summary.facts[name]}")
     for fact in ("membership_before", "membership_after"):
         if fact in summary.facts:
-            members = ", ".join(f"{m['store_id']}:{m['peer_id']} {m['role']}" for m in summary.facts[fact])
+            members = ", ".join(
+                f"{member['store_id']}:{member['peer_id']} {member['role']}" for member in summary.facts[fact]
+            )
             lines.append(f"{fact.replace('_', ' ')}: {members}")
     return "\n".join(lines)

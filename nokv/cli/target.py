@@ -3,6 +3,10 @@
 A target is a database directory, a local cluster or the address of a coordinator. `--db` accepts all three, and
 `locations.py` detects the kind. `--workdir`, `--dir` and `--coordinator` are hidden aliases that each accept one kind.
 
+A command declares what it accepts with one of the decorators here, such as `target_options`, and receives the result
+as a parameter. The certificate and the cluster are also recorded in click's context, because code far below the
+command needs them, for example to print a key with the name of its family. The `current_...` functions read them.
+
 A key or value is plain text (UTF-8), `hex:6b6579`, `0x6b6579`, `b64:a2V5`, `@file` (the file's contents) or, for values
 only, `-` (standard input). After the prefix `text:`, the rest is taken literally.
 """
@@ -10,7 +14,6 @@ only, `-` (standard input). After the prefix `text:`, the rest is taken literall
 from __future__ import annotations
 
 import base64
-import binascii
 import functools
 import os
 import re
@@ -63,6 +66,8 @@ __all__ = [
 ]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
+
+# Keys of `click.Context.meta`, which lasts for one command.
 _TLS_DIR = "nokv.cli.tls_dir"
 _TLS_PARAMETER = "nokv.cli.tls_parameter"
 _COORDINATORS = "nokv.cli.coordinators"
@@ -118,7 +123,9 @@ def current_tls_dir() -> str | None:
 
     The order is `--tls-dir`, the named connection, NOKV_TLS_DIR, and the client certificate of the local cluster."""
     ctx = click.get_current_context(silent=True)
-    return None if ctx is None else given_tls_dir() or ctx.meta.get(NAMED_TLS_DIR) or ctx.meta.get(_TLS_DIR)
+    if ctx is None:
+        return None
+    return given_tls_dir() or ctx.meta.get(NAMED_TLS_DIR) or ctx.meta.get(_TLS_DIR)
 
 
 def given_tls_dir() -> str | None:
@@ -173,12 +180,19 @@ def load_cluster(directory: str) -> LocalCluster:
     return cluster
 
 
+class _Kind(NamedTuple):
+    """One kind of target."""
+
+    description: str
+    flags: tuple[str, ...]  # the hidden options that name only this kind; messages show the first
+
+
 _KINDS = {
-    "workdir": ("a database directory", ("--workdir",)),
-    "directory": ("the directory of a local cluster", ("--dir",)),
-    "coordinator": ("a coordinator's HOST:PORT", ("--coordinator", "--coordinator-addr", "--pd-addr")),
+    "workdir": _Kind("a database directory", ("--workdir",)),
+    "directory": _Kind("the directory of a local cluster", ("--dir",)),
+    "coordinator": _Kind("a coordinator's HOST:PORT", ("--coordinator", "--coordinator-addr", "--pd-addr")),
 }
-"""Maps the parameter for each kind of target to a description and to the options that name that kind."""
+"""The kinds of target, by the name of the parameter that a command receives for each."""
 
 
 def db_option(
@@ -190,26 +204,28 @@ def db_option(
     at most one of them is set. NOKV_DB is the default if `env` is true and none of the parameters in `unless` is set.
     `note` is appended to the help text.
     """
-    wanted = _listed([_KINDS[kind][0] for kind in kinds])
-    aliases = _listed([_KINDS[kind][1][0] for kind in kinds])
-    text = f"{wanted[0].upper()}{wanted[1:]}. Also spelled {aliases}{', respectively' * (len(kinds) > 1)}. {note}"
+    wanted = _listed([_KINDS[kind].description for kind in kinds])
+    aliases = _listed([_KINDS[kind].flags[0] for kind in kinds]) + (", respectively" if len(kinds) > 1 else "")
+    help_text = f"{wanted[0].upper()}{wanted[1:]}. Also spelled {aliases}. {note}".strip()
+    if env:
+        help_text += "  [env: NOKV_DB]"
 
     def decorate(function: _F) -> _F:
         @functools.wraps(function)
         def resolve(*args: Any, db: str | None, **given: Any) -> Any:
-            named = [_KINDS[kind][1][0] for kind in kinds if given[kind] not in (None, ())]
-            if len(named) + (db is not None) > 1:
-                raise UsageError(
-                    f"{' and '.join(['--db'] * (db is not None) + named)} exclude each other", hint="give one of them"
-                )
-            if db is None and env and not named and not any(given[name] for name in unless):
+            """Turn `--db` or NOKV_DB into the parameter of its kind, as if that kind's own option had been given."""
+            named = [] if db is None else ["--db"]
+            named += [_KINDS[kind].flags[0] for kind in kinds if given[kind] not in (None, ())]
+            if len(named) > 1:
+                raise UsageError(f"{' and '.join(named)} exclude each other", hint="give one of them")
+            if env and not named and not any(given[name] for name in unless):
                 db = os.environ.get("NOKV_DB") or None
             if db is not None:
                 kind, value, _ = use_target(db)
                 if kind == "workdir" and kind not in kinds:
                     kind = "directory"  # A command for clusters reports the missing cluster.json itself, or creates it.
                 if kind not in kinds:
-                    raise UsageError(f"this command needs {wanted}, and was given {_KINDS[kind][0]}")
+                    raise UsageError(f"this command needs {wanted}, and was given {_KINDS[kind].description}")
                 given[kind] = (value,) if kind == "coordinator" else value
                 click.get_current_context().params[kind] = given[kind]
             elif required and not named:
@@ -221,14 +237,14 @@ def db_option(
             settings: dict[str, Any] = {"type": click.Path()}
             if kind == "coordinator":
                 settings = {"multiple": True, "shell_complete": complete_connections}
-            command = click.option(*_KINDS[kind][1], kind, hidden=True, **settings)(command)
-        help_text = text.strip() + "  [env: NOKV_DB]" * env
+            command = click.option(*_KINDS[kind].flags, kind, hidden=True, **settings)(command)
         return cast(_F, click.option("--db", metavar="TARGET", type=TargetPath(), help=help_text)(command))
 
     return decorate
 
 
 def _listed(words: list[str]) -> str:
+    """Join alternatives in the form "a, b or c"."""
     return " or ".join(filter(None, [", ".join(words[:-1]), words[-1]]))
 
 
@@ -316,9 +332,9 @@ def coordinators_of(coordinators: tuple[str, ...], directory: str | None = None)
     texts = coordinators or tuple(filter(None, [os.environ.get("NOKV_COORDINATOR", "")]))
     if len(texts) == 1 and is_connection_name(texts[0]):
         return coordinators_at(texts[0])
-    found = [part.strip() for text in texts for part in text.split(",") if part.strip()]
-    _remember_coordinators(found)
-    return found
+    addresses = [part.strip() for text in texts for part in text.split(",") if part.strip()]
+    _remember_coordinators(addresses)
+    return addresses
 
 
 def coordinators_at(text: str) -> list[str]:
@@ -392,10 +408,10 @@ _UNITS_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 def parse_duration_ms(text: str, option: str) -> int:
     """Convert a duration such as `500ms`, `90s` or `1h30m` to milliseconds. A number without a unit means seconds."""
     number = r"\d{1,12}(?:\.\d{1,12})?"
+    term = rf"({number})(ms|[smhd])"
     with_unit = f"{text}s" if re.fullmatch(number, text, re.ASCII) else text
-    parts = re.findall(rf"({number})(ms|[smhd])", with_unit, re.ASCII)
-    total = round(sum(float(amount) * _UNITS_MS[unit] for amount, unit in parts))
-    if total < 1 or "".join(map("".join, parts)) != with_unit:
+    total = round(sum(float(amount) * _UNITS_MS[unit] for amount, unit in re.findall(term, with_unit, re.ASCII)))
+    if total < 1 or not re.fullmatch(f"(?:{term})+", with_unit, re.ASCII):
         raise UsageError(f"{option} {text[:40]!r} is not a positive duration", hint="for example 500ms, 90s, 1h30m, 7d")
     return total
 
@@ -405,38 +421,36 @@ def parse_bytes(text: str, what: str, *, stdin: bool = False) -> bytes:
 
     Raise UsageError if it is malformed, and OSError if its @file cannot be read.
     """
-    kind, _, rest = text.partition(":") if ":" in text else ("", "", "")
     try:
-        if kind == "hex":
-            return bytes.fromhex(rest)
-        if text[:2] in ("0x", "0X"):
+        if text.startswith("hex:"):
+            return bytes.fromhex(text.removeprefix("hex:"))
+        if text.startswith(("0x", "0X")):
             return bytes.fromhex(text[2:])
-        if kind == "b64":
-            return base64.b64decode(rest, validate=True)
-    except (ValueError, binascii.Error) as error:
+        if text.startswith("b64:"):
+            return base64.b64decode(text.removeprefix("b64:"), validate=True)
+    except ValueError as error:
         raise UsageError(f"{what} {text!r}: {error}", hint=f"write text:{text} to mean it literally") from None
-    if kind == "text":
-        return rest.encode("utf-8", "surrogateescape")
     if text.startswith('b"') and text.endswith('"') and len(text) > 2:  # the form in which tables print bytes
         return parse_literal(text)
     if text.startswith("@") and len(text) > 1:
         return Path(text[1:]).read_bytes()
     if text == "-" and stdin:
         return sys.stdin.buffer.read()
-    return text.encode("utf-8", "surrogateescape")
+    # Python decodes an argument that is not UTF-8 with surrogates, and this restores its bytes.
+    return text.removeprefix("text:").encode("utf-8", "surrogateescape")
 
 
 def parse_peers(texts: tuple[str, ...], option: str) -> dict[int, str]:
     """Parse the values of a repeatable option, each a comma-separated list of `id=host:port`."""
     from nokv.rpc.tls import split_address
 
-    found: dict[int, str] = {}
+    peers: dict[int, str] = {}
     for part in (piece.strip() for text in texts for piece in text.split(",")):
         number, _, address = part.partition("=")
         if not number.isdigit() or int(number) == 0:
             raise UsageError(f"{option} {part!r} is not id=host:port", hint=f"for example {option} 1=127.0.0.1:2380")
         split_address(address, option)
-        if int(number) in found:
+        if int(number) in peers:
             raise UsageError(f"{option}: id {number} appears twice")
-        found[int(number)] = address
-    return found
+        peers[int(number)] = address
+    return peers

@@ -55,24 +55,24 @@ def estimate(
 
     Raise NotSupported if the target has no estimates."""
     start, end = keys or (prefix, successor(prefix))
-    found = {name: FamilyUsage(name) for name in families}
+    usages = {name: FamilyUsage(name) for name in families}
     if target.workdir is not None:
         from nokv.engine.live_sample import sample_live
 
         ranges = [(name, start, end) for name in families]
         for name, key, value_bytes, copies in sample_live(store, ranges, lambda _, key: next_prefix(key, len(prefix))):
-            found[name].add(next_prefix(key, len(prefix)), copies, copies * (len(key) + value_bytes))
-        return list(found.values())
+            usages[name].add(next_prefix(key, len(prefix)), copies, copies * (len(key) + value_bytes))
+        return list(usages.values())
     if store.mode != "cluster":
         raise NotSupported(f"{store.mode} does not estimate sizes")
     from nokv.maintenance.usage import cluster_usage
 
     spaces = {space.prefix: space for space in map(Keyspace, families, families.values())}
     spans = [span for space in spaces.values() for span in own_ranges(*space.bounds(start, end or b""))]
-    for one in cluster_usage(target.coordinators, spans, len(prefix), current_tls(), timeout_s):
-        space = spaces[one.prefix[:PREFIX_BYTES]] if in_area(one.prefix) else PLAIN
-        found[space.name].add(space.unwrap(one.prefix), one.keys, one.bytes)
-    return list(found.values())
+    for row in cluster_usage(target.coordinators, spans, len(prefix), current_tls(), timeout_s):
+        space = spaces[row.prefix[:PREFIX_BYTES]] if in_area(row.prefix) else PLAIN
+        usages[space.name].add(space.unwrap(row.prefix), row.keys, row.bytes)
+    return list(usages.values())
 
 
 def estimate_selected(target: Target, selection: Selection, bounds: dict[str, bytes], timeout_s: float) -> FamilyUsage:
@@ -80,8 +80,8 @@ def estimate_selected(target: Target, selection: Selection, bounds: dict[str, by
     store, wanted = selection.store, selection.family or PLAIN.name
     family = {name: number for name, number in families_of(store).items() if name == wanted}
     keys = scan_range(bounds.get("start"), bounds.get("end"), bounds.get("prefix"))
-    found = [] if is_empty(*keys) else estimate(target, store, family, b"", timeout_s, keys)
-    return found[0] if found else FamilyUsage(wanted)
+    usages = [] if is_empty(*keys) else estimate(target, store, family, b"", timeout_s, keys)
+    return usages[0] if usages else FamilyUsage(wanted)
 
 
 def refine(store: Any, estimates: list[FamilyUsage], prefix: bytes) -> list[FamilyUsage]:
@@ -94,13 +94,14 @@ def refine(store: Any, estimates: list[FamilyUsage], prefix: bytes) -> list[Fami
         bytes_left -= size
         return keys_left >= 0 and bytes_left >= 0
 
-    found = {usage.name: usage for usage in estimates}
+    usages = {usage.name: usage for usage in estimates}
     for usage in sorted(estimates, key=lambda usage: usage.size):
         if usage.keys <= keys_left and usage.size <= bytes_left:
             scanned = scan_usage(store, usage.name, prefix, 0, spend)
+            # A scan that has run out of budget is only a lower bound, which may still beat the estimate.
             if scanned.exact or scanned.size > usage.size:
-                found[usage.name] = scanned
-    return list(found.values())
+                usages[usage.name] = scanned
+    return list(usages.values())
 
 
 def scan_usage(store: Any, name: str, prefix: bytes, largest: int, advance: Callable[[int, int], bool]) -> FamilyUsage:
@@ -116,7 +117,10 @@ def scan_usage(store: Any, name: str, prefix: bytes, largest: int, advance: Call
         if len(usage.prefixes) >= PREFIXES_MAX and group not in usage.prefixes:
             usage.prefixes = dict(heapq.nlargest(PREFIXES_MAX // 2, usage.prefixes.items(), key=itemgetter(1)))
         usage.add(group, 1, size)
-        (heapq.heappush if len(usage.largest) < largest else heapq.heappushpop)(usage.largest, (size, key))
+        if len(usage.largest) < largest:
+            heapq.heappush(usage.largest, (size, key))
+        else:
+            heapq.heappushpop(usage.largest, (size, key))
         page_keys += 1
         page_bytes += size
         if page_keys >= _PAGE_KEYS or page_bytes >= _PAGE_BYTES:

@@ -11,14 +11,12 @@ from contextlib import redirect_stderr, redirect_stdout
 import click
 
 from nokv.cli.live import interval_option, show_live, times_option
-from nokv.cli.main import cli, report_error, run_command
+from nokv.cli.main import Interrupted, cli, report_error, run_command
 from nokv.cli.output import harmless
 from nokv.errors import DeadlineExceeded, NoKVError, UsageError
 from nokv.literal import printable
 
 __all__ = ["watch"]
-
-INTERRUPTED = 130
 
 
 class _Frame(io.TextIOWrapper):
@@ -64,7 +62,7 @@ def watch(interval_s: float, times: int | None, until: str | None, words: tuple[
         with _Frame() as frame, redirect_stdout(frame), redirect_stderr(frame):
             code = run_command(cli, list(words), "nokv", report=report)
             text = harmless(frame.text())
-        if code == INTERRUPTED:
+        if code == Interrupted.exit_code:
             code = 0
             raise KeyboardInterrupt
         return text, until is not None and code == 0 and until in click.unstyle(text)

@@ -36,15 +36,22 @@ _TOKEN = re.compile(
 )
 _ONWARD = re.compile(r"(?:\||>>?)\s+[^\s-].*", re.DOTALL)
 _JSON_BEGINS = re.compile(r"""\{\s*(?:["}]|\Z)|\[\s*(?:[-"\[\]{\dtfn]|\Z)""")
+# Unclosed JSON continues on the next line only if it begins like this. `[1` may just as well be a key.
 _JSON_GOES_ON = re.compile(r'\{\s*"|\[\s*[{"]|.\s*\n')
+# A string or a bracket. Strings are matched so that the brackets inside them are skipped.
 _JSON_PART = re.compile(r""""(?:[^"\\]|\\.)*+"?|[][{}]""", re.DOTALL)
+# Text that `nokv` cannot mistake for an option or for another notation, so that it needs no `text:`.
 _PLAIN = re.compile(rb"(?!hex:|b64:|text:|0[xX])[\w/][\w/:. -]*")
 _PUT = ("put", "set")
 JSON_TRIES_MAX = 16
 """Maximum number of attempts to parse JSON in one line. Each attempt may read to the end of the line."""
+READABLE_JSON_BYTES_MAX = 1 << 16
+"""A longer value is printed as a literal, without a check whether it is JSON."""
 
 
 class Token(NamedTuple):
+    """One word as it was typed, with its offset in the line."""
+
     kind: str  # option, bare, quoted, single, json, typed, onward (| or >), open (a quote), unfinished (JSON)
     text: str
     start: int
@@ -70,7 +77,10 @@ class Token(NamedTuple):
         and about keys without spaces and double quotes."""
         text = self.text
         if self.kind == "typed":
-            is_certain = prompt and text.startswith("int(") if is_value else prompt or re.search(r'[\s"]', text)
+            if is_value:
+                is_certain = prompt and text.startswith("int(")
+            else:
+                is_certain = prompt or bool(re.search(r'[\s"]', text))
             return f"typed:{text}" if is_certain else text
         if self.kind == "bare" and is_uuid(text):
             return text
@@ -102,7 +112,8 @@ def tokenize(line: str) -> list[Token]:
         assert match is not None, "the pattern covers every character"
         kind, end = match.lastgroup or "", match.end()
         if kind == "bare" and tokens:
-            if _ONWARD.match(line, position) and (tokens[0].text.lower() not in _PUT or len(tokens) > 2):
+            is_put_argument = tokens[0].text.lower() in _PUT and len(tokens) <= 2  # It may be the word | or >.
+            if _ONWARD.match(line, position) and not is_put_argument:
                 kind, end = "onward", len(line)
             elif (typed := typed_end(line, position)) and not line[typed : typed + 1].strip():
                 kind, end = "typed", typed
@@ -128,6 +139,7 @@ def _json_word(line: str, start: int) -> tuple[str, int] | None:
 
 
 def _brackets_end(text: str, start: int) -> int | None:
+    """Return the offset after the bracket that closes the one at `start`, or None if there is none."""
     depth = 0
     for part in _JSON_PART.finditer(text, start):
         depth += (part[0] in "{[") - (part[0] in "}]")
@@ -159,22 +171,25 @@ def is_complete(line: str) -> bool:
 
 def commands_of(text: str) -> list[str]:
     """Split multi-line text into commands. A line with an open quote or unfinished JSON continues on the next line."""
-    found: list[str] = []
-    begin, reached = 0, 0
+    commands: list[str] = []
+    begin = 0  # where the current command begins
+    reached = 0  # it ends at the first line break from here on at which it is complete
     while begin <= len(text):
         end = text.find("\n", reached)
         line = text[begin:] if end < 0 else text[begin:end]
         if end < 0 or is_complete(line):
-            found.append(line)
+            commands.append(line)
             begin = reached = begin + len(line) + 1
             continue
+        # Skip to the end of the open word, because checking the command again after each line takes quadratic time.
         opened = begin + tokenize(line)[-1].start
         closed = _brackets_end(text, opened) if text[opened] in "{[" else next(_TOKEN.finditer(text, opened)).end()
         reached = max(closed or len(text), end + 1)
-    return found
+    return commands
 
 
 def require_closed(tokens: list[Token]) -> None:
+    """Raise UsageError if the line ends inside a quote or inside JSON."""
     if not tokens:
         return
     last = tokens[-1]
@@ -190,13 +205,12 @@ def readable(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
 
     With `lines`, the JSON may span several lines.
     """
-    if value[:1] in (b"{", b"[") and len(value) <= 1 << 16:
+    if value[:1] in (b"{", b"[") and len(value) <= READABLE_JSON_BYTES_MAX:
         text = value.decode("utf-8", "surrogateescape")
-        if (text.replace("\n", "") if lines else text).isprintable() and tokenize(f"put {text}")[1][:2] == (
-            "json",
-            text,
-        ):
-            return text
+        if (text.replace("\n", "") if lines else text).isprintable():
+            token = tokenize(f"put {text}")[1]  # The first word of a line is never JSON.
+            if token.kind == "json" and token.text == text:
+                return text
     return format_literal(value, limit=limit)
 
 
