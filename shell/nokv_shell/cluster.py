@@ -20,6 +20,8 @@ __all__ = ["ClusterTarget"]
 
 
 class ClusterTarget:
+    """Implements `Target` with a client. A URL of etcd or TiKV works too, with the data commands."""
+
     def __init__(self, text: str, tls_dir: str | None = None) -> None:
         self.name = self.label = text
         self._directory = "" if "://" in text else text

@@ -40,8 +40,10 @@ class ShellCompleter(Completer):
         tokens = tokenize(line)
         if not tokens and not complete_event.completion_requested:
             return []
+
+        # Separate the word that is being typed from those before it, which say what it can be.
         typing = Token("bare", "", len(line))
-        opened = next((one for one in tokens[1:] if one.kind == "bare" and begins_typed(one.text)), None)
+        opened = next((token for token in tokens[1:] if token.kind == "bare" and begins_typed(token.text)), None)
         if opened is not None and line.count("(", opened.start) > line.count(")", opened.start):
             typing = Token("unfinished", line[opened.start :], opened.start)  # a typed key, which may contain spaces
             del tokens[tokens.index(opened) :]
@@ -65,13 +67,15 @@ class ShellCompleter(Completer):
         return [Completion(text, -len(word), display_meta=meta) for text, meta in islice(offers.items(), OFFERS_MAX)]
 
     def _offers(self, command: Command, typing: Token) -> Offers:
+        """Return the candidates for the word that is being typed, each with its description."""
         word, expected, target = typing.text, command.expected, self._session.target
         name = "" if expected is None else expected.name or ""
         found: Offers = {}
         if word.startswith("-"):
-            found = {
-                o.opts[-1 if len(o.opts[0]) == 2 else 0]: o.help or "" for o in command.options.values() if not o.hidden
-            }
+            for option in command.options.values():
+                if not option.hidden:
+                    long_name = next((name for name in option.opts if name.startswith("--")), option.opts[0])
+                    found[long_name] = option.help or ""
         elif not command.path or (command.name == "watch" and command.waiting is None):
             found = all_commands()
         elif expected is None:
@@ -107,6 +111,7 @@ class ShellCompleter(Completer):
         return found
 
     def _members(self, name: str) -> Offers:
+        """Return the cluster's processes, stores, peers or regions, whichever the parameter `name` takes."""
         view = self._session.target.view()
         if view is None:
             return {}
@@ -125,4 +130,4 @@ class ShellCompleter(Completer):
         def bound(key: bytes) -> str:
             return format_raw_key(key, names, limit=30) if key else "-"
 
-        return {str(r["id"]): f"[{bound(r['start_key'])}, {bound(r['end_key'])})" for r in regions}
+        return {str(region["id"]): f"[{bound(region['start_key'])}, {bound(region['end_key'])})" for region in regions}

@@ -35,6 +35,7 @@ class DirectoryTarget:
         self._opening = threading.RLock()  # completion reads on a thread of its own
 
     def _open(self) -> nokv.DB:
+        """Return the open database. A reader catches up, and is reopened if the directory's mode has changed."""
         with self._opening:
             if self._db is not None and self._writable and self.mode == "standalone":
                 return self._db

@@ -24,6 +24,7 @@ __all__ = ["Command", "intended_command", "parse", "read", "takes_bytes"]
 
 
 def takes_bytes(parameter: click.Parameter | None) -> bool:
+    """Return True if the parameter is a key or a value, which may be written in any notation for bytes."""
     if parameter is None or parameter.type is not click.STRING:
         return False
     return parameter.name in ("key", "value", "prefix", "start", "end", "pattern")
@@ -40,7 +41,7 @@ class Command:
     arguments: int = 0
     waiting: click.Option | None = None  # the option whose value comes next
     inner: Command | None = None  # the command that `watch` runs
-    onward: str = ""
+    onward: str = ""  # the redirection at the end of the line, with its |, > or >>
 
     @property
     def name(self) -> str:
@@ -83,10 +84,10 @@ def read(tokens: list[Token], *, is_final: bool = False) -> Command:
 
     If the line `is_final`, the hint for an unknown command may take its time and import all commands."""
     command = Command()
-    for at, token in enumerate(tokens):
-        short = (
-            command.name not in DATA and token.text[0] == "-" and (token.text == "-h" or token.text in command.options)
-        )
+    for index, token in enumerate(tokens):
+        # In a data command, a word such as -5 or -h is a key or a value.
+        may_be_option = command.name not in DATA and token.text[0] == "-"
+        is_short_option = may_be_option and (token.text == "-h" or token.text in command.options)
         if token.kind == "onward":
             command.onward = token.text
         elif command.waiting is not None:
@@ -95,13 +96,13 @@ def read(tokens: list[Token], *, is_final: bool = False) -> Command:
             command.given[_long_name(command.waiting)] = token
             command.parts.append((token, command.waiting))
             command.waiting = None
-        elif token.kind == "option" or short:
+        elif token.kind == "option" or is_short_option:
             _take_option(command, token)
         elif isinstance(command.definition, click.Group) and not command.parts:
-            if at or token.text.lower() != "nokv":  # a leading `nokv` is skipped, so that hints can be pasted
+            if index or token.text.lower() != "nokv":  # a leading `nokv` is skipped, so that hints can be pasted
                 _take_name(command, token.text.lower(), is_final=is_final)
         elif command.name == "watch":
-            command.inner = read(tokens[at:], is_final=is_final)
+            command.inner = read(tokens[index:], is_final=is_final)
             command.onward = command.inner.onward
             break
         else:
@@ -189,23 +190,24 @@ def intended_command(line: str) -> str:
 
 
 def _check_arguments(command: Command) -> None:
+    """Raise UsageError for a wrong number of arguments, with a guess at how the words were split wrongly."""
     words = [token for token, _ in command.parts]
     for token, following in pairwise(words):
         # Otherwise `del ("ada", 45o)` would delete four keys, among them `ada`.
         touches = token.start + len(token.text) == following.start
         if touches and token.kind == "bare" and token.text.endswith("(") and following.kind == "quoted":
             raise UsageError(f"the typed key at column {token.start + 1} is malformed", hint="help values")
-    wanted = [p for p in command.definition.params if isinstance(p, click.Argument)]
-    least = sum(p.required for p in wanted)
-    if least <= command.arguments and (command.arguments <= len(wanted) or wanted[-1].nargs < 0):
+    wanted = [argument for argument in command.definition.params if isinstance(argument, click.Argument)]
+    required = sum(argument.required for argument in wanted)
+    if required <= command.arguments and (command.arguments <= len(wanted) or wanted[-1].nargs < 0):
         return
-    hint = " ".join([command.name, *(p.human_readable_name for p in wanted)])
-    firsts = {token.text[0] for token, _ in command.parts if token.kind == "bare"}
-    if firsts & set("“”„«‘’"):
+    hint = " ".join([command.name, *(argument.human_readable_name for argument in wanted)])
+    first_characters = {token.text[0] for token, _ in command.parts if token.kind == "bare"}
+    if first_characters & set("“”„«‘’"):
         hint = 'use straight quotes: "two words"'
-    elif firsts & set("{["):
+    elif first_characters & set("{["):
         hint = "this is not valid JSON; put other text with spaces in quotes"
     elif command.arguments > len(wanted):
         hint += "; put text with spaces in quotes"
-    count = f"{'' if least else 'at most '}{len(wanted)} argument{'s' * (len(wanted) > 1)}"
+    count = f"{'' if required else 'at most '}{len(wanted)} argument{'s' * (len(wanted) > 1)}"
     raise UsageError(f"{command.name} takes {count}, not {command.arguments}", hint=hint)

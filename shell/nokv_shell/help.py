@@ -47,7 +47,7 @@ def help_text(words: tuple[str, ...]) -> str:
     if words == ("all",):
         formatter.write_dl(list(all_commands().items()))
     elif words:
-        _one(("\\" + words[0],) if "\\" + words[0] in OWN else words, formatter)
+        _write_command_help(("\\" + words[0],) if "\\" + words[0] in OWN else words, formatter)
     else:
         named = {"top", *" ".join(TOPICS.values()).split()}
         topics = {**TOPICS, "more": " ".join(name for name in all_commands() if name not in named)}
@@ -59,7 +59,7 @@ def help_text(words: tuple[str, ...]) -> str:
     return formatter.getvalue().rstrip()
 
 
-def _one(words: tuple[str, ...], formatter: click.HelpFormatter) -> None:
+def _write_command_help(words: tuple[str, ...], formatter: click.HelpFormatter) -> None:
     command = read(tokenize(" ".join(words)))
     definition = command.definition
     context = click.Context(definition) if command.name in OWN else context_of(command.path)

@@ -29,8 +29,8 @@ def report(error: NoKVError, where: str = "", cause: str = "") -> None:
         first = ("uncertain:", f"it may have happened, or may happen yet: {where}{error}", "warning")
     for label, text, role in (first, ("why:", cause, "faint"), ("hint:", error.hint, "faint")):
         if text:
-            rest = fitted(f"{label} {printable(text)}", sys.stderr).removeprefix(label)
-            print((paint(label, role) if sys.stderr.isatty() else label) + rest, file=sys.stderr)
+            body = fitted(f"{label} {printable(text)}", sys.stderr).removeprefix(label)
+            print((paint(label, role) if sys.stderr.isatty() else label) + body, file=sys.stderr)
 
 
 def run_lines(session: Session, lines: Iterable[str], *, stop_on_error: bool = True, name: str = "") -> int:

@@ -1,4 +1,19 @@
-"""A shell session: runs lines against a target and prints their results. It does not depend on a terminal."""
+"""A shell session: runs lines against a target and prints their results. It does not depend on a terminal.
+
+The shell has no data commands of its own. A line is a `nokv` command without its target, and the session adds the
+target, the family and the output format. Only the commands that change the session itself, such as `use` and `begin`,
+are implemented here. A line is parsed (`grammar.py`), admitted or refused in the session's state, given a sink for its
+output (`sinks.py`), and then run in one of three places:
+
+- A quick command runs on a thread of this process, so that it can use the open database and the transaction, and so
+  that Ctrl-C can abandon it (`runner.py`).
+- A command that may ask a question, or that cannot block, runs on the main thread.
+- Any other command runs in a child process (`child.py`), where Ctrl-C lets it clean up.
+
+A script may continue after an error. If that error was inside a transaction, the transaction is spoiled: it refuses
+further writes and its commit, so that a script never commits only a part of it. At the prompt, the user sees the error
+and decides.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +50,8 @@ __all__ = ["SETTINGS", "Session"]
 
 SCAN_LIMIT = 20
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
-POINTS = {"get": 1, "put": 2, "del": 1}  # number of arguments
+POINT_ARGUMENTS = {"get": 1, "put": 2, "del": 1}
+"""The commands that can work on a single key, and their number of arguments when they do."""
 SETTINGS = {
     "output": ("table", "json", "jsonl"),
     "theme": tuple(THEMES),
@@ -59,8 +75,8 @@ class Session:
         self.family: str | None = None  # selected by `use`; None is the plain one
         self.transaction: Transaction | None = None
         self.writes = 0  # number of writes in the open transaction
-        self.failure: Failure | None = None
-        self.just_failed = False
+        self.failure: Failure | None = None  # the latest error, which `\why` explains
+        self.just_failed = False  # that error is from the latest line
         self._spoiled = False  # a line of a script's transaction has failed
         self._write = write
         self._own: dict[str, Callable[..., str]] = {
@@ -81,7 +97,8 @@ class Session:
         After Ctrl-C, raise KeyboardInterrupt. It has a message if the user needs one, as when a write's outcome is
         unknown.
         """
-        began, command = time.perf_counter(), None
+        began = time.perf_counter()
+        command = None
         self.just_failed = False
         try:
             if line.strip().lower() in ("clear", "cls"):
@@ -92,19 +109,15 @@ class Session:
             if not self.interactive and "#" in line and line.lstrip()[0] != "#" and comment_start(line) is not None:
                 note("warning  in a script, # and the words after it are arguments; put a comment on a line of its own")
             command = parse(line, prompt=self.interactive)
-            if command is None or (command.name == "exit" and "--help" not in command.given):
-                return command is None
+            if command is None:
+                return True
+            if command.name == "exit" and "--help" not in command.given:
+                return False
             self._run(self._expanded(command))
         except BrokenPipeError:
             raise  # the session's own output is closed
         except Exception as raised:  # a failing command must not end the session
-            error, why = explained(raised, line.split())
-            if command is not None and isinstance(raised, click.ClickException):
-                error.hint = f"help {command.name}"
-            name = intended_command(line) if command is None else command.name
-            within = self.transaction is not None and not (name == "get" and isinstance(error, NotFound))
-            self._spoiled |= not self.interactive and (within or name == "begin")
-            self.failure, self.just_failed = Failure(line, command, error, why, self.family), True
+            error = self._record_failure(line, command, raised)
             raise error from error.__cause__
         if self.settings["timing"] == "on":
             note(f"({(time.perf_counter() - began) * 1000:,.1f} ms)")
@@ -114,6 +127,21 @@ class Session:
         if self.transaction is not None:
             self._rollback()
         self.target.close()
+
+    def _record_failure(self, line: str, command: Command | None, raised: Exception) -> NoKVError:
+        """Remember why a line has failed, and return the error to report. `command` is None if it did not parse."""
+        error, why = explained(raised, line.split())
+        if command is not None and isinstance(raised, click.ClickException):
+            error.hint = f"help {command.name}"
+        if not self.interactive:
+            # A missing key is an answer. After a failed `begin`, the next writes must not run outside a transaction.
+            name = intended_command(line) if command is None else command.name
+            is_missing_key = name == "get" and isinstance(error, NotFound)
+            if name == "begin" or (self.transaction is not None and not is_missing_key):
+                self._spoiled = True
+        self.failure = Failure(line, command, error, why, self.family)
+        self.just_failed = True
+        return error
 
     def _expanded(self, command: Command) -> Command:
         """Return the command that a shorthand stands for, or `command` itself."""
@@ -128,29 +156,31 @@ class Session:
         return command
 
     def _run(self, command: Command) -> None:
-        only_groups = isinstance(command.definition, click.Group) and not command.definition.invoke_without_command
-        helps = "--help" in command.given or only_groups
-        here = helps or command.name in QUICK or command.name in OWN
-        changes = not helps and self._admit(command.inner or command)
+        """Admit a command, run it in the place that suits it, and close its sink."""
+        lacks_subcommand = isinstance(command.definition, click.Group) and not command.definition.invoke_without_command
+        wants_help = "--help" in command.given or lacks_subcommand
+        in_process = wants_help or command.name in QUICK or command.name in OWN
+        changes = not wants_help and self._admit(command.inner or command)
         asks = command.name == "edit" or (self.interactive and _may_ask(command))
-        sink, succeeded = self._sink(command, paged=here and not asks), False
+        sink = self._sink(command, paged=in_process and not asks)
+        succeeded = False
         try:
-            if helps:
-                self._here(sink, lambda: _print(help_text(command.path)))
-            elif asks:
-                routed(sink, lambda: self._quick(command, sink))  # An abandoned thread would keep the terminal.
-            elif _is_point(command) and "://" not in self.target.name:
-                routed(sink, lambda: self._quick(command, sink))  # it cannot block, so it needs no thread
-            elif here:
-                self._here(
-                    sink, lambda: self._own_command(command) if command.name in OWN else self._quick(command, sink)
-                )
+            if wants_help:
+                _on_thread(sink, lambda: _print(help_text(command.path)))
+            elif asks or (_is_point(command) and "://" not in self.target.name):
+                # An abandoned thread that asks would keep the terminal, and one key of a directory cannot block.
+                routed(sink, lambda: self._quick(command, sink))
+            elif command.name in OWN:
+                _on_thread(sink, lambda: self._own_command(command))
+            elif in_process:
+                _on_thread(sink, lambda: self._quick(command, sink))
             else:
                 self._in_child(command, sink)
             succeeded = True
-        except ReaderGone:
+        except ReaderGone:  # The pager or the program after | has read all that it wants.
             succeeded = True
         except KeyboardInterrupt as stop:
+            # An interrupted write may still take effect, unless it belongs to a transaction that is still open.
             if not str(stop) and self.transaction is None and (changes or command.name == "commit"):
                 raise KeyboardInterrupt("uncertain, it may have happened or may happen yet") from None
             raise
@@ -160,13 +190,14 @@ class Session:
     def _admit(self, command: Command) -> bool:
         """Return True if the command changes data. Raise an error if it may not run in the session's current state."""
         name = command.name
-        joins = name in DATA and self._lends(command)
-        if self.transaction is not None and not joins:
-            beside = name in QUICK - DATA or name in OWN.keys() - {"begin", "\\writemode", "\\connect"}
-            if not beside:
+        if self.transaction is not None and not _uses_open_store(command):
+            # A report may run beside the transaction. So may a command of the session, unless it would end or nest it.
+            runs_beside = name in QUICK - DATA or name in OWN.keys() - {"begin", "\\writemode", "\\connect"}
+            if not runs_beside:
                 raise PreconditionFailed(f"this {name} cannot be part of the transaction", hint="commit or rollback")
         if (name in OWN and name != "begin") or is_read_only(name) or "--dry-run" in command.given:
             return False
+        # The guide asks before it changes anything, which replaces `\writemode on`.
         asks_itself = name == "migrate guide" and self.interactive and "--confirm" not in command.given
         if not self.writable and not asks_itself:
             raise ReadOnly("this session does not write", hint="\\writemode on")
@@ -175,15 +206,11 @@ class Session:
         return name not in ("begin", "migrate guide")
 
     def _sink(self, command: Command, *, paged: bool) -> Sink:
+        """Return the destination of a command's output: the file or program that it names, a pager, or `write`."""
         if command.onward:
             return onward_sink(command.onward, formats=self._formats(command))
-        if (
-            paged
-            and self.interactive
-            and self.terminal
-            and self.settings["pager"] == "on"
-            and (pager := pager_command())
-        ):
+        wants_pager = paged and self.interactive and self.terminal and self.settings["pager"] == "on"
+        if wants_pager and (pager := pager_command()):
             return Pager(self._write, pager)
         return Sink(self._write, terminal=self.terminal)
 
@@ -197,9 +224,6 @@ class Session:
             return ("JSON Lines", "CSV", "TSV") if "--format" in command.given else ("JSON Lines",)
         as_json = command.given.keys() & {"--json", "--output"} or self.settings["output"] != "table"
         return ("JSON Lines",) if as_json or command.name not in QUICK else ()
-
-    def _here(self, sink: Sink, work: Callable[[], _T]) -> _T:
-        return run_interruptibly(lambda: routed(sink, work))
 
     # -- commands of nokv ---------------------------------------------------------------------------------------------
     def _words(self, command: Command) -> list[str]:
@@ -215,8 +239,8 @@ class Session:
             words += self.target.certificate(command)
         if self.family is not None and self._uses_selected_family(command):
             words += ["--family", self.family]
-        chosen = command.given.keys() & {"--json", "--output"} or command.name == "del"  # scripts expect its "ok"
-        if self.settings["output"] != "table" and "--json" in command.options and not chosen:
+        has_format = command.given.keys() & {"--json", "--output"} or command.name == "del"  # scripts expect its "ok"
+        if self.settings["output"] != "table" and "--json" in command.options and not has_format:
             words += ["--output", "jsonl"]
         return words
 
@@ -240,17 +264,17 @@ class Session:
         note(f"warning  {problem}")
         return False
 
-    def _lends(self, command: Command) -> bool:
-        return not names_target(command) and "--timeout" not in command.given
-
     def _quick(self, command: Command, sink: Sink) -> None:
+        """Run a `nokv` command in this process, with the session as its host."""
+        # 1. Lend the open database to the command. If it writes through its own handle, ours must not hold the lock.
         store = None
         writes = command.name in WRITES and "--dry-run" not in command.given
-        if command.name in DATA and self._lends(command):
+        if _uses_open_store(command):
             store = self.target.data()
             self._check_data(command, writes=writes)
         elif writes:
             self.target.release()
+        # `--output json` is the shell's own released format, whereas `--json` is that of `nokv`.
         released = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
         host = Results(
             sink,
@@ -260,9 +284,11 @@ class Session:
             released=released,
             interactive=self.interactive,
         )
-        plain_script = self.family is None and not (self.interactive or sink.terminal)
-        is_direct = store is not None and plain_script and _is_point(command) and self.settings["output"] != "jsonl"
-        row = [token.value(forms=self.forms) for token, _ in command.parts] if is_direct else []
+
+        # 2. Run it. A script's command for one key of the plain family skips click.
+        in_script = not (self.interactive or sink.terminal)
+        is_direct = in_script and self.family is None and _is_point(command) and self.settings["output"] != "jsonl"
+        row = [token.value(forms=self.forms) for token, _ in command.parts] if is_direct else []  # key and value
         if store is not None and row and not (writes and owner_of(row[0])):  # `nokv` warns of another tool's row
             data = store if self.transaction is None else self.transaction
             _point(command.name, data, host, *row)
@@ -273,6 +299,8 @@ class Session:
                 command.name, words, obj={"host": host}, default_map=defaults
             ) as context:
                 _check_code(command, command.definition.invoke(context))
+
+        # 3. Count a write for `commit`, and acknowledge it unless the command has printed a result.
         if writes:
             self.writes += max(command.arguments, 1) if command.name == "del" else 1
             reported = sink.terminal or "--json" in command.given or command.option("--output", "table") != "table"
@@ -280,6 +308,7 @@ class Session:
                 sink.write("ok\n")
 
     def _check_data(self, command: Command, *, writes: bool) -> None:
+        """Refuse a write to a directory that belongs to a cluster, and warn of words that may be misread."""
         name, mode = self.target.name, self.target.mode
         if "://" not in name and mode != "standalone":
             from nokv.cli.commands.directory.migrate import cluster_beside
@@ -289,21 +318,24 @@ class Session:
                 raise NotSupported(f"{name} is in mode {mode}: its writes go through the cluster", hint=hint)
             if mode == "cluster":
                 note(f"warning  {name} is part of a cluster, whose writes are not shown here: {hint}")
-        for token, parameter in command.parts if writes and self.forms else ():
-            odd = takes_bytes(parameter) and token.kind == "bare" and token.text.startswith(("@", "hex:", "b64:"))
-            if odd and token.value() == token.value(forms=False):
+        if not (writes and self.forms):
+            return
+        for token, parameter in command.parts:
+            has_form = takes_bytes(parameter) and token.kind == "bare" and token.text.startswith(("@", "hex:", "b64:"))
+            if has_form and token.value() == token.value(forms=False):
                 why = "names no file" if token.text[0] == "@" else "is not well-formed"
                 note(f"warning  {token.text[:80]!r} {why}, so it is taken as text")
 
     def _in_child(self, command: Command, sink: Sink) -> None:
+        """Run a `nokv` command in a child process. After `migrate guide`, follow the data into its new cluster."""
         from nokv_shell.child import run_child
 
         if self.transaction is not None:  # watch, whose inner command was admitted
             raise PreconditionFailed(f"{command.name} cannot be part of the transaction", hint="commit or rollback")
-        words = self._here(sink, lambda: [*command.path, *self._words(command)])
+        words = _on_thread(sink, lambda: [*command.path, *self._words(command)])
         if "-" in words and command.name == "import" and not self.reads_input:
             raise UsageError("standard input holds the script", hint="name a file, or give the command with -c")
-        self.target.release()
+        self.target.release()  # The child may need the directory's lock.
         _check_code(command, run_child(words, sink, reads_input=self.reads_input, interactive=self.interactive))
         if command.name == "migrate guide" and "--dry-run" not in command.given and not names_target(command):
             from nokv.cli.commands.directory.migrate import cluster_beside
@@ -329,16 +361,17 @@ class Session:
         if self._spoiled:
             self._rollback()
             raise PreconditionFailed("a line of the transaction has failed: nothing was written")
-        self._ended().commit()
+        self._take_transaction().commit()
         return f"committed {counted(self.writes, 'write')}"
 
     def _rollback(self) -> str:
         spoiled, self._spoiled = self._spoiled, False
+        # A failed `begin` has spoiled the session without opening a transaction, and `rollback` ends that state too.
         if self.transaction is not None or not spoiled:
-            self._ended().rollback()
+            self._take_transaction().rollback()
         return "rolled back: nothing was written"
 
-    def _ended(self) -> Transaction:
+    def _take_transaction(self) -> Transaction:
         transaction, self.transaction = self.transaction, None
         if transaction is None:
             raise UsageError("no transaction is open", hint="begin")
@@ -367,10 +400,21 @@ class Session:
     def connect(self, name: str) -> str:
         """Switch to another target. The session becomes read-only again, and returns to the plain family."""
         target = open_target(name)
-        before, self.target, self.writable = self.target, target, False
+        previous, self.target = self.target, target
+        self.writable = False
         self.family = None
-        before.close()
+        previous.close()
         return f"connected to {target.label}"
+
+
+def _on_thread(sink: Sink, work: Callable[[], _T]) -> _T:
+    """Call `work` on a thread that Ctrl-C can abandon, and send its output to `sink`."""
+    return run_interruptibly(lambda: routed(sink, work))
+
+
+def _uses_open_store(command: Command) -> bool:
+    """Return True if a command works on the session's open database. Another target or timeout needs a new handle."""
+    return command.name in DATA and not names_target(command) and "--timeout" not in command.given
 
 
 def _may_ask(command: Command) -> bool:
@@ -381,7 +425,7 @@ def _may_ask(command: Command) -> bool:
 
 def _is_point(command: Command) -> bool:
     """Return True for a get, put or del of exactly one key, without options. No word is typed or a pattern."""
-    if POINTS.get(command.name) != command.arguments or command.given:
+    if POINT_ARGUMENTS.get(command.name) != command.arguments or command.given:
         return False
     return "*" not in command.parts[0][0].text and all(token.kind != "typed" for token, _ in command.parts)
 
@@ -403,6 +447,7 @@ def _print(text: str) -> None:
 
 
 def _check_code(command: Command, code: Any) -> None:
+    """Raise an error if a command has returned a non-zero exit code."""
     if isinstance(code, int) and code:
         error = NoKVError(f"{command.name} ended with exit code {code}: see above")
         error.exit_code = code  # type: ignore[misc]

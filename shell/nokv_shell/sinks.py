@@ -57,10 +57,10 @@ class _Program(Sink):
 
     def _feed(self, text: str) -> None:
         assert self._process.stdin is not None
-        rest = memoryview(text.encode("utf-8", "surrogateescape"))
+        unwritten = memoryview(text.encode("utf-8", "surrogateescape"))
         try:
-            while rest:
-                rest = rest[self._process.stdin.write(rest) :]
+            while unwritten:
+                unwritten = unwritten[self._process.stdin.write(unwritten) :]
         except BrokenPipeError:
             raise ReaderGone from None
 
@@ -102,7 +102,7 @@ class _File(Sink):
         super().close(succeeded=succeeded)
         with self._file:
             if succeeded:
-                self._append("")
+                self._append("")  # A command without output still empties the file.
             elif self._created and not self._written:
                 os.unlink(self._file.name)
 
@@ -112,10 +112,10 @@ def onward_sink(text: str, *, formats: Collection[str] | None = None) -> Sink:
 
     `formats` are those that the command prints, or None if it may print anything. A file whose name stands for another
     format is refused."""
-    sign, rest = text.split(None, 1)
+    sign, destination = text.split(None, 1)
     if sign == "|":
-        return _Program(rest)
-    tokens = tokenize(rest)
+        return _Program(destination)
+    tokens = tokenize(destination)
     require_closed(tokens)
     if len(tokens) != 1:
         raise UsageError(f"{sign} takes one file", hint="put a name with spaces in quotes")
@@ -128,7 +128,9 @@ def onward_sink(text: str, *, formats: Collection[str] | None = None) -> Sink:
 def pager_command() -> str:
     """Return the command line of the pager, or an empty string if none is available."""
     named = os.environ.get("PAGER")
-    candidates = ["less", "more"] if named is None else [named] * (named.strip() not in ("", "cat"))
+    if named is not None and named.strip() in ("", "cat"):  # the usual ways to turn paging off
+        return ""
+    candidates = ["less", "more"] if named is None else [named]
     return next((line for line in candidates if shutil.which(line.split()[0])), "")
 
 
@@ -142,23 +144,23 @@ class Pager(Sink):
         self._screen = write
         self._command = command
         self._colours = "less" in command and "R" in os.environ.get("LESS", "R").upper()
-        self._held = ""
+        self._buffered = ""
         self._program: _Program | None = None
 
     def _page(self, text: str) -> None:
         if self._program is None:
-            self._held += text
+            self._buffered += text
             width, height = shutil.get_terminal_size()
-            if self._held.count("\n") < height - 1 and len(self._held) < 2 * width * height:
+            if self._buffered.count("\n") < height - 1 and len(self._buffered) < 2 * width * height:
                 return
             # Options of less: R shows colours, X leaves the last page on the screen, K exits on Ctrl-C.
             self._program = _Program(f"exec {self._command}", LESS="-FRXK -Psmore\\: space   search\\: /   back\\: q")
-            text, self._held = self._held, ""
+            text, self._buffered = self._buffered, ""
         self._program.write(text if self._colours else click.unstyle(text))
 
     def close(self, *, succeeded: bool) -> None:
         super().close(succeeded=succeeded)
         if self._program is None:
-            self._screen(self._held)
+            self._screen(self._buffered)
         else:
             self._program.close(succeeded=succeeded)

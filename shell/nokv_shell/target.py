@@ -89,6 +89,6 @@ def names_target(command: Command) -> bool:
     """Return True if the user has named a target explicitly in this command."""
     if "--db" in command.given or (command.name == "cluster status" and command.arguments):
         return True
-    return bool(
-        command.given and command.given.keys() & (_NAMING if command.name == "bench" else target_options(command))
-    )
+    if not command.given:  # This is the usual case in a script, and `target_options` is slow.
+        return False
+    return bool(command.given.keys() & (_NAMING if command.name == "bench" else target_options(command)))

@@ -36,6 +36,9 @@ from nokv_shell.session import Session
 
 __all__ = ["history_path", "interact", "make_prompt"]
 
+LABEL_COLUMNS_MIN = 14
+"""The toolbar keeps this much of the target's name, and shortens the hint instead."""
+
 
 def history_path(target: str) -> Path:
     """Create and return the target's history file. It is in the user's state directory, and private to the user."""
@@ -89,7 +92,9 @@ def _style(theme: str) -> Style:
 
 def _rgb(number: int) -> str:
     """Return the RGB value of a colour in the terminal's 6 x 6 x 6 colour cube."""
-    return "#" + "".join(("00", "5f", "87", "af", "d7", "ff")[(number - 16) // step % 6] for step in (36, 6, 1))
+    levels = ("00", "5f", "87", "af", "d7", "ff")
+    index = number - 16  # The cube follows the 16 basic colours.
+    return f"#{levels[index // 36 % 6]}{levels[index // 6 % 6]}{levels[index % 6]}"
 
 
 def _toolbar(session: Session, typed: str) -> str:
@@ -102,8 +107,9 @@ def _toolbar(session: Session, typed: str) -> str:
         command = read(tokenize(typed[:200].rpartition(" ")[0]))
         if command.path:
             hint = " ".join([command.name, *command.definition.collect_usage_pieces(click.Context(command.definition))])
-    rest = f" | {state} | {hint}"
-    return cut(" " + cut(session.target.label, max(columns() - width_of(rest) - 2, 14)) + rest, columns() - 1)
+    suffix = f" | {state} | {hint}"
+    label = cut(session.target.label, max(columns() - width_of(suffix) - 2, LABEL_COLUMNS_MIN))
+    return cut(f" {label}{suffix}", columns() - 1)
 
 
 def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
@@ -115,13 +121,16 @@ def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
             buffer.start_completion()
 
     def arrived() -> None:
+        """Show the completions again. `Lookup` calls this from its thread when it has fetched more."""
         if (loop := prompt.app.loop) is not None:
             with suppress(RuntimeError):  # the prompt has ended, and its loop with it
                 loop.call_soon_threadsafe(offer)
 
     def message() -> StyleAndTextTuples:
         family = "" if session.family is None else f":{cut(printable(session.family), 30)}"
-        sign = "*#" if session.transaction is not None else "#" if session.writable else ">"
+        sign = "#" if session.writable else ">"
+        if session.transaction is not None:
+            sign = "*#"
         label = session.target.label
         connection = cut(printable(label), 30) if is_connection_name(label) else ""
         text = f"nokv{connection}{family}{sign} "
@@ -165,7 +174,7 @@ def interact(session: Session) -> int:
     label = printable(target.label)
     click.echo(f"{paint('nokv-shell', 'accent')} {nokv.__version__}  {label}  {session.target.mode}")
     click.echo(paint("help lists the commands" + ("" if session.writable else "; writes need \\writemode on"), "faint"))
-    warned = False
+    warned = False  # The previous line was an attempt to leave with uncommitted writes.
     while True:
         if session.target is not target:  # each has its own history
             target, prompt = session.target, make_prompt(session)

@@ -75,6 +75,7 @@ def why_text(failure: Failure | None, target: Target) -> str:
 def _findings(
     command: Command, family: str | None, error: errors.NoKVError, target: Target
 ) -> Iterator[tuple[str, str]]:
+    """Examine the target now, and yield labelled lines: the keys near a missing one, or the cluster's problems."""
     if isinstance(error, errors.NotFound) and command.name == "get" and command.arguments == 1:
         word = next(token for token, parameter in command.parts if parameter and parameter.name == "key")
         selection = Selection(target.data(), command.option("--family") or family)
