@@ -10,14 +10,7 @@ import click
 
 from nokv.cli.commands.data.status import cluster_view
 from nokv.cli.output import counted, emit, output_option, table
-from nokv.cli.target import (
-    Target,
-    coordinators_of,
-    current_tls_dir,
-    db_option,
-    load_cluster,
-    tls_option,
-)
+from nokv.cli.target import Target, coordinators_of, current_tls_dir, db_option, load_cluster, tls_option
 from nokv.errors import NoKVError
 from nokv.local import checkup
 from nokv.local.checkup import OK, PROBLEM, Finding

@@ -89,9 +89,8 @@ def hot(target: Target, seconds: float, limit: int, output: str) -> None:
         raise click.BadParameter("it must be a number", param_hint="--seconds")
     if target.workdir is not None:
         why = "programs use it without a server that could count their keys"
-        _emit_for_directory(
-            "hot", target.workdir, why, output, seconds=0, reads=[], writes=[], conflicts=[], clients=[]
-        )
+        empty: dict[str, object] = {"reads": [], "writes": [], "conflicts": [], "clients": []}
+        _emit_for_directory("hot", target.workdir, why, output, seconds=0, **empty)
         return
     from nokv.maintenance import diagnostics
 

@@ -9,6 +9,7 @@ import click
 from nokv.cli.commands.cluster.stores import progress_wait_option, replicas_option, run_repair
 from nokv.cli.main import LazyGroup
 from nokv.cli.notation import typed_option
+from nokv.cli.options import wait_option
 from nokv.cli.output import bound, counted, emit, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import locate
@@ -134,14 +135,7 @@ def merge(
 @click.argument("region_id", metavar="REGION", type=POSITIVE)
 @click.argument("store_ids", metavar="STORE...", type=POSITIVE, nargs=-1, required=True)
 @cluster_options
-@click.option(
-    "--wait",
-    "wait_s",
-    type=click.FloatRange(0),
-    default=300.0,
-    show_default=True,
-    help="Seconds to wait for the move while no data arrives.",
-)
+@wait_option(300.0, "Seconds to wait for the move while no data arrives.")
 @output_option
 def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wait_s: float, output: str) -> None:
     """Move REGION so that it has exactly one replica on each STORE, while clients keep working.

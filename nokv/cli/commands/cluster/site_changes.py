@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
+from nokv.cli.options import wait_option
 from nokv.cli.output import emit, note, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.env.paths import local_path
@@ -24,20 +25,15 @@ __all__ = ["add", "remove", "replace"]
 MACHINE = "HOST[,zone=NAME][,advertise=HOST]"
 
 site_argument = click.argument("directory", metavar="SITE", type=click.Path())
-wait_option = click.option(
-    "--wait",
-    "wait_s",
-    type=click.FloatRange(0),
-    default=900.0,
-    show_default=True,
-    help="Give up after this many seconds without progress. The same command continues later.",
+change_wait_option = wait_option(
+    900.0, "Give up after this many seconds without progress. The same command continues later."
 )
 
 
 @click.command()
 @site_argument
 @click.option("--host", "hosts", multiple=True, required=True, metavar=MACHINE, help="A new machine (repeatable).")
-@wait_option
+@change_wait_option
 @dry_run_option
 @output_option
 def add(directory: str, hosts: tuple[str, ...], wait_s: float, dry_run: bool, output: str) -> None:
@@ -71,7 +67,7 @@ def add(directory: str, hosts: tuple[str, ...], wait_s: float, dry_run: bool, ou
 @site_argument
 @click.argument("host")
 @click.option("--with", "successor", required=True, metavar=MACHINE, help="The machine that takes its place.")
-@wait_option
+@change_wait_option
 @confirm_option
 @dry_run_option
 @output_option
@@ -90,7 +86,7 @@ def replace(directory: str, host: str, successor: str, wait_s: float, confirm: s
 @click.command()
 @site_argument
 @click.argument("host")
-@wait_option
+@change_wait_option
 @confirm_option
 @dry_run_option
 @output_option

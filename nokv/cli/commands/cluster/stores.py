@@ -10,6 +10,7 @@ import click
 
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
+from nokv.cli.options import wait_option
 from nokv.cli.output import counted, emit, note, output_option, table
 from nokv.cli.progress import ProgressLine
 from nokv.cli.target import POSITIVE, cluster_options, current_processes, current_tls
@@ -140,14 +141,7 @@ replicas_option = click.option(
     metavar="N",
     help="The number of replicas of each region.  [default: that of the coordinators, or of the other regions]",
 )
-progress_wait_option = click.option(
-    "--wait",
-    "wait_s",
-    type=click.FloatRange(0),
-    default=300.0,
-    show_default=True,
-    help="Give up if no region is finished for this many seconds.",
-)
+progress_wait_option = wait_option(300.0, "Give up if no region is finished for this many seconds.")
 
 
 @click.command()

@@ -11,6 +11,7 @@ import click
 from nokv.cli.commands.cluster.local import dir_option
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option
 from nokv.cli.main import LazyGroup
+from nokv.cli.options import wait_option
 from nokv.cli.output import emit, note, output_option, raw_key_text, table
 from nokv.cli.target import cluster_options, current_tls, current_tls_dir, load_cluster
 from nokv.control import FORMAT_V5, FORMATS
@@ -47,7 +48,7 @@ def upgrade() -> None:
     """
 
 
-def wait_option(function: Callable[..., None]) -> Callable[..., None]:
+def waiter_option(function: Callable[..., None]) -> Callable[..., None]:
     """Add `--wait`. The command receives `waiter`."""
 
     @functools.wraps(function)
@@ -56,14 +57,7 @@ def wait_option(function: Callable[..., None]) -> Callable[..., None]:
 
         function(waiter=Waiter(wait_s), **given)
 
-    return click.option(
-        "--wait",
-        "wait_s",
-        type=click.FloatRange(0),
-        default=120.0,
-        show_default=True,
-        help="Seconds to wait for the cluster to become ready.",
-    )(collect)
+    return wait_option(120.0, "Seconds to wait for the cluster to become ready.")(collect)
 
 
 def _upgrade(coordinators: list[str]) -> Upgrade:
@@ -113,7 +107,7 @@ def _enable_command(name: str) -> str:
 @click.command()
 @click.argument("name")
 @cluster_options
-@wait_option
+@waiter_option
 def prepare(name: str, coordinators: list[str], waiter: Waiter) -> None:
     """Wait until the cluster is healthy, and move the leaders away if NAME is a store. NAME can then be restarted.
 
@@ -128,7 +122,7 @@ def prepare(name: str, coordinators: list[str], waiter: Waiter) -> None:
 
 @click.command()
 @dir_option
-@wait_option
+@waiter_option
 @output_option
 def restart(directory: str, waiter: Waiter, output: str) -> None:
     """Restart the processes of a local cluster with this release, one after the other, while it serves.
@@ -147,7 +141,7 @@ def restart(directory: str, waiter: Waiter, output: str) -> None:
 @cluster_options
 @confirm_option
 @dry_run_option
-@wait_option
+@waiter_option
 @output_option
 def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, waiter: Waiter, output: str) -> None:
     """Enable FORMAT permanently. This is refused until every process supports it.

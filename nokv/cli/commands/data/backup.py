@@ -78,6 +78,7 @@ name_option = click.option(
 source_option = click.option(
     "--source", metavar="NAME", help="Select the backups of this database. `nokv backup list` shows the names."
 )
+keep_option = partial(click.option, type=click.IntRange(0), default=0, metavar="N")
 id_option = click.option(
     "--backup", "backup_id", metavar="ID", help="Select this backup. `nokv backup list` shows the ids."
 )
@@ -373,16 +374,10 @@ def _reason_to_skip(repository: Storage, destination: str) -> str | None:
 
 @click.command()
 @repository_argument
-@click.option("--keep-last", type=click.IntRange(0), default=0, metavar="N", help="Keep the N newest backups.")
-@click.option(
-    "--keep-daily", type=click.IntRange(0), default=0, metavar="N", help="Keep the newest backup of each of N days."
-)
-@click.option(
-    "--keep-weekly", type=click.IntRange(0), default=0, metavar="N", help="Keep the newest backup of each of N weeks."
-)
-@click.option(
-    "--keep-monthly", type=click.IntRange(0), default=0, metavar="N", help="Keep the newest backup of each of N months."
-)
+@keep_option("--keep-last", help="Keep the N newest backups.")
+@keep_option("--keep-daily", help="Keep the newest backup of each of N days.")
+@keep_option("--keep-weekly", help="Keep the newest backup of each of N weeks.")
+@keep_option("--keep-monthly", help="Keep the newest backup of each of N months.")
 @click.option("--backup", "remove", multiple=True, metavar="ID", help="Remove this backup (repeatable).")
 @source_option
 @click.option("--dry-run", is_flag=True, help="Print what would be removed without removing it.")

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -51,20 +51,11 @@ def follow(
         note(f"{format_time(int(time.time() * 1000))} {text}")
 
     keep_s = 0 if keep is None else parse_seconds(keep)
+    options: dict[str, Any] = {"keep_s": keep_s, "source": source, "must_exist": must_exist, "say": say}
     if target.workdir is not None:
-        follower = follow_directory(
-            target.workdir, repository, keep_s=keep_s, source=source, must_exist=must_exist, say=say
-        )
+        follower = follow_directory(target.workdir, repository, **options)
     else:
-        follower = follow_cluster(
-            target.coordinators,
-            repository,
-            keep_s=keep_s,
-            source=source,
-            must_exist=must_exist,
-            tls_dir=current_tls_dir(),
-            say=say,
-        )
+        follower = follow_cluster(target.coordinators, repository, tls_dir=current_tls_dir(), **options)
     if metrics_addr is not None:
         _serve_metrics(follower, metrics_addr)
     with _stopped_by_signals(follower):

@@ -13,9 +13,9 @@ import fnmatch
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -31,6 +31,7 @@ from nokv.cli.notation import (
     value_text,
     value_word,
 )
+from nokv.cli.options import combined
 from nokv.cli.output import counted, emit, emit_rows, note, note_more, output_option, size_text
 from nokv.cli.selection import COUNTED_MAX, Selection, common_prefix, is_pattern, select
 from nokv.cli.target import Target, parse_duration_ms, target_options, timeout_option
@@ -40,7 +41,6 @@ from nokv.keytext import is_text, owner_of
 
 __all__ = ["compact", "count", "delete", "exists", "expire", "get", "keys", "put", "scan", "ttl"]
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 limit_option = click.option(
     "--limit", type=click.IntRange(0), default=100, show_default=True, help="Maximum number of keys; 0 means all."
 )
@@ -352,16 +352,13 @@ def _ttl_text(payload: dict[str, Any]) -> str:
         return left
 
 
-def range_options(function: _F) -> _F:
-    """Add the argument and the options that select a range. `_bounds` converts them."""
-    for option in (
-        click.option("--end", metavar="KEY", help="Stop before this key."),
-        click.option("--start", metavar="KEY", help="Start at this key."),
-        click.option("--prefix", help="Include only keys that start with this prefix. Same as the PREFIX argument."),
-        click.argument("key", metavar="[PREFIX]", required=False),
-    ):
-        function = option(function)
-    return function
+range_options = combined(
+    click.argument("key", metavar="[PREFIX]", required=False),
+    click.option("--prefix", help="Include only keys that start with this prefix. Same as the PREFIX argument."),
+    click.option("--start", metavar="KEY", help="Start at this key."),
+    click.option("--end", metavar="KEY", help="Stop before this key."),
+)
+"""Adds the argument and the options that select a range. `_bounds` converts them."""
 
 
 def _bounds(

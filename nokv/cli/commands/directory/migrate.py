@@ -22,6 +22,7 @@ import click
 from nokv.cli.confirm import ask_name, confirm_option, wants_name
 from nokv.cli.hints import completed
 from nokv.cli.main import LazyGroup, cli
+from nokv.cli.options import combined, wait_option
 from nokv.cli.output import counted, emit, note, output_option, table
 from nokv.cli.progress import ProgressLine
 from nokv.cli.target import (
@@ -232,33 +233,24 @@ def rollout_options(function: _F) -> _F:
         coordinators = coordinators_of(coordinator, directory)
         return function(addr=addr or _store_of(given["region_id"], coordinators), coordinators=coordinators, **given)
 
-    command: Any = collect
-    for option in (
-        output_option,
-        tls_option,
+    add_options = combined(
+        db_option("directory", "coordinator", unless=("addr",)),
+        click.option("--addr", metavar="HOST:PORT", help="Any store that hosts the region. Not needed with --db."),
         click.option(
-            "--dry-run", is_flag=True, help="Query the stores and print the effect without changing anything."
+            "--region", "region_id", type=POSITIVE, default=1, show_default=True, help="The region to change."
         ),
+        click.option("--workdir", type=click.Path(), help="Record progress in this promoted directory's checkpoint."),
+        wait_option(30.0, "Seconds to wait for the change while it does not advance; 0 does not wait."),
         click.option(
             "--poll-interval", "poll_s", type=click.FloatRange(0.001), default=0.2, help="Seconds between two checks."
         ),
         click.option(
-            "--wait",
-            "wait_s",
-            type=click.FloatRange(0),
-            default=30.0,
-            show_default=True,
-            help="Seconds to wait for the change while it does not advance; 0 does not wait.",
+            "--dry-run", is_flag=True, help="Query the stores and print the effect without changing anything."
         ),
-        click.option("--workdir", type=click.Path(), help="Record progress in this promoted directory's checkpoint."),
-        click.option(
-            "--region", "region_id", type=POSITIVE, default=1, show_default=True, help="The region to change."
-        ),
-        click.option("--addr", metavar="HOST:PORT", help="Any store that hosts the region. Not needed with --db."),
-        db_option("directory", "coordinator", unless=("addr",)),
-    ):
-        command = option(command)
-    return cast(_F, command)
+        tls_option,
+        output_option,
+    )
+    return cast(_F, add_options(collect))
 
 
 def _store_of(region_id: int, coordinators: list[str]) -> str:
@@ -400,17 +392,11 @@ def _dry_run_text(payload: Mapping[str, object]) -> str:
 
 def peer_options(peer_help: str) -> Callable[[_F], _F]:
     """Add the options of a command that concerns one replica."""
-
-    def decorate(function: _F) -> _F:
-        function = click.option("--peer", "peer_id", type=POSITIVE, required=True, help=peer_help)(function)
-        return click.option(
-            "--target-addr",
-            default="",
-            metavar="HOST:PORT",
-            help="Also confirm the result with that peer's store, at this address.",
-        )(function)
-
-    return decorate
+    text = "Also confirm the result with that peer's store, at this address."
+    return combined(
+        click.option("--target-addr", default="", metavar="HOST:PORT", help=text),
+        click.option("--peer", "peer_id", type=POSITIVE, required=True, help=peer_help),
+    )
 
 
 def _peer_request(

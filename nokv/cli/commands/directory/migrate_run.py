@@ -12,6 +12,7 @@ from click.core import ParameterSource
 
 from nokv.cli.commands.cluster.local import wait_for_signal
 from nokv.cli.commands.directory.migrate import failpoints, leave_option
+from nokv.cli.options import wait_option
 from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.paths import TargetPath
 from nokv.cli.progress import ProgressLine
@@ -60,14 +61,7 @@ WITHOUT_TO = ("meta_roots", "foreground")
 @click.option("--replicas", type=click.IntRange(1, 9), help="Number of replicas.  [default: 3, or that of the cluster]")
 @click.option("--meta-roots", type=int, default=3, show_default=True, help="Number of meta-roots: 1, 3 or 5.")
 @artifacts_option
-@click.option(
-    "--wait",
-    "wait_s",
-    type=click.FloatRange(1),
-    default=60.0,
-    show_default=True,
-    help="Give up after this many seconds without progress.",
-)
+@wait_option(60.0, "Give up after this many seconds without progress.", least_s=1)
 @click.option(
     "--keep/--stop", default=False, help="Leave a new local cluster running at the end, or stop it.  [default: stop]"
 )

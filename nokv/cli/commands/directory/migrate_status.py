@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from nokv.cli.commands.directory.migrate import described_cluster, lines, members_text, recorded_coordinators
 from nokv.cli.hints import completed
 from nokv.cli.main import cli
+from nokv.cli.options import combined
 from nokv.cli.output import emit, note, output_option
 from nokv.cli.target import (
     POSITIVE,
@@ -31,21 +31,13 @@ if TYPE_CHECKING:
 
 __all__ = ["report", "status"]
 
-_F = TypeVar("_F", bound=Callable[..., Any])
-
-
-def status_options(function: _F) -> _F:
-    for option in (
-        output_option,
-        tls_option,
-        click.option("--addr", metavar="HOST:PORT", help="Query the running store at this address."),
-        click.option(
-            "--region", "region_id", type=POSITIVE, help="The region to query.  [default: that of the directory]"
-        ),
-        db_option("workdir", "directory", "coordinator"),
-    ):
-        function = option(function)
-    return function
+status_options = combined(
+    db_option("workdir", "directory", "coordinator"),
+    click.option("--region", "region_id", type=POSITIVE, help="The region to query.  [default: that of the directory]"),
+    click.option("--addr", metavar="HOST:PORT", help="Query the running store at this address."),
+    tls_option,
+    output_option,
+)
 
 
 @click.command()

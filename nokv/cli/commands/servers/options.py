@@ -8,11 +8,11 @@ from typing import Any, TypeVar
 
 import click
 
+from nokv.cli.options import combined
 from nokv.rpc.limits import CONNECTIONS_MAX, STREAMS_MAX
 
 __all__ = [
     "certificate_options",
-    "combined",
     "insecure_option",
     "limit_options",
     "log_level_option",
@@ -22,17 +22,6 @@ __all__ = [
 ]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
-
-
-def combined(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
-    """Return one decorator that adds all these options. The help lists them in this order."""
-
-    def decorate(function: _F) -> _F:
-        for option in reversed(options):
-            function = option(function)
-        return function
-
-    return decorate
 
 
 def _file_option(flag: str, text: str) -> Callable[[_F], _F]:

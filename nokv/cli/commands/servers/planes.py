@@ -26,7 +26,6 @@ import click
 
 from nokv.cli.commands.servers.options import (
     certificate_options,
-    combined,
     insecure_option,
     limit_options,
     log_level_option,
@@ -35,6 +34,7 @@ from nokv.cli.commands.servers.options import (
     peer_option,
 )
 from nokv.cli.main import LazyGroup
+from nokv.cli.options import combined
 from nokv.cli.output import bound
 from nokv.cli.paths import complete_connections
 from nokv.cli.target import POSITIVE, coordinators_of, parse_peers
@@ -131,6 +131,11 @@ contact_option = click.option(
 )
 
 
+def tick_option(flag: str) -> Callable[[_F], _F]:
+    text = "Length of a Raft tick, in milliseconds."
+    return click.option(flag, "tick_ms", type=click.IntRange(1), default=50, show_default=True, help=text)
+
+
 def _with_contacts(roots: dict[int, str], contacts: tuple[str, ...]) -> dict[int, str]:
     """Add the contacts to the meta-roots, except one whose id or address a listed member has taken over."""
     parsed = parse_peers(contacts, "--contact")
@@ -147,14 +152,7 @@ def _with_contacts(roots: dict[int, str], contacts: tuple[str, ...]) -> dict[int
 @peer_option
 @click.option("--join", "joins", is_flag=True, help="Join a running meta-root, after `nokv root member add`.")
 @contact_option
-@click.option(
-    "--tick-interval",
-    "tick_ms",
-    type=click.IntRange(1),
-    default=50,
-    show_default=True,
-    help="Length of a Raft tick, in milliseconds.",
-)
+@tick_option("--tick-interval")
 @server_options
 def meta_root(
     addr: str | None,
@@ -447,14 +445,7 @@ async def _coordinator(config: CoordinatorConfig, daemon: DaemonOptions, cluster
     metavar="ID=HOST:PORT",
     help="Another store's id and address, in addition to those that the coordinator reports (repeatable).",
 )
-@click.option(
-    "--raft-tick-interval",
-    "tick_ms",
-    type=click.IntRange(1),
-    default=50,
-    show_default=True,
-    help="Length of a Raft tick, in milliseconds.",
-)
+@tick_option("--raft-tick-interval")
 @click.option(
     "--election-tick",
     type=click.IntRange(2),
