@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, fields
+from enum import StrEnum
 from typing import Any
 
 from nokv.env.files import file_mode
@@ -27,9 +28,9 @@ __all__ = [
     "LEFT",
     "MILESTONES",
     "ROLLBACK_STARTED",
-    "STAGES",
     "Checkpoint",
     "Rollout",
+    "Stage",
     "check_checkpoint_name",
     "load_checkpoint",
     "remove_checkpoint",
@@ -52,22 +53,30 @@ ROLLBACK_STARTED = "rollback-started"
 """Replaces the milestone once a rollback has begun. Only `rollback` may continue then."""
 LEFT = "leave"
 """The value of `Rollout.last_finished` once the store has left its cluster at the end of a move."""
-STAGES = (  # the steps of the commands that change members
-    "expand-rollout-started",
-    "expand-target-pending",
-    "expand-target-hosted",
-    "transfer-leader-started",
-    "transfer-leader-finished",
-    "remove-peer-started",
-    "remove-peer-finished",
-)
+
+
+class Stage(StrEnum):
+    """The progress of a command that changes members. The values are stored, and are also the names of failpoints."""
+
+    EXPAND_STARTED = "expand-rollout-started"
+    TARGET_PENDING = "expand-target-pending"
+    TARGET_HOSTED = "expand-target-hosted"
+    TRANSFER_STARTED = "transfer-leader-started"
+    TRANSFER_FINISHED = "transfer-leader-finished"
+    REMOVAL_STARTED = "remove-peer-started"
+    REMOVAL_FINISHED = "remove-peer-finished"
+
+    @property
+    def step(self) -> str:
+        """The name of the work in messages, such as "remove-peer". The last word of a value is its progress."""
+        return self.value.rpartition("-")[0]
 
 
 @dataclass(slots=True, frozen=True)
 class Rollout:
     """The operator's last membership command. `command` is what to run again if it was interrupted."""
 
-    stage: str
+    stage: Stage
     region_id: int
     command: str
     targets: tuple[str, ...] = ()  # as the operator wrote them: "2:201@127.0.0.1:20171"
@@ -77,9 +86,10 @@ class Rollout:
 
     @property
     def pending(self) -> bool:
-        return self.stage.endswith(("-started", "-pending")) or (
-            self.stage == "expand-target-hosted" and self.completed < len(self.targets)
-        )
+        """True if the command has not recorded its end."""
+        if self.stage is Stage.TARGET_HOSTED:
+            return self.completed < len(self.targets)
+        return self.stage not in (Stage.TRANSFER_FINISHED, Stage.REMOVAL_FINISHED)
 
 
 @dataclass(slots=True, frozen=True)
@@ -92,13 +102,10 @@ class Checkpoint:
     store_id: int = 0
     region_id: int = 0
     peer_id: int = 0
-    rollout: Rollout | None = field(default=None)
+    rollout: Rollout | None = None
 
     def reached(self, milestone: str) -> bool:
         return self.milestone in MILESTONES and MILESTONES.index(self.milestone) >= MILESTONES.index(milestone)
-
-    def with_rollout(self, rollout: Rollout) -> Checkpoint:
-        return replace(self, rollout=rollout)
 
 
 def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
@@ -133,6 +140,7 @@ def decode_checkpoint(data: bytes, path: str) -> Checkpoint:
 
 def _from_body(body: dict[str, Any], path: str, hint: str) -> Checkpoint:
     def take(cls: type, source: dict[str, Any], kinds: dict[str, type]) -> dict[str, Any]:
+        """Return a copy of `source`, after checking that it has the fields of `cls`, with the types in `kinds`."""
         wanted = {f.name for f in fields(cls)}
         if set(source) != wanted:
             raise Corruption(
@@ -151,11 +159,12 @@ def _from_body(body: dict[str, Any], path: str, hint: str) -> Checkpoint:
             raise Corruption("field rollout is not an object", path=path, hint=hint)
         kinds = {"stage": str, "region_id": int, "command": str, "targets": list, "completed": int}
         inner = take(Rollout, values["rollout"], {**kinds, "current": str, "last_finished": str})
-        if inner["stage"] not in STAGES:
-            raise Corruption("field stage", path=path, expected=STAGES, found=inner["stage"], hint=hint)
+        stages = tuple(stage.value for stage in Stage)
+        if inner["stage"] not in stages:
+            raise Corruption("field stage", path=path, expected=stages, found=inner["stage"], hint=hint)
         if not all(type(target) is str for target in inner["targets"]):
             raise Corruption("field targets", path=path, expected="list of str", found=inner["targets"], hint=hint)
-        inner["targets"] = tuple(inner["targets"])
+        inner.update(stage=Stage(inner["stage"]), targets=tuple(inner["targets"]))
         values["rollout"] = Rollout(**inner)
     return Checkpoint(**values)
 

@@ -1,9 +1,25 @@
-"""`nokv migrate expand` adds replicas to a region, one after the other.
+"""`nokv migrate expand` adds replicas to a region, while the region keeps serving.
 
-The leader adds each target as a learner and streams a snapshot to it. When the targets have installed their snapshots
-and caught up, they become voters by the steps of `maintenance/move.py`, and both sides must report that. A target that
-dies before it votes does no harm, because the quorum never depended on it. A large promoted directory goes in parts
-(parts.py).
+A promoted directory begins as one region with one voter, which has the only copy of the data. Adding an empty store as
+a second voter would stop all writes until that store had received everything, because a majority of two is both. If it
+died meanwhile, the leader could not even commit its removal. The command itself may also be killed at any point, and
+copying a large directory takes a long time.
+
+Three invariants answer this:
+
+- A target votes only after it has the data. The quorum never depends on a store that is still receiving, so such a
+  store may die without harm.
+- The region's members record the progress. Each step looks at them before it acts, so the same command continues an
+  interrupted one. The checkpoint (rollout.py) only tells `nokv migrate status` what was going on.
+- The command reports a voter only when both the leader and the target list it as one.
+
+Each target therefore goes through the three methods of `_Expansion`. The leader adds it as a learner and streams a
+snapshot to it. The command waits until the target has applied what the leader had applied before. Then the steps of
+`maintenance/move.py` make it a voter. Learners serve the same purpose in etcd and TiKV, and the Raft dissertation
+describes the method in section 4.2.1.
+
+An interrupted snapshot starts again from its beginning. A large directory is therefore first split into parts
+(parts.py). Each part is an ordinary region that takes the same three steps, so an interruption repeats only one.
 """
 
 from __future__ import annotations
@@ -12,6 +28,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from enum import Enum
 from functools import partial
 from typing import NoReturn, TypeVar
 
@@ -21,7 +38,7 @@ from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.maintenance.leader import Waiter, leader_soon, with_leader
 from nokv.maintenance.meter import CopyMeter, ShowProgress
 from nokv.maintenance.move import check_room, take_next_step
-from nokv.promotion.checkpoint import Rollout
+from nokv.promotion.checkpoint import Rollout, Stage
 from nokv.promotion.parts import PART_BYTES, Parts, progress, targets_in
 from nokv.promotion.reports import Member, TargetOutcome, membership
 from nokv.promotion.rollout import RolloutLog, Target, checked_status, disagree, format_target
@@ -37,6 +54,14 @@ Say = Callable[[str], None]
 
 def _silent(_line: str) -> None:
     pass
+
+
+class _Effect(Enum):
+    """The work that is left for a target. A dry run reports the value as its outcome."""
+
+    ADD = "would be added"
+    PROMOTE = "would be promoted"
+    NONE = "already"
 
 
 @dataclass(slots=True)
@@ -80,38 +105,55 @@ def expand(
         raise UsageError("expand needs at least one --target", hint="--target 2:201@127.0.0.1:20161")
     if len({t.store_id for t in targets}) < len(targets) or len({t.peer_id for t in targets}) < len(targets):
         raise UsageError("two targets name the same store or the same peer")
+
+    # 1. Check every target before anything changes.
     before, _ = checked_status(address, region_id, lambda _: "", waiter, say, tls, dry_run=dry_run)
     assert before.region is not None
     result = ExpandResult(region_id, membership_before=membership(before.region))
     parts = Parts.of(before, targets, part_bytes, waiter, tls)
+    stages = (Stage.EXPAND_STARTED, Stage.TARGET_PENDING, Stage.TARGET_HOSTED)
     for target in targets:
-        with AdminClient(target.address, tls=tls) as store, log.checking("expand"):
+        with AdminClient(target.address, tls=tls) as store, log.checking(*stages):
             _check_target(store, before.region, target, waiter, parts.regions if parts else ())
             if missing_bytes := _missing_bytes(target, before, parts):
                 check_room(store, target.store_id, missing_bytes)
-            effect = parts.effect(target) if parts else _effect(before.region, target)
+            effect = parts.effect(target) if parts else _effect(before.region, target).value
         if dry_run:
             result.targets.append({"store_id": target.store_id, "peer_id": target.peer_id, "outcome": effect})
     if dry_run:
         return result
+
+    # 2. Record the command. From here on, a wait lasts for as long as data keeps arriving.
     total_bytes = sum(_missing_bytes(target, before, parts) for target in targets)
-    waiter = replace(waiter, progress=CopyMeter([one.address for one in targets], total_bytes, show, tls).arrived)
-    names = tuple(format_target(target) for target in targets)
-    log.write(Rollout("expand-rollout-started", region_id, command, names))
-    for together in [targets] if parts else [[target] for target in targets]:
-        name = format_target(together[-1])
-        log.advance(stage="expand-target-pending", current=name, completed=len(result.targets))
+    meter = CopyMeter([target.address for target in targets], total_bytes, show, tls)
+    waiter = replace(waiter, progress=meter.arrived)
+    log.write(Rollout(Stage.EXPAND_STARTED, region_id, command, tuple(map(format_target, targets))))
+
+    # 3. Copy the data. A part goes to all targets at once, and a whole region to one target after the other.
+    batches = [targets] if parts else [[target] for target in targets]
+    for batch in batches:
+        name = format_target(batch[-1])
+        log.advance(Stage.TARGET_PENDING, current=name, completed=len(result.targets))
         if parts is None:
-            outcome = _begin(address, region_id, together, waiter, say, tls)()
-            # With cluster-v4, all targets get their votes in one swap, after the last one has its data.
-            if outcome != "started" and (not before.format_v4 or together[-1] is targets[-1]):
-                _give_votes(address, region_id, targets if before.format_v4 else together, waiter, say, tls)
+            expansion = _Expansion(address, region_id, batch, waiter, say, tls)
+            is_changed = expansion.add_learners()
+            is_finished = bool(waiter.wait_s)
+            if is_finished:
+                expansion.wait_for_data()
+                if not before.format_v4:
+                    expansion.give_votes()
+                elif batch is batches[-1]:  # With cluster-v4, all targets get their votes in one joint change.
+                    replace(expansion, targets=targets).give_votes()
         else:
-            _replicate_parts(parts, together, result, waiter, say, tls)
-            outcome = "already" if not result.parts else "hosted" if waiter.wait_s else "started"
-        result.targets += [{"store_id": one.store_id, "peer_id": one.peer_id, "outcome": outcome} for one in together]
-        if outcome != "started":
-            log.advance(stage="expand-target-hosted", completed=len(result.targets), last_finished=f"expand {name}")
+            _replicate_parts(parts, batch, result, waiter, say, tls)
+            is_changed = result.parts > 0
+            is_finished = bool(waiter.wait_s) or not is_changed
+        outcome = "started"
+        if is_finished:
+            outcome = "hosted" if is_changed else "already"
+            completed = len(result.targets) + len(batch)
+            log.advance(Stage.TARGET_HOSTED, completed=completed, last_finished=f"expand {name}")
+        result.targets += [{"store_id": new.store_id, "peer_id": new.peer_id, "outcome": outcome} for new in batch]
     result.membership_after = membership(leader_soon(address, region_id, waiter, tls).region)
     return result
 
@@ -127,67 +169,93 @@ def _resolved(target: Target, resolve: Callable[[int], str] | None) -> Target:
     return replace(target, address=resolve(target.store_id))
 
 
-def _begin(
-    address: str, region_id: int, targets: Sequence[Target], waiter: Waiter, say: Say, tls: Tls | None
-) -> Callable[[], str]:
-    """Add the targets as learners, which get one snapshot, and return the function that waits for their data.
+@dataclass(slots=True)
+class _Expansion:
+    """The steps that give one region new voters, in their order. `address` is any store that hosts the region."""
 
-    That function returns "already", "hosted", or "started" if nothing waits.
-    """
-    effects: dict[Target, str] = {}
+    address: str
+    region_id: int
+    targets: Sequence[Target]
+    waiter: Waiter
+    say: Say
+    tls: Tls | None
+    applied_before: int = 0
+    """The leader's applied index before it added the first target. A target that has reached it has the data."""
 
-    def add(target: Target, leader: AdminClient, status: RegionStatus) -> None:
-        assert status.region is not None
-        effect = effects[target] = _effect(status.region, target)
-        name = format_target(target)
-        if effect == "would be added":
-            say(f"{name}: leader store {status.leader_store_id} adds a learner and streams the snapshot")
-            leader.add_learner(region_id, target.peer_id, target.store_id, target.address, waiter.left())
-        elif effect == "would be promoted":
-            say(f"{name}: is a learner already, continuing")
+    def add_learners(self) -> bool:
+        """Add the targets as learners, to which the leader sends a snapshot. Return False if all are voters already."""
+        effects: dict[Target, _Effect] = {}
 
-    def finish() -> str:
-        if not waiter.wait_s:
-            return "started"
-        for target in targets:
-            with AdminClient(target.address, tls=tls) as client:
-                waiter.until(partial(_hosted, client, region_id, target, applied[0]))
-        return "already" if set(effects.values()) == {"already"} else "hosted"
-
-    applied = [with_leader(address, region_id, waiter, partial(add, one), tls).applied_index for one in targets]
-    return finish
-
-
-def _give_votes(
-    address: str, region_id: int, targets: Sequence[Target], waiter: Waiter, say: Say, tls: Tls | None
-) -> None:
-    """Make voters of targets that have their data. The region's other learners stay as they are."""
-
-    def not_a_member(store_id: int) -> NoReturn:
-        (target,) = (one for one in targets if one.store_id == store_id)
-        raise disagree("the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member")
-
-    def advance(leader: AdminClient, status: RegionStatus) -> None:
-        for _ in range(len(targets) + 1):  # Each target needs at most one step. `_agreed` checks the result.
+        def add(target: Target, leader: AdminClient, status: RegionStatus) -> None:
             assert status.region is not None
-            stores = status.region.voter_stores() | {target.store_id for target in targets}
-            if take_next_step(leader, status, stores, waiter.left(), not_a_member, keeps_learners=True) is None:
-                return
-            status = leader.region_status(region_id)
+            effects[target] = _effect(status.region, target)
+            name = format_target(target)
+            if effects[target] is _Effect.ADD:
+                self.say(f"{name}: leader store {status.leader_store_id} adds a learner and streams the snapshot")
+                leader.add_learner(self.region_id, target.peer_id, target.store_id, target.address, self.waiter.left())
+            elif effects[target] is _Effect.PROMOTE:
+                self.say(f"{name}: is a learner already, continuing")
 
-    before = leader_soon(address, region_id, waiter, tls).region
-    assert before is not None
-    new = [target for target in targets if target.store_id not in before.voter_stores()]
-    with ExitStack() as stack:
-        clients = {one: stack.enter_context(AdminClient(one.address, tls=tls)) for one in targets}
-        for target in new:
-            index = clients[target].region_status(region_id).applied_index
-            say(f"{format_target(target)}: hosted, applied {index}; promoting to voter")
-        with_leader(address, region_id, waiter, advance, tls)
-        for target, client in clients.items():
-            _agreed(address, region_id, target, client, waiter, tls)
-            state = "voter; leader and target agree" if target in new else "already a hosted voter"
-            say(f"{format_target(target)}: {state}")
+        for target in self.targets:
+            status = with_leader(self.address, self.region_id, self.waiter, partial(add, target), self.tls)
+            if target is self.targets[0]:
+                self.applied_before = status.applied_index
+        return any(effect is not _Effect.NONE for effect in effects.values())
+
+    def wait_for_data(self) -> None:
+        for target in self.targets:
+            with AdminClient(target.address, tls=self.tls) as client:
+                self.waiter.until(partial(self._awaited_data, client, target))
+
+    def give_votes(self) -> None:
+        """Make voters of the targets, which have their data. The region's other learners stay as they are."""
+        before = leader_soon(self.address, self.region_id, self.waiter, self.tls).region
+        assert before is not None
+        learners = [target for target in self.targets if target.store_id not in before.voter_stores()]
+        with ExitStack() as stack:
+            clients = {
+                target: stack.enter_context(AdminClient(target.address, tls=self.tls)) for target in self.targets
+            }
+            for target in learners:
+                index = clients[target].region_status(self.region_id).applied_index
+                self.say(f"{format_target(target)}: hosted, applied {index}; promoting to voter")
+            with_leader(self.address, self.region_id, self.waiter, self._promote, self.tls)
+            for target, client in clients.items():
+                awaited = partial(self._awaited_vote, client, target)
+                leader_soon(self.address, self.region_id, self.waiter, self.tls, awaited)
+                state = "voter; leader and target agree" if target in learners else "already a hosted voter"
+                self.say(f"{format_target(target)}: {state}")
+
+    def _promote(self, leader: AdminClient, status: RegionStatus) -> None:
+        def not_a_member(store_id: int) -> NoReturn:
+            (target,) = (target for target in self.targets if target.store_id == store_id)
+            raise disagree("the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member")
+
+        for _ in range(len(self.targets) + 1):  # Each target needs at most one step. The caller checks the result.
+            assert status.region is not None
+            stores = status.region.voter_stores() | {target.store_id for target in self.targets}
+            if take_next_step(leader, status, stores, self.waiter.left(), not_a_member, keeps_learners=True) is None:
+                return
+            status = leader.region_status(self.region_id)
+
+    def _awaited_data(self, client: AdminClient, target: Target) -> str:
+        """Return "" if the target has the region's data, and otherwise what it lacks."""
+        status = client.region_status(self.region_id)
+        if not status.hosted:
+            return f"target {format_target(target)} does not host region {self.region_id} yet"
+        if status.local_peer_id != target.peer_id:
+            raise disagree("the target", f"it hosts peer {status.local_peer_id}, not {target.peer_id}")
+        if status.applied_index < max(1, self.applied_before):
+            return f"target {format_target(target)} has applied {status.applied_index} of {self.applied_before}"
+        return ""
+
+    def _awaited_vote(self, client: AdminClient, target: Target, leader: RegionStatus) -> str:
+        """Return "" if both the leader and the target list the peer as a voter, and otherwise which does not."""
+        for side, region in (("leader", leader.region), ("target", client.region_status(self.region_id).region)):
+            peer = region.peer(target.peer_id) if region is not None else None
+            if peer is None or peer.role is not PeerRole.VOTER:
+                return f"the {side} does not show peer {target.peer_id} as a voter"
+        return ""
 
 
 def _replicate_parts(
@@ -198,20 +266,23 @@ def _replicate_parts(
     While a part is on its way, the next one is exported.
     """
     began = waiter.monotonic()
-    begun: deque[tuple[Region, Callable[[], str]]] = deque()
+    begun: deque[tuple[Region, _Expansion]] = deque()
 
     def finish_oldest() -> None:
-        part, finish = begun.popleft()
-        finish()
-        _give_votes(parts.address, part.region_id, targets_in(part, targets), waiter, _silent, tls)
-        result.parts, result.bytes = result.parts + 1, result.bytes + parts.size(part)
+        part, expansion = begun.popleft()
+        expansion.wait_for_data()
+        expansion.give_votes()
+        result.parts += 1
+        result.bytes += parts.size(part)
         so_far = progress(result.bytes, result.bytes + parts.bytes_left(), waiter.monotonic() - began)
         say(f"part {result.parts}, region {part.region_id}: {so_far}")
 
     while coming := parts.divide(say):  # more than once only if an operator splits a part meanwhile
         for part in filter(None, map(parts.current, coming)):
-            begun.append((part, _begin(parts.address, part.region_id, targets_in(part, targets), waiter, _silent, tls)))
-            if not waiter.wait_s:
+            expansion = _Expansion(parts.address, part.region_id, targets_in(part, targets), waiter, _silent, tls)
+            expansion.add_learners()
+            begun.append((part, expansion))
+            if not waiter.wait_s:  # `--wait 0` only starts the first part.
                 result.parts, result.bytes = 1, parts.size(part)
                 return
             if len(begun) > 1:
@@ -220,11 +291,11 @@ def _replicate_parts(
             finish_oldest()
 
 
-def _effect(region: Region, target: Target) -> str:
-    """Describe what remains to be done for this target. Raises PreconditionFailed if another peer is in the way."""
+def _effect(region: Region, target: Target) -> _Effect:
+    """Return what remains to be done for this target. Raises PreconditionFailed if another peer is in the way."""
     peer, on_store = region.peer(target.peer_id), region.peer_on(target.store_id)
     if peer is None and on_store is None:
-        return "would be added"
+        return _Effect.ADD
     if peer is None or peer.store_id != target.store_id:
         there = on_store or peer
         assert there is not None
@@ -232,7 +303,7 @@ def _effect(region: Region, target: Target) -> str:
             f"{format_target(target)}: region {region.region_id} has peer {there.peer_id} on store {there.store_id}",
             hint=f"pass --target {there.store_id}:{there.peer_id}, or remove that peer first (remove-peer)",
         )
-    return "already" if peer.role is PeerRole.VOTER else "would be promoted"
+    return _Effect.NONE if peer.role is PeerRole.VOTER else _Effect.PROMOTE
 
 
 def _missing_bytes(target: Target, status: RegionStatus, parts: Parts | None) -> int:
@@ -267,21 +338,20 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
             hint=f"nokv execution --addr {target.address}",
         )
 
-    of_parts = {(part.region_id, peer.peer_id) for part in parts if (peer := part.peer_on(target.store_id))}
+    # A replica that its region lists on this store is left from an earlier run, and is no obstacle.
+    regions = (region, *parts)
+    listed = {(known.region_id, peer.peer_id) for known in regions if (peer := known.peer_on(target.store_id))}
 
     def waits_for() -> str:
         for hosted in client.hosted_regions():
             peer = hosted.peer_on(target.store_id)
-            if peer is not None and (hosted.region_id, peer.peer_id) in of_parts:
-                continue
-            if not any(hosted.overlaps(one) for one in (region, *parts)):
+            is_listed = peer is not None and (hosted.region_id, peer.peer_id) in listed
+            if is_listed or not any(map(hosted.overlaps, regions)):
                 continue
             name = f"region {hosted.region_id}" + (f" as peer {peer.peer_id}" if peer is not None else "")
-            known = region.peer(peer.peer_id) if peer is not None and hosted.region_id == region.region_id else None
-            if known is not None and known.store_id == target.store_id:
-                continue
-            older = hosted.epoch.conf_version < region.epoch.conf_version
-            if hosted.region_id == region.region_id and len(hosted.peers) > 1 and older:
+            # Another promoted directory may have the same region id, but its region has a single peer.
+            is_older = hosted.epoch.conf_version < region.epoch.conf_version
+            if hosted.region_id == region.region_id and len(hosted.peers) > 1 and is_older:
                 return f"store {target.store_id} is still removing its old replica ({name})"
             raise PreconditionFailed(
                 f"target {format_target(target)} is not empty: it hosts {name}, with data of its own; both stay as "
@@ -291,27 +361,3 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
         return ""
 
     waiter.until(waits_for)
-
-
-def _hosted(client: AdminClient, region_id: int, target: Target, applied_at_least: int) -> str:
-    status = client.region_status(region_id)
-    if not status.hosted:
-        return f"target {format_target(target)} does not host region {region_id} yet"
-    if status.local_peer_id != target.peer_id:
-        raise disagree("the target", f"it hosts peer {status.local_peer_id}, not {target.peer_id}")
-    if status.applied_index < max(1, applied_at_least):
-        return f"target {format_target(target)} has applied {status.applied_index} of {applied_at_least}"
-    return ""
-
-
-def _agreed(address: str, region_id: int, target: Target, client: AdminClient, waiter: Waiter, tls: Tls | None) -> None:
-    """Wait until both the leader and the target list the peer as a voter."""
-
-    def waits_for(status: RegionStatus) -> str:
-        for side, region in (("leader", status.region), ("target", client.region_status(region_id).region)):
-            peer = region.peer(target.peer_id) if region is not None else None
-            if peer is None or peer.role is not PeerRole.VOTER:
-                return f"the {side} does not show peer {target.peer_id} as a voter"
-        return ""
-
-    leader_soon(address, region_id, waiter, tls, waits_for)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from nokv.errors import NoKVError, NotFound, Unavailable
+from nokv.promotion.checkpoint import Stage
 from nokv.promotion.remaining import StoreRegions
 from nokv.promotion.reports import Member, RegionMembers, membership
 
@@ -60,9 +61,9 @@ def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | N
         except NoKVError as error:
             return ClusterView(address, region_id, error=str(error))
     peers = found.region.peers if found.region is not None else ()
-    remaining = store.after_removal(region_id) if stage.startswith("remove-peer") else ""
+    remaining = store.after_removal(region_id) if stage in (Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED) else ""
     remaining = remaining or store.after_expansion()
-    if stage.startswith("transfer-leader"):
+    if stage in (Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED):
         remaining = remaining or store.after_transfer(found.leader_store_id)
     return ClusterView(
         address=address,

@@ -12,7 +12,7 @@ from nokv.control_clients.blocking import AdminClient
 from nokv.control_clients.store import RegionStatus
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.maintenance.leader import Waiter, leader_soon, with_leader
-from nokv.promotion.checkpoint import Rollout
+from nokv.promotion.checkpoint import Rollout, Stage
 from nokv.promotion.remaining import StoreRegions
 from nokv.promotion.reports import PeerChange, membership
 from nokv.promotion.rollout import RolloutLog, checked_status, members_of, with_address
@@ -61,11 +61,12 @@ def transfer_leader(request: PeerRequest) -> PeerChange:
             return f"the target disagrees: at {request.target_address} peer {seen.leader_peer_id} leads"
         return ""
 
-    before, preview = _check("transfer-leader", request, check_transfer)
+    before, preview = _check(Stage.TRANSFER_STARTED, request, check_transfer)
     if request.dry_run:
         return preview
     result: PeerChange = {"region_id": region_id, "leader_before": before.leader_peer_id}
-    if _change("transfer-leader", request, before.address, transfer, waits_for) is None:
+    after = _change(Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED, request, before.address, transfer, waits_for)
+    if after is None:
         return {**result, "leader": 0, "outcome": "started"}
     peer = None if before.region is None else before.region.peer(peer_id)
     others = StoreRegions.at(before.address, request.cluster, request.tls)
@@ -101,15 +102,19 @@ def remove_peer(request: PeerRequest) -> PeerChange:
             return f"the target disagrees: {request.target_address} still hosts peer {peer_id}"
         return ""
 
-    before, preview = _check("remove-peer", request, check_removal)
+    before, preview = _check(Stage.REMOVAL_STARTED, request, check_removal)
     assert before.region is not None
     result: PeerChange = {"region_id": region_id, "peer_id": peer_id, "membership_before": membership(before.region)}
     if request.dry_run:
         return {**result, **preview}
-    if (after := _change("remove-peer", request, before.address, remove, waits_for)) is None:
+    after = _change(Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED, request, before.address, remove, waits_for)
+    if after is None:
         return {**result, "outcome": "started"}
-    peer, others = before.region.peer(peer_id), StoreRegions.at(after.address, request.cluster, request.tls)
-    if remaining := others.replicas_on(peer.store_id) if peer else others.after_removal(region_id):
+    peer = before.region.peer(peer_id)
+    others = StoreRegions.at(after.address, request.cluster, request.tls)
+    # If an earlier run has removed the peer, only the other regions can tell which store it was on.
+    remaining = others.replicas_on(peer.store_id) if peer else others.after_removal(region_id)
+    if remaining:
         result["remaining"] = remaining
     return {**result, "membership_after": membership(after.region), "outcome": "removed" if peer else "already"}
 
@@ -167,11 +172,11 @@ def check_removal(status: RegionStatus, peer_id: int) -> str:
 
 
 def _check(
-    name: str, request: PeerRequest, check: Callable[[RegionStatus, int], str]
+    started: Stage, request: PeerRequest, check: Callable[[RegionStatus, int], str]
 ) -> tuple[RegionStatus, PeerChange]:
     """Return the leader's status and the result of a dry run. Raises what `check` raises."""
     region_id, peer_id = request.region_id, request.peer_id
-    with request.log.checking(name):
+    with request.log.checking(started):
         status, effect = checked_status(
             request.address,
             region_id,
@@ -186,7 +191,8 @@ def _check(
 
 
 def _change(
-    name: str,
+    started: Stage,
+    finished: Stage,
     request: PeerRequest,
     address: str,
     act: Callable[[AdminClient, RegionStatus], None],
@@ -197,18 +203,17 @@ def _change(
     `address` is the leader's, because the store that the user has named may be the one that leaves.
     """
     region_id, waiter, log = request.region_id, request.waiter, request.log
-    log.write(
-        Rollout(f"{name}-started", region_id, with_address(request.command, address), current=str(request.peer_id))
-    )
+    log.write(Rollout(started, region_id, with_address(request.command, address), current=str(request.peer_id)))
     with_leader(address, region_id, waiter, act, request.tls)
     if not waiter.wait_s:
         return None
     after = leader_soon(address, region_id, waiter, request.tls, waits_for)
-    log.advance(stage=f"{name}-finished", last_finished=f"{name} {request.peer_id}")
+    log.advance(finished, last_finished=f"{finished.step} {request.peer_id}")
     return after
 
 
 def _ask_target(request: PeerRequest) -> RegionStatus | None:
+    """Return the region's status on the peer's own store, or None if the request does not name that store."""
     if not request.target_address:
         return None
     with AdminClient(request.target_address, tls=request.tls) as target:

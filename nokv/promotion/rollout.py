@@ -18,7 +18,7 @@ from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.maintenance.leader import NoLeader, Waiter, leader_status
-from nokv.promotion.checkpoint import Checkpoint, Rollout, load_checkpoint, save_checkpoint
+from nokv.promotion.checkpoint import Checkpoint, Rollout, Stage, load_checkpoint, save_checkpoint
 from nokv.promotion.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MemberProgress, MembersMissing
 from nokv.rpc.tls import Tls, split_address
@@ -78,28 +78,31 @@ class RolloutLog:
     def write(self, rollout: Rollout) -> None:
         """Record a stage durably."""
         self.failpoints.hit(f"before-{rollout.stage}")
-        self.checkpoint = self.checkpoint.with_rollout(rollout)
+        self.checkpoint = replace(self.checkpoint, rollout=rollout)
         if self.workdir is not None:
             save_checkpoint(self.workdir, self.checkpoint, self.files)
         self.failpoints.hit(rollout.stage)
 
     @contextmanager
-    def checking(self, verb: str) -> Iterator[None]:
-        """Wrap the checks of a command. If they refuse it, `status` stops recommending the command."""
+    def checking(self, *stages: Stage) -> Iterator[None]:
+        """Wrap the checks of the command that has these stages.
+
+        If the checks refuse it, an interrupted run of that command is forgotten, so that `status` stops recommending
+        a repetition that cannot succeed.
+        """
         try:
             yield
         except PreconditionFailed:
             rollout = self.checkpoint.rollout
-            if self.workdir is not None and rollout is not None and rollout.pending and rollout.stage.startswith(verb):
+            if self.workdir is not None and rollout is not None and rollout.pending and rollout.stage in stages:
                 self.checkpoint = replace(self.checkpoint, rollout=None)
                 save_checkpoint(self.workdir, self.checkpoint, self.files)
             raise
 
-    def advance(self, **changes: object) -> Rollout:
+    def advance(self, stage: Stage, **changes: object) -> None:
+        """Record the next stage of the command, with these changes of its other fields."""
         assert self.checkpoint.rollout is not None
-        rollout = replace(self.checkpoint.rollout, **changes)  # type: ignore[arg-type]
-        self.write(rollout)
-        return rollout
+        self.write(replace(self.checkpoint.rollout, stage=stage, **changes))  # type: ignore[arg-type]
 
 
 def checked_status(
@@ -118,17 +121,20 @@ def checked_status(
     restart. With `dry_run` it reports the present state.
     """
     wait_s = 0.0 if dry_run else max(waiter.wait_s, HEARD_WITHIN_S)
-    deadline, waits = waiter.monotonic() + wait_s, False
+    deadline = waiter.monotonic() + wait_s
+    is_waiting = False
     while True:
         try:
             status = leader_status(address, region_id, tls)
             return status, check(status)
         except (MembersMissing, Unavailable) as error:
-            if waiter.monotonic() >= deadline or not (waits or isinstance(error, (MembersMissing, NoLeader))):
+            # A store that has never answered is an error at once. One that stops answering during the wait is not.
+            may_wait = is_waiting or isinstance(error, (MembersMissing, NoLeader))
+            if not may_wait or waiter.monotonic() >= deadline:
                 raise
-            if not waits:
+            if not is_waiting:
                 say(f"{error}; waiting for up to {wait_s:g} s")
-            waits = True
+            is_waiting = True
         waiter.sleep(waiter.poll_interval_s)
 
 
@@ -141,7 +147,7 @@ def with_address(command: str, address: str) -> str:
 
 
 def members_of(status: RegionStatus) -> list[MemberProgress]:
-    """Return the leader's view of each member, in the form that `raftstore.membership` checks."""
+    """Return the leader's view of each member, in the form that `raftstore/plans/membership.py` checks."""
     last = max((p.match_index for p in status.progress), default=0)
     return [
         MemberProgress(

@@ -11,11 +11,11 @@ from shlex import quote
 from typing import TYPE_CHECKING, cast
 
 from nokv.engine.directory.contents import require_directory
-from nokv.engine.directory.mode import collapse_command, read_mode
+from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE, collapse_command, read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import Unavailable
-from nokv.promotion.checkpoint import LEFT, MILESTONES, ROLLBACK_STARTED, Checkpoint, load_checkpoint
+from nokv.promotion.checkpoint import LEFT, MILESTONES, ROLLBACK_STARTED, Checkpoint, Stage, load_checkpoint
 from nokv.promotion.live_view import NO_REGION, ClusterView, view_at, view_through
 from nokv.promotion.original import has_original
 from nokv.promotion.plan import Plan, plan
@@ -59,17 +59,17 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
     require_directory(files, workdir)
     mode = read_mode(workdir, files)
     checkpoint = _agree(mode.mode, load_checkpoint(workdir, files) or Checkpoint())
-    rollout = None
-    if checkpoint.rollout is not None:
-        rollout = cast(RolloutStatus, {**asdict(checkpoint.rollout), "pending": checkpoint.rollout.pending})
+    rollout = checkpoint.rollout
     hint = resume_hint(workdir, mode.mode, checkpoint, (mode.store_id, mode.region_id, mode.peer_id))
-    if rollout and rollout["last_finished"] == LEFT:
+    if rollout and rollout.last_finished == LEFT:
         hint = "this store has left its cluster; nothing to resume"
         if has_original(workdir, files):
             hint += f". For the data from before the move: {collapse_command(workdir)}"
-    elif has_original(workdir, files) and not (rollout and rollout["pending"]) and mode.mode == "cluster":
-        command = f"`{rollout['command']}`" if rollout else "the command that began it"
+    elif mode.mode == CLUSTER and has_original(workdir, files) and not (rollout and rollout.pending):
+        # A whole promotion removes its copy of the original data last, so it has stopped between two steps.
+        command = f"`{rollout.command}`" if rollout else "the command that began it"
         hint = f"the promotion is not finished: unless it still runs, run {command} again"
+    shown = rollout and {**asdict(rollout), "stage": rollout.stage.value, "pending": rollout.pending}
     return Status(
         workdir=workdir,
         mode=mode.mode,
@@ -78,15 +78,15 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
         region_id=mode.region_id,
         peer_id=mode.peer_id,
         resume_hint=hint,
-        rollout=rollout,
+        rollout=cast(RolloutStatus | None, shown),
     )
 
 
 def _agree(mode: str, checkpoint: Checkpoint) -> Checkpoint:
     """Return the checkpoint, advanced to the milestone that the mode file proves."""
-    if mode == "preparing" and not checkpoint.milestone:
+    if mode == PREPARING and not checkpoint.milestone:
         return replace(checkpoint, milestone=MILESTONES[0])
-    if mode in ("seeded", "cluster") and checkpoint.milestone:
+    if mode in (SEEDED, CLUSTER) and checkpoint.milestone:
         return replace(checkpoint, milestone=MILESTONES[-1])
     return checkpoint
 
@@ -96,18 +96,18 @@ def resume_hint(workdir: str, mode: str, checkpoint: Checkpoint, ids: tuple[int,
     store, region, peer = ids
     init = f"nokv migrate init --db {quote(workdir)} --store {store or 1}"
     init += f" --region {region or 1} --peer {peer or 101}"
-    if mode == "standalone":
+    if mode == STANDALONE:
         path = quote(workdir)
         return f"`nokv migrate run --db {path} --keep` promotes it; to check it first: nokv migrate plan --db {path}"
-    if mode == "preparing" and checkpoint.milestone == ROLLBACK_STARTED:
+    if mode == PREPARING and checkpoint.milestone == ROLLBACK_STARTED:
         return f"the rollback was interrupted: run `nokv migrate rollback --db {quote(workdir)}` again"
-    if mode == "preparing":
+    if mode == PREPARING:
         return f"{_DONE_SO_FAR[checkpoint.milestone]}: run `{init}` again"
     if checkpoint.rollout is not None and checkpoint.rollout.pending:
         rollout = checkpoint.rollout
         done = f" ({rollout.completed} of {len(rollout.targets)} targets hosted)" if rollout.targets else ""
         return f"{rollout.stage} {rollout.current}{done} was not finished: run `{rollout.command}` again"
-    if mode == "seeded":
+    if mode == SEEDED:
         return f"start it: nokv serve --workdir {quote(workdir)} --store-id {store} --coordinator-addr HOST:PORT"
     if checkpoint.rollout is not None:
         return f"{checkpoint.rollout.last_finished or checkpoint.rollout.stage} is finished; nothing to resume"
@@ -126,49 +126,62 @@ def status_of_cluster(coordinators: list[str], address: str | None, region_id: i
         view = view_through(coordinators, region_id, tls)
     if view.error == NO_REGION:
         hint = f"{NO_REGION}; move a directory into it: nokv migrate run --db DIRECTORY --to {name}"
-        return Status("", "cluster", "", 0, 0, 0, hint)
+        return Status("", CLUSTER, "", 0, 0, 0, hint)
     if view.error and view.address == name:
+        # No coordinator has answered, so the address may be that of a store.
         as_store = view_at(coordinators[0], region_id or 1, "", "COORDINATOR", tls)
         if as_store.error:
             raise Unavailable(view.error, hint="check the address, or name the promoted directory with --db")
         view = as_store
     if view.error and not coordinators:
         raise Unavailable(view.error, hint="check the address, or name the promoted directory with --db")
-    store_id = next((one["store_id"] for one in view.membership if one["peer_id"] == view.local_peer), 0)
+    store_id = next((member["store_id"] for member in view.membership if member["peer_id"] == view.local_peer), 0)
     hint = "the copy is not finished: unless it still runs, repeat the command that began it"
-    if [one["role"] for one in view.membership] == ["voter"]:
+    if [member["role"] for member in view.membership] == ["voter"]:
         hint = "the data has one replica: if a move has begun and no longer runs, repeat its command"
     elif view.error:
         hint = f"find the stores that are down: nokv stores --db {name}"
-    return with_view(Status("", "cluster", "", store_id, view.region_id, view.local_peer, hint), view)
+    return with_view(Status("", CLUSTER, "", store_id, view.region_id, view.local_peer, hint), view)
 
 
 def with_view(now: Status, view: ClusterView | None) -> Status:
     """Return `now`, updated from the cluster. An interrupted command whose change took effect needs no rerun."""
-    if view is None or view.error:
-        return replace(now, cluster=view)
-    if now.rollout is None or not now.rollout["pending"]:
-        if view.local_hosted and not view.leader_peer:
-            hint = f"region {view.region_id} has no leader; find the missing members: nokv regions --db HOST:PORT"
-            return replace(now, cluster=view, resume_hint=hint)
-        hint, roles = now.resume_hint, [member["role"] for member in view.membership]
-        if (hint == GROW_IT or not now.workdir) and len(roles) > 1 and set(roles) == {"voter"}:
-            hint = f"serving with {len(roles)} replicas; nothing to resume"
-        return replace(now, cluster=view, resume_hint=view.remaining or hint)
-    stage, current = now.rollout["stage"], now.rollout["current"]
-    members = {str(m["peer_id"]): m["role"] for m in view.membership}
-    if stage.startswith("remove-peer"):
-        done = current not in members and (bool(members) or current == str(now.peer_id))
-    elif stage.startswith("transfer-leader"):
-        done = current == str(view.leader_peer)
-    else:
-        wanted = [target.partition("@")[0].partition(":")[2] for target in now.rollout["targets"]]
-        done = all(members.get(peer) == "voter" for peer in wanted)
-    if not done:
-        return replace(now, cluster=view)
-    name = f"{stage.removesuffix('-started').removesuffix('-pending').removesuffix('-hosted')} {current}".strip()
-    hint = f"{name} was interrupted and is done; {view.remaining or 'nothing to resume'}"
+    hint = now.resume_hint if view is None or view.error else _hint_from_view(now, view)
     return replace(now, cluster=view, resume_hint=hint)
+
+
+def _hint_from_view(now: Status, view: ClusterView) -> str:
+    rollout = now.rollout
+    if rollout is not None and rollout["pending"]:
+        if not _has_taken_effect(rollout, view, now.peer_id):
+            return now.resume_hint
+        name = f"{Stage(rollout['stage']).step} {rollout['current']}".strip()
+        return f"{name} was interrupted and is done; {view.remaining or 'nothing to resume'}"
+    if view.local_hosted and not view.leader_peer:
+        return f"region {view.region_id} has no leader; find the missing members: nokv regions --db HOST:PORT"
+    if view.remaining:
+        return view.remaining
+
+    # Without a directory, or without a rollout in it, the hint so far only assumes that the region has to grow.
+    is_assumed = not now.workdir or now.resume_hint == GROW_IT
+    roles = [member["role"] for member in view.membership]
+    if is_assumed and len(roles) > 1 and set(roles) == {"voter"}:
+        return f"serving with {len(roles)} replicas; nothing to resume"
+    return now.resume_hint
+
+
+def _has_taken_effect(rollout: RolloutStatus, view: ClusterView, own_peer_id: int) -> bool:
+    """Return True if the cluster shows the change of a command that has not recorded its end."""
+    stage, current = Stage(rollout["stage"]), rollout["current"]
+    roles = {str(member["peer_id"]): member["role"] for member in view.membership}
+    if stage is Stage.REMOVAL_STARTED:
+        # A store without a replica lists no members, which proves only the removal of its own peer.
+        return current not in roles and (bool(roles) or current == str(own_peer_id))
+    if stage is Stage.TRANSFER_STARTED:
+        return current == str(view.leader_peer)
+    # A target is STORE:PEER@ADDRESS.
+    peer_ids = [target.partition("@")[0].partition(":")[2] for target in rollout["targets"]]
+    return all(roles.get(peer_id) == "voter" for peer_id in peer_ids)
 
 
 @dataclass(slots=True, frozen=True)
@@ -195,19 +208,19 @@ def report(now: Status, *, files: Files | None = None) -> Report:
     """Return the report for a directory or a cluster with this status. Raises the errors of `plan`."""
     workdir, cluster = now.workdir, now.cluster
     has_left = now.rollout is not None and now.rollout["last_finished"] == LEFT
-    found: Plan | None = None
+    planned: Plan | None = None
     steps = [now.resume_hint]
-    if now.mode == "standalone":
-        found = plan(workdir, files=files)
-        stage = "standalone-ready" if found.eligible else "standalone-blocked"
-        blockers = ", ".join(blocker.name for blocker in found.blockers)
-        summary = "a standalone directory, ready for init" if found.eligible else f"cannot be promoted: {blockers}"
-        steps = [found.next]
-    elif now.mode == "preparing":
+    if now.mode == STANDALONE:
+        planned = plan(workdir, files=files)
+        stage = "standalone-ready" if planned.eligible else "standalone-blocked"
+        blockers = ", ".join(blocker.name for blocker in planned.blockers)
+        summary = "a standalone directory, ready for init" if planned.eligible else f"cannot be promoted: {blockers}"
+        steps = [planned.next]
+    elif now.mode == PREPARING:
         stage, summary = "seed-preparing", f"promotion interrupted after {now.milestone}"
         if now.milestone == ROLLBACK_STARTED:
             summary = "rollback interrupted"
-    elif now.mode == "seeded":
+    elif now.mode == SEEDED:
         stage, summary = "seed-ready", f"a valid seed of region {now.region_id} on store {now.store_id}"
     else:
         stage, summary = "cluster-active", f"store {now.store_id} of a cluster" if now.store_id else "a cluster"
@@ -217,17 +230,17 @@ def report(now: Status, *, files: Files | None = None) -> Report:
             steps.append(f"check the other regions too: nokv migrate report --db {quote(workdir)} --addr STORE_ADDR")
     if cluster is not None and cluster.error:
         steps.append(f"the store at {cluster.address} does not answer: {cluster.error}")
-        steps += [f"if the cluster is lost: {collapse_command(workdir)}"] if workdir and now.mode == "cluster" else []
+        steps += [f"if the cluster is lost: {collapse_command(workdir)}"] if workdir and now.mode == CLUSTER else []
     return Report(
         workdir=workdir,
         mode=now.mode,
         stage=stage,
         summary=summary,
         ready_for_init=stage in ("standalone-ready", "seed-preparing"),
-        ready_for_serve=now.mode in ("seeded", "cluster") and not has_left,
+        ready_for_serve=now.mode in (SEEDED, CLUSTER) and not has_left,
         resume_hint=now.resume_hint,
         next_steps=steps,
-        plan=found,
+        plan=planned,
         status=now,
         cluster=cluster,
     )

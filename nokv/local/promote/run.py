@@ -51,7 +51,7 @@ from nokv.maintenance.leader import Waiter
 from nokv.maintenance.repair import Goal, Repair
 from nokv.maintenance.witness import ClusterState, with_witness
 from nokv.metaroot.events import StoreLeft
-from nokv.promotion.checkpoint import LEFT, Rollout
+from nokv.promotion.checkpoint import LEFT, Rollout, Stage
 from nokv.promotion.expand import expand
 from nokv.promotion.failpoints import NO_FAILPOINTS
 from nokv.promotion.init import init
@@ -584,7 +584,7 @@ class MigrationRun:
     def finish(self) -> None:
         """Record that the goal is reached. The original stays only in a directory that has nothing else left."""
         if self._promotion.leaves:
-            RolloutLog(str(self.workdir)).write(Rollout("remove-peer-finished", 0, self.command, last_finished=LEFT))
+            RolloutLog(str(self.workdir)).write(Rollout(Stage.REMOVAL_FINISHED, 0, self.command, last_finished=LEFT))
         else:
             remove_original(str(self.workdir), OsFiles())
         self._record(replace(self._promotion, report=self.summary.as_dict(), finished=True))

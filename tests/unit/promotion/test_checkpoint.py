@@ -12,9 +12,9 @@ from nokv.errors import Corruption
 from nokv.promotion.checkpoint import (
     CHECKPOINT_NAME,
     MILESTONES,
-    STAGES,
     Checkpoint,
     Rollout,
+    Stage,
     decode_checkpoint,
     encode_checkpoint,
     load_checkpoint,
@@ -25,7 +25,7 @@ from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
 IDS = st.integers(0, (1 << 64) - 1)
 ROLLOUTS = st.builds(
     Rollout,
-    stage=st.sampled_from(STAGES),
+    stage=st.sampled_from(Stage),
     region_id=IDS,
     command=st.text(),
     targets=st.lists(st.text(), max_size=4).map(tuple),
@@ -51,7 +51,7 @@ def test_names_are_exactly_these() -> None:
         "raft-seed-initialized",
         "seeded-finalized",
     )
-    assert STAGES == (
+    assert tuple(Stage) == (
         "expand-rollout-started",
         "expand-target-pending",
         "expand-target-hosted",
@@ -145,11 +145,11 @@ def test_no_file_is_no_checkpoint() -> None:
 
 
 def test_pending() -> None:
-    rollout = Rollout("expand-target-hosted", 1, "x", ("2:201", "3:301"), completed=1)
+    rollout = Rollout(Stage.TARGET_HOSTED, 1, "x", ("2:201", "3:301"), completed=1)
     assert rollout.pending
-    assert not Rollout("expand-target-hosted", 1, "x", ("2:201",), completed=1).pending
-    assert Rollout("transfer-leader-started", 1, "x").pending
-    assert not Rollout("remove-peer-finished", 1, "x").pending
+    assert not Rollout(Stage.TARGET_HOSTED, 1, "x", ("2:201",), completed=1).pending
+    assert Rollout(Stage.TRANSFER_STARTED, 1, "x").pending
+    assert not Rollout(Stage.REMOVAL_FINISHED, 1, "x").pending
 
 
 def test_name() -> None:

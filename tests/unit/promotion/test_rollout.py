@@ -18,7 +18,7 @@ from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
 from nokv.maintenance.leader import NoLeader, Waiter
-from nokv.promotion.checkpoint import LEFT, Rollout, load_checkpoint
+from nokv.promotion.checkpoint import LEFT, Rollout, Stage, load_checkpoint
 from nokv.promotion.expand import expand
 from nokv.promotion.failpoints import FailpointHit, parse_failpoints
 from nokv.promotion.live_view import view_at
@@ -406,7 +406,7 @@ def test_status_of_a_finished_rollout_tells_a_region_without_a_leader(picture: A
 
 def test_the_report_of_a_store_that_has_left_does_not_offer_to_serve_it(workdir: str) -> None:
     write_mode(workdir, ModeRecord("cluster", 1, 1, 101), OsFiles())
-    RolloutLog(workdir).write(Rollout("remove-peer-finished", 0, "again", last_finished=LEFT))
+    RolloutLog(workdir).write(Rollout(Stage.REMOVAL_FINISHED, 0, "again", last_finished=LEFT))
     found = report(status(workdir))
     assert not found.ready_for_serve and "has left" in found.summary
     assert found.next_steps == [found.resume_hint]
