@@ -1,6 +1,12 @@
 """Collects the current status of every coordinator, meta-root and store of a cluster, concurrently.
 
-A process that does not answer is recorded as such, and does not cause an error. `health.py` evaluates the result.
+An operator needs the status most when a part of the cluster is down. A process that does not answer is therefore
+recorded as such, and causes no error. This module only collects, and `health.py` evaluates the result.
+
+The coordinators are asked first, because they name the meta-roots, the stores and the regions. Their view may be
+several seconds old, so each of those processes is then asked about itself, and each leader about its region. These
+answers are no snapshot. Where they do not fit together, `gather` asks again before it lets an ordinary split or merge
+look like a failure.
 """
 
 from __future__ import annotations
@@ -106,6 +112,8 @@ class RootFacts:
 
 @dataclass(slots=True)
 class StoreFacts:
+    """A store, as a coordinator describes it and, if it has answered, as it describes itself."""
+
     store_id: int
     address: str = ""
     error: str = ""  # set if it did not answer
@@ -129,6 +137,11 @@ class StoreFacts:
     catch_up: CatchUpProgress = field(default_factory=CatchUpProgress)
     slow_disk: str = ""  # the evidence, if its disk is far slower than those of the other stores
 
+    @property
+    def is_removed(self) -> bool:
+        """True if the store has left the cluster for good."""
+        return self.state == "tombstone"
+
     def update(self, answer: ExecutionStatusResponse) -> None:
         """Add what the store says about itself to what a coordinator has said."""
         self.regions = {region.region_id: region for region in map(region_from_pb, answer.regions)}
@@ -145,7 +158,7 @@ class StoreFacts:
             self.zone,
             live=live,
             leaves=self.drains or self.state != "up",
-            removed=self.state == "tombstone",
+            removed=self.is_removed,
             host=host_of(self.address),
             disk=self.disk,
             replica_count=len(self.regions) or self.replica_count,
@@ -154,6 +167,8 @@ class StoreFacts:
 
 @dataclass(slots=True)
 class Facts:
+    """Everything that was found out about a cluster at about the time `now_ms`."""
+
     now_ms: int
     coordinators: list[CoordinatorFacts] = field(default_factory=list)
     meta_roots: list[RootFacts] = field(default_factory=list)
@@ -165,6 +180,10 @@ class Facts:
     certificates: list[str] = field(default_factory=list)  # expiry warnings of coordinators and meta-roots
     probes: Probes = field(default_factory=Probes)
     coverage: list[str] = field(default_factory=list)  # the result of `coverage_problems`
+
+    def members(self) -> list[StoreFacts]:
+        """Return the stores that have not been removed, in the order of their ids."""
+        return [store for _, store in sorted(self.stores.items()) if not store.is_removed]
 
 
 @dataclass(slots=True)
@@ -232,29 +251,44 @@ async def collect(
         meta_roots=[RootFacts(number, address) for number, address in (meta_roots or {}).items()],
         stores={number: StoreFacts(number, address) for number, address in (stores or {}).items()},
     )
+
+    # 1. Learn the members from the coordinators.
     await _ask_coordinators(connections, list(coordinators), facts, insist=stores is None)
-    living = [store for store in facts.stores.values() if store.state != "tombstone"]
-    # The caller's list of coordinators may be older than the replacement of a machine.
-    retired = {host_of(store.address) for store in facts.stores.values() if store.state == "tombstone"}
+    living = [store for store in facts.stores.values() if not store.is_removed]
+    # The caller's list of coordinators may be older than the replacement of a machine. A silent coordinator is left out
+    # if its host has a removed store and no member.
+    retired = {host_of(store.address) for store in facts.stores.values() if store.is_removed}
     retired -= {host_of(member.address) for members in (living, facts.meta_roots) for member in members}
-    facts.coordinators = [one for one in facts.coordinators if not (one.error and host_of(one.address) in retired)]
+    facts.coordinators = [
+        coordinator
+        for coordinator in facts.coordinators
+        if not (coordinator.error and host_of(coordinator.address) in retired)
+    ]
+
+    # 2. Ask each store and meta-root about itself.
     asked = [_ask_store(connections, store) for store in living]
     asked += [_ask_root(connections, root) for root in facts.meta_roots]
     await connections.each(asked)
-    errors = [one.error for found in (facts.coordinators, living, facts.meta_roots) for one in found]
+    errors = [process.error for role in (facts.coordinators, living, facts.meta_roots) for process in role]
     if stores is None and all(errors):
-        if wrong := next((one.wrong_cluster for one in facts.coordinators if one.wrong_cluster), None):
+        if wrong := next(
+            (coordinator.wrong_cluster for coordinator in facts.coordinators if coordinator.wrong_cluster), None
+        ):
             raise wrong
         hint = "start a coordinator; `nokv execution HOST:PORT` asks a store without one"
         raise Unavailable(errors[0] if errors else "no address to ask", hint=hint)
     if meta_roots is None and roots_out_of_reach(facts):
         facts.meta_roots = []
-    has_view = any(not one.error for one in facts.coordinators)
+
+    # 3. Find the regions. A cluster in which neither a coordinator nor a store knows one is merely new.
+    has_view = any(not coordinator.error for coordinator in facts.coordinators)
     if has_view and (facts.regions or any(store.regions for store in living)):
         facts.coverage = coverage_problems(facts.regions)
     if not facts.regions:  # No coordinator knows the regions, so use those that the stores host.
         facts.regions = _hosted(living)
-    # The leaders are asked after the probes, because a read is not counted as failed if its leader has stepped down.
+
+    # 4. Ask the leaders. They come after the probes, because a read does not count as failed if its leader has stepped
+    # down.
     if probe:
         await _probe(connections, facts)
     leading = (_ask_replica(connections, store, region_id) for store in living for region_id in store.leads)
@@ -290,6 +324,7 @@ async def _follow_changes(connections: Connections, facts: Facts) -> bool:
             store.regions[region_id] = status.region
             _note_leader(facts, status)
     facts.regions = [region for region in facts.regions if region.region_id not in merged]
+    # Ask again at once, because the regions that have absorbed the merged ones now lack their leaders' status.
     if merged:
         return await _follow_changes(connections, facts)
     return facts.probes.met_busy or bool(_changing(facts))
@@ -297,20 +332,20 @@ async def _follow_changes(connections: Connections, facts: Facts) -> bool:
 
 def _changing(facts: Facts) -> list[Region]:
     """Return the regions whose stores all answer, but among which the leader or a replica was not found."""
-    found = []
+    changing = []
     for region in facts.regions:
         leader = facts.leaders.get(region.region_id)
         region = region if leader is None or leader.region is None else leader.region
         stores = _answering_stores(region, facts)
         lacks_replica = any(region.region_id not in store.regions for store in stores)
         if len(stores) == len(region.voter_stores()) and (leader is None or lacks_replica):
-            found.append(region)
-    return found if len(found) <= CHANGING_MAX else []
+            changing.append(region)
+    return changing if len(changing) <= CHANGING_MAX else []
 
 
 def _answering_stores(region: Region, facts: Facts) -> list[StoreFacts]:
     stores = map(facts.stores.get, sorted(region.voter_stores()))
-    return [store for store in stores if store is not None and not store.error and store.state != "tombstone"]
+    return [store for store in stores if store is not None and not store.error and not store.is_removed]
 
 
 def _note_leader(facts: Facts, status: RegionStatus | None) -> None:
@@ -331,6 +366,7 @@ async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Col
         for number, store in facts.stores.items()
         if store.error and number not in stopped and _may_beat(store, facts.now_ms)
     }
+    # The lease holder comes first.
     answering = sorted((one for one in facts.coordinators if not one.error), key=lambda one: not one.holds)
     deadline = time.monotonic() + HEARTBEAT_DUE_MS / 1000
     while doubtful and answering and time.monotonic() < deadline:
@@ -350,6 +386,7 @@ async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Col
 
 
 def _may_beat(store: StoreFacts, now_ms: int) -> bool:
+    """Return True if the store's last heartbeat is so recent that the next one is not overdue yet."""
     silent_ms = now_ms - store.heard_ms if store.silent_ms is None else store.silent_ms
     return store.heard_ms > 0 and silent_ms < HEARTBEAT_DUE_MS
 
@@ -357,21 +394,22 @@ def _may_beat(store: StoreFacts, now_ms: int) -> bool:
 def coverage_problems(regions: Iterable[Region]) -> list[str]:
     """Describe where the regions fail to cover every key exactly once. Keys are left out, as /readyz shows the text."""
     problems = []
-    last: Region | None = None  # the region that reaches furthest so far
+    furthest: Region | None = None  # the region that reaches furthest so far
     for region in sorted(regions, key=lambda region: region.start_key):
-        if last is None:
+        if furthest is None:
             if region.start_key:
                 problems.append(f"no region covers the keys before region {region.region_id}")
-        elif not last.end_key or region.start_key < last.end_key:
-            problems.append(f"regions {last.region_id} and {region.region_id} overlap")
-        elif region.start_key > last.end_key:
-            problems.append(f"no region covers the keys between regions {last.region_id} and {region.region_id}")
-        if last is None or (last.end_key and (not region.end_key or region.end_key > last.end_key)):
-            last = region
-    if last is None:
+        elif not furthest.end_key or region.start_key < furthest.end_key:
+            problems.append(f"regions {furthest.region_id} and {region.region_id} overlap")
+        elif region.start_key > furthest.end_key:
+            problems.append(f"no region covers the keys between regions {furthest.region_id} and {region.region_id}")
+        # An empty end key stands for the end of all keys.
+        if furthest is None or (furthest.end_key and (not region.end_key or region.end_key > furthest.end_key)):
+            furthest = region
+    if furthest is None:
         problems.append("no region covers any key")
-    elif last.end_key:
-        problems.append(f"no region covers the keys after region {last.region_id}")
+    elif furthest.end_key:
+        problems.append(f"no region covers the keys after region {furthest.region_id}")
     return problems
 
 
@@ -409,10 +447,10 @@ def any_store_runs(stores: Mapping[int, str], tls: Tls | None) -> bool:
     )
 
 
-def lease_witness(found: list[CoordinatorFacts]) -> CoordinatorFacts | None:
+def lease_witness(coordinators: list[CoordinatorFacts]) -> CoordinatorFacts | None:
     """Return the coordinator that claims the lease, or else one that names a holder which was not queried."""
-    asked = {c.address for c in found}
-    naming = [c for c in found if c.holds] or [c for c in found if c.holder_address not in asked]
+    asked = {c.address for c in coordinators}
+    naming = [c for c in coordinators if c.holds] or [c for c in coordinators if c.holder_address not in asked]
     return next((c for c in naming if c.holder), None)
 
 
@@ -461,14 +499,14 @@ def roots_out_of_reach(facts: Facts) -> bool:
     silent = [host_of(root.address) for root in facts.meta_roots if root.error]
     if any(not root.error and not root.knows_leader for root in facts.meta_roots):
         return False
-    if any(
-        store.error and not store.still_beats and host_of(store.address) in silent for store in facts.stores.values()
-    ):
+    down = [store for store in facts.stores.values() if store.error and not store.still_beats]
+    if any(host_of(store.address) in silent for store in down):
         return False
     return 2 * len(silent) >= len(facts.meta_roots) and any(c.degraded == "healthy" for c in facts.coordinators)
 
 
 def _hosted(stores: list[StoreFacts]) -> list[Region]:
+    """Return the newest descriptor of each region that one of the stores hosts."""
     newest: dict[int, Region] = {}
     for store in stores:
         for region in store.regions.values():
@@ -479,6 +517,7 @@ def _hosted(stores: list[StoreFacts]) -> list[Region]:
 
 
 def _led(stores: list[StoreFacts]) -> Iterator[LedRegion]:
+    """Yield the regions that the stores claim to lead."""
     for store in stores:
         for region_id in sorted(store.regions.keys() & store.leads):
             voters = (peer.store_id for peer in store.regions[region_id].peers if peer.role is PeerRole.VOTER)
@@ -486,6 +525,7 @@ def _led(stores: list[StoreFacts]) -> Iterator[LedRegion]:
 
 
 async def _expiry_warning(name: str, address: str, tls: Tls, timeout_s: float, now_ms: int) -> str:
+    """Return a warning if the certificate at `address` expires within URGENT_DAYS, and otherwise ""."""
     end_s = served_expiry_s(address, tls, timeout_s)
     if end_s is None or (left_s := end_s - now_ms / 1000) >= URGENT_DAYS * 86400:
         return ""
@@ -497,9 +537,11 @@ async def _ask_coordinators(connections: Connections, addresses: list[str], fact
     for address in addresses:
         split_address(address)  # A malformed address is the caller's error, so let it raise.
     answers = await connections.each(_ask_coordinator(connections, address) for address in addresses)
-    if insist and all(found.error for found, _ in answers):
+    if insist and all(coordinator.error for coordinator, _ in answers):
         answers = await connections.each(_ask_coordinator(connections, one, SLOW_COORDINATOR_S) for one in addresses)
-    facts.coordinators = [found for found, _ in answers]
+    facts.coordinators = [coordinator for coordinator, _ in answers]
+    # One view is used as a whole, because views of different ages would contradict each other. The lease holder's is
+    # preferred.
     for _, view in sorted(answers, key=lambda answer: not answer[0].holds):
         if view is not None and (view.stores or view.meta_roots):
             facts.stores.update({store.store_id: store for store in view.stores})
@@ -528,9 +570,11 @@ async def _ask_coordinator(
     return coordinator_facts(address, status), _View(meta_roots, stores, routes)
 
 
-def _operation(found: OperationUnderWay) -> OperationFacts:
-    one = found.operation
-    return OperationFacts(one.operation_id, one.kind, one.region_id, one.target_store_id, one.reason, found.since_ms)
+def _operation(under_way: OperationUnderWay) -> OperationFacts:
+    step = under_way.operation
+    return OperationFacts(
+        step.operation_id, step.kind, step.region_id, step.target_store_id, step.reason, under_way.since_ms
+    )
 
 
 async def root_status(client: RootCalls, node_id: int) -> RootStatusResponse:

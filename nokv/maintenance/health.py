@@ -1,8 +1,12 @@
 """Judges a cluster's health for `nokv`, the dashboard and /readyz: what is wrong, and which command to run next.
 
-Pure: it does no IO. `judge` turns the result of `facts.py` into sentences, with causes before their effects, and with
-equal problems counted. A leader counts only if its own process confirms that now and, for a region, if it has a
-majority. The coordinator's view is not enough, because it may be several seconds old.
+Pure: it does no IO. `judge` turns the result of `facts.py` into sentences. One dead store affects thousands of regions,
+so causes are listed before their effects, and equal problems are counted in one line.
+
+The verdict is cautious in both directions. A leader counts only if its own process confirms that now and, for a region,
+if it has a majority. The coordinator's view is not enough, because it may be several seconds old. On the other hand, a
+store that has merely timed out, or that still sends heartbeats, is not called lost, because the commands for lost
+stores cannot be undone.
 """
 
 from __future__ import annotations
@@ -117,12 +121,15 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class _RegionFinding:
-    """A problem of one region. The other texts follow a number of regions, and name the stores or leave them out."""
+    """A problem of one region, in three wordings. `_count_regions` chooses one of them."""
 
     severity: Severity
     text: str
+    """The whole sentence about this region."""
     of_several: str
+    """The words after "N regions", if several have this problem on the same stores."""
     in_general: str
+    """The words after "N regions", if the stores are too many to name."""
     remedies: tuple[Hint, ...] = ()
 
 
@@ -136,24 +143,26 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
     of_regions: list[_RegionFinding] = []
     voters: dict[int, list[int]] = {}
     for region in facts.regions:
-        row, found = _judge_region(region, facts)
+        row, problems = _judge_region(region, facts)
         regions.append(row)
-        of_regions += found
+        of_regions += problems
         voters.setdefault(sum(peer["voter"] for peer in row["peers"]), []).append(region.region_id)
     counted = _count_regions(of_regions)
     # A region that is down explains failed reads. One that is only weak is the effect of a store's problem.
-    findings = [one for one in counted if one.severity is Severity.STOPS]
+    # The sort is stable, so it keeps this order within each severity.
+    findings = [finding for finding in counted if finding.severity is Severity.STOPS]
     findings += cluster_findings(facts, voters)
-    findings += [one for one in counted if one.severity is not Severity.STOPS]
-    findings.sort(key=lambda one: (not one.is_cause, one.severity))
+    findings += [finding for finding in counted if finding.severity is not Severity.STOPS]
+    findings.sort(key=lambda finding: (not finding.is_cause, finding.severity))
+
+    warnings = [finding.text for finding in findings if finding.severity is Severity.WARNS]
+    operations = [operation for c in facts.coordinators if c.holds for operation in c.operations]
     replicas = Counter(peer["store_id"] for row in regions for peer in row["peers"])
     witness = lease_witness(facts.coordinators)
     return {
         "healthy": not findings,
-        "problems": [one.text for one in findings],
-        "warnings": [one.text for one in findings if one.severity is Severity.WARNS]
-        + _zone_risks(regions, facts)
-        + expiring_clients(facts),
+        "problems": [finding.text for finding in findings],
+        "warnings": warnings + _zone_risks(regions, facts) + expiring_clients(facts),
         "next": next_commands(findings, target),
         "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
         "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),
@@ -163,11 +172,9 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
             {"address": c.address, "lease_holder": c.holds, "error": c.error or None} for c in facts.coordinators
         ],
         "meta_roots": [_root_json(root) for root in facts.meta_roots],
-        "stores": [_store_json(store, replicas[store.store_id], facts.now_ms) for store in _members(facts)],
+        "stores": [_store_json(store, replicas[store.store_id], facts.now_ms) for store in facts.members()],
         "regions": regions,
-        "operations": [
-            _operation_json(one, facts.now_ms) for c in facts.coordinators if c.holds for one in c.operations
-        ],
+        "operations": [_operation_json(operation, facts.now_ms) for operation in operations],
     }
 
 
@@ -187,14 +194,15 @@ def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]]) -> list[
         *_judge_replicas(facts, voters),
         *(Finding(Severity.WARNS, text, [Hint("regions"), Hint("root log")]) for text in facts.coverage),
     ]
-    return sorted(_count_alike(findings), key=lambda one: one.severity)
+    return sorted(_count_alike(findings), key=lambda finding: finding.severity)
 
 
 def _count_alike(findings: Iterable[Finding]) -> Iterator[Finding]:
     """Yield the findings. Of many that differ only in their numbers and addresses, yield the first with a count."""
     groups: dict[tuple[Severity, str], list[Finding]] = {}
-    for one in findings:
-        groups.setdefault((one.severity, re.sub(r"\S*\d\S*", "", one.text)), []).append(one)
+    for finding in findings:
+        wording = re.sub(r"\S*\d\S*", "", finding.text)  # the text without the words that contain a digit
+        groups.setdefault((finding.severity, wording), []).append(finding)
     for alike in groups.values():
         if len(alike) <= ALIKE_MAX:
             yield from alike
@@ -204,7 +212,7 @@ def _count_alike(findings: Iterable[Finding]) -> Iterator[Finding]:
 
 def next_commands(findings: Iterable[Finding], target: Target) -> list[Hint]:
     """Return the commands of the findings in their order, each once."""
-    return aimed((command for one in findings for command in one.commands), target)
+    return aimed((command for finding in findings for command in finding.commands), target)
 
 
 def disruptions(health: Verdict) -> list[str]:
@@ -218,23 +226,23 @@ def risks(health: Verdict) -> list[str]:
 
 
 # -- meta-roots and coordinators --------------------------------------------------------------------------------------
-def _judge_meta_roots(found: list[RootFacts]) -> Iterator[Finding]:
+def _judge_meta_roots(roots: list[RootFacts]) -> Iterator[Finding]:
     """Yield the problems of the meta-root. All missing members share a sentence, since their number is what matters."""
-    if not found:
+    if not roots:
         return
-    silent = [root for root in found if root.error]
-    idle = [root for root in found if not root.error and not _votes(root)]
+    silent = [root for root in roots if root.error]
+    idle = [root for root in roots if not root.error and not _votes(root)]
     causes = [f"{_listed([_name(root) for root in silent])} {_do(silent)} not answer"] if silent else []
     causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in idle]
     details = [Hint("root status")]
     starts = [Hint("meta-root --node-id {} ...", root.node_id, needs=Needs.NOTHING, note=START_IT) for root in silent]
-    spare = _spare(len(found), len(silent) + len(idle))
+    spare = _spare(len(roots), len(silent) + len(idle))
     stops = "scans, snapshots and changes of the cluster"
     if spare < 0:
         text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
         # A member that has lost its log votes only after a leader has rebuilt it. Other states end by themselves.
         gone = len(silent) + sum(root.standing == "lost" for root in idle)
-        recover = [RECOVER_ROOT] if _spare(len(found), gone) < 0 else []
+        recover = [RECOVER_ROOT] if _spare(len(roots), gone) < 0 else []
         yield Finding(Severity.STOPS, text, [*starts, *details, *recover], is_cause=True)
         return
     if causes:
@@ -244,7 +252,7 @@ def _judge_meta_roots(found: list[RootFacts]) -> Iterator[Finding]:
             starts or details,
             is_cause=True,
         )
-    if not any(root.leads for root in found):
+    if not any(root.leads for root in roots):
         text = "the meta-roots are electing a leader: changes of the cluster wait for it"
         yield Finding(Severity.WEAKENS, text, details)
 
@@ -268,9 +276,11 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
         yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", starts, is_cause=True)
     for state, text in DEGRADED.items():
         saying = [c.address for c in answering if c.degraded == state]
+        # If no coordinator has the lease, that has been reported above.
         if saying and (state != "coordinator-degraded" or has_holder):
             yield Finding(Severity.WEAKENS, text.format(_coordinators(saying)), [Hint("root status")])
-    if any(not store.error for store in _members(facts)):
+    # Only a running store can reach a coordinator.
+    if any(not store.error for store in facts.members()):
         for c in answering:
             if c.reach is not None and not c.reach.is_whole:
                 severity = Severity.STOPS if c.holds and not c.reach.stores else Severity.WEAKENS
@@ -306,10 +316,6 @@ def _root_json(root: RootFacts) -> RootRow:
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
-def _members(facts: Facts) -> list[StoreFacts]:
-    return [store for _, store in sorted(facts.stores.items()) if store.state != "tombstone"]
-
-
 def _answers(facts: Facts, store_id: int) -> bool:
     return store_id in facts.stores and not facts.stores[store_id].error
 
@@ -327,10 +333,11 @@ def _has_source(region: Region, facts: Facts) -> bool:
 
     After a recovery that was interrupted, only the rooted log has the region, and waiting does not help.
     """
+    # The replicas of a store that cannot be asked are unknown, so it may have one.
     if any(_is_unreachable(facts, peer.store_id) for peer in region.peers):
         return True
-    hosted = (one for store in facts.stores.values() if not store.error for one in store.regions.values())
-    return any(one.overlaps(region) and not region.epoch.is_recovered_since(one.epoch) for one in hosted)
+    hosted = (replica for store in facts.stores.values() if not store.error for replica in store.regions.values())
+    return any(replica.overlaps(region) and not region.epoch.is_recovered_since(replica.epoch) for replica in hosted)
 
 
 def _inspection(store: StoreFacts, note: str = "") -> Hint:
@@ -338,7 +345,7 @@ def _inspection(store: StoreFacts, note: str = "") -> Hint:
 
 
 def _judge_stores(facts: Facts) -> Iterator[Finding]:
-    members = _members(facts)
+    members = facts.members()
     if not members and any(not c.error for c in facts.coordinators):
         text = (
             "the coordinators know no store, so no key can be read: none has joined, or the meta-root has lost its log"
@@ -374,7 +381,8 @@ def _progress(catch_up: CatchUpProgress) -> str:
     if not catch_up.left_s:
         return share
     minutes = round(catch_up.left_s / 60)
-    return f"{share}, and about {f'{minutes:,} min' if minutes >= 2 else f'{catch_up.left_s} s'} to go"
+    left = f"{minutes:,} min" if minutes >= 2 else f"{catch_up.left_s} s"
+    return f"{share}, and about {left} to go"
 
 
 def _may_be_slow(store: StoreFacts | None, now_ms: int) -> bool:
@@ -383,10 +391,12 @@ def _may_be_slow(store: StoreFacts | None, now_ms: int) -> bool:
 
 
 def _is_silent(store: StoreFacts) -> bool:
+    """Return True if the store has not answered, and has not been replaced or removed either."""
     return bool(store.error) and store.state == "up"
 
 
 def _is_unreachable(facts: Facts, store_id: int) -> bool:
+    """Return True if the store runs, as its heartbeats show, although it has not answered this process."""
     return store_id in facts.stores and facts.stores[store_id].still_beats
 
 
@@ -482,11 +492,11 @@ def _judge_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> Iterat
     if not voters:
         return
     wanted, reason = _wanted_replicas(facts, voters)
-    moving = {one.region_id for c in facts.coordinators for one in c.operations}
+    moving = {operation.region_id for c in facts.coordinators for operation in c.operations}
     for count, region_ids in sorted(voters.items()):
         if count < wanted:
             commands = [Hint("region replicate --replicas {}", wanted)]
-            if sum(not store.drains for store in _members(facts)) < wanted:
+            if sum(not store.drains for store in facts.members()) < wanted:
                 commands.insert(0, NEW_STORE)
             yield Finding(Severity.WARNS, f"{_have(region_ids)} only {_replicas(count)} {reason}", commands)
         elif count > wanted and not moving.issuperset(region_ids):
@@ -509,7 +519,7 @@ def _wanted_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> tuple
 
 def _zone_risks(regions: Iterable[RegionRow], facts: Facts) -> list[str]:
     """Describe each zone whose loss would stop replicated regions, unless all stores are in one zone."""
-    zones = {store.store_id: store.zone for store in _members(facts)}
+    zones = {store.store_id: store.zone for store in facts.members()}
     if len(set(zones.values())) < 2:
         return []
     exposed: dict[str, list[int]] = {}
@@ -562,56 +572,25 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     status = facts.leaders.get(region.region_id)
     if status is not None and status.region is not None:
         region = status.region  # The leader's descriptor is newer than the rooted log's.
-    else:  # A leader may have died before it could publish a swap.
-        known = (store.regions.get(region.region_id) for store in facts.stores.values())
-        region = max([region, *(one for one in known if one and one.former_voters)], key=lambda one: one.epoch)
-    name = f"region {region.region_id}"
-    found: list[_RegionFinding] = []
+    else:  # A leader may have died before it could publish a swap of voters.
+        hosted = (store.regions.get(region.region_id) for store in facts.stores.values())
+        swapping = [replica for replica in hosted if replica and replica.former_voters]
+        region = max([region, *swapping], key=lambda known: known.epoch)
     voters = [peer for peer in region.peers if region.may_have_voted(peer)]
     missing = [peer for peer in voters if not _is_there(region, peer, facts)]
-    present = {peer.store_id for peer in voters if peer not in missing}
-    has_majority = region.has_majority(present)
+    has_majority = region.has_majority({peer.store_id for peer in voters if peer not in missing})
     leader = region.peer(status.local_peer_id) if status is not None and has_majority else None
-    coming = {peer.store_id for peer in missing if _is_coming(region, peer, facts)}
-    slow = [peer for peer in missing if _may_be_slow(facts.stores.get(peer.store_id), facts.now_ms)]
-    if leader is None and slow and region.has_majority(present | {peer.store_id for peer in slow}):
-        doubt = "may be slow or unavailable"
-        several = f"{doubt}: {_stores(slow)} did not answer in time"
-        found.append(_RegionFinding(Severity.STOPS, f"{name} {several}", several, f"{doubt}: stores did not answer"))
-    elif not has_majority and region.has_majority(present | coming):
-        several = f"cannot be written yet: the replicas on {_stores(missing)} are not there"
-        found.append(_RegionFinding(Severity.STOPS, f"{name} {several}", several, "cannot be written yet"))
-    elif not present and _is_nowhere(region, facts):
-        lost = "no majority, and no copy on any store that runs"
-        text = f"{name} has {lost}: {_peers(missing)} {_is_or_are(missing)} not there"
-        several = f"have {lost}: their replicas on {_stores(missing)} are not there"
-        found.append(_RegionFinding(Severity.STOPS, text, several, f"have {lost}", (RECOVER_REGIONS, RECREATE_REGIONS)))
-    elif not has_majority:
-        lost = "no majority and cannot be written"
-        advice = "if they never come back: nokv region recover"
-        text = f"{name} has {lost}: {_peers(missing)} {_is_or_are(missing)} not there; {advice}"
-        several = f"have {lost}: their replicas on {_stores(missing)} are not there; {advice}"
-        in_general = f"have {lost}: replicas are missing; {advice}"
-        found.append(_RegionFinding(Severity.STOPS, text, several, in_general, (RECOVER_REGIONS,)))
-    elif leader is None and any(_is_unreachable(facts, peer.store_id) for peer in voters):
-        lost = "no leader that can be reached from here"
-        found.append(_RegionFinding(Severity.STOPS, f"{name} has {lost}", f"have {lost}", f"have {lost}"))
-    elif leader is None:
-        several = "have no leader: their voters are electing one"
-        found.append(
-            _RegionFinding(Severity.STOPS, f"{name} has no leader: its voters are electing one", several, several)
-        )
-    elif missing:
-        losses = _more_losses(max(_spare(len(voters), len(missing)), 0) + 1)
-        text = f"{name} works without {_peers(missing)}: {losses} its writes"
-        several = f"work without {_stores(missing)}: {losses} their writes"
-        found.append(_RegionFinding(Severity.WEAKENS, text, several, f"lack replicas: {losses} their writes"))
-    behind = _behind(status) if leader is not None else {}
+
+    problem = _judge_voters(region, voters, missing, facts, has_leader=leader is not None)
+    problems = [problem] if problem else []
+    behind = _behind(status) if status is not None and leader is not None else {}
     for peer in region.peers:
-        if behind.get(peer.peer_id, 0) > LAG_ENTRIES and peer not in missing:
-            text = f"{name}: peer {peer.peer_id} on store {peer.store_id} is {behind[peer.peer_id]:,} entries behind"
+        entries = behind.get(peer.peer_id, 0)
+        if entries > LAG_ENTRIES and peer not in missing:
+            text = f"region {region.region_id}: {_peers([peer])} is {entries:,} entries behind"
             lag = f"have a replica that is more than {LAG_ENTRIES:,} entries behind"
-            found.append(_RegionFinding(Severity.WEAKENS, text, f"{lag}, on store {peer.store_id}", lag))
+            problems.append(_RegionFinding(Severity.WEAKENS, text, f"{lag}, on store {peer.store_id}", lag))
+
     row = region_json(region, leader)
     row["majority"] = has_majority
     row["term"] = status.term if status is not None and leader is not None else None
@@ -623,16 +602,60 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
     for shown, peer in zip(row["peers"], region.peers, strict=True):
         shown["there"] = _is_there(region, peer, facts)
         shown["behind"] = behind.get(peer.peer_id)
-    return row, found
+    return row, problems
 
 
-def _count_regions(found: list[_RegionFinding]) -> list[Finding]:
+def _judge_voters(
+    region: Region, voters: list[Peer], missing: list[Peer], facts: Facts, *, has_leader: bool
+) -> _RegionFinding | None:
+    """Return the problem of a region that lacks its leader or some of its voters, or None if it has them all."""
+    if has_leader and not missing:
+        return None
+    name = f"region {region.region_id}"
+    if has_leader:
+        losses = _more_losses(max(_spare(len(voters), len(missing)), 0) + 1)
+        text = f"{name} works without {_peers(missing)}: {losses} its writes"
+        several = f"work without {_stores(missing)}: {losses} their writes"
+        return _RegionFinding(Severity.WEAKENS, text, several, f"lack replicas: {losses} their writes")
+
+    # These cases may end by themselves. They come first, so that no recovery is suggested for them.
+    present = {peer.store_id for peer in voters if peer not in missing}
+    slow = [peer for peer in missing if _may_be_slow(facts.stores.get(peer.store_id), facts.now_ms)]
+    if slow and region.has_majority(present | {peer.store_id for peer in slow}):
+        doubt = "may be slow or unavailable"
+        several = f"{doubt}: {_stores(slow)} did not answer in time"
+        return _RegionFinding(Severity.STOPS, f"{name} {several}", several, f"{doubt}: stores did not answer")
+    if region.has_majority(present):
+        if any(_is_unreachable(facts, peer.store_id) for peer in voters):
+            lost = "no leader that can be reached from here"
+            return _RegionFinding(Severity.STOPS, f"{name} has {lost}", f"have {lost}", f"have {lost}")
+        several = "have no leader: their voters are electing one"
+        return _RegionFinding(Severity.STOPS, f"{name} has no leader: its voters are electing one", several, several)
+    if region.has_majority(present | {peer.store_id for peer in missing if _is_coming(region, peer, facts)}):
+        several = f"cannot be written yet: the replicas on {_stores(missing)} are not there"
+        return _RegionFinding(Severity.STOPS, f"{name} {several}", several, "cannot be written yet")
+
+    # The majority is gone until an operator starts the stores or recovers the region.
+    absent = f"{_peers(missing)} {'is' if len(missing) == 1 else 'are'} not there"
+    all_absent = f"their replicas on {_stores(missing)} are not there"
+    if not present and _is_nowhere(region, facts):
+        lost = "no majority, and no copy on any store that runs"
+        text, several = f"{name} has {lost}: {absent}", f"have {lost}: {all_absent}"
+        return _RegionFinding(Severity.STOPS, text, several, f"have {lost}", (RECOVER_REGIONS, RECREATE_REGIONS))
+    lost = "no majority and cannot be written"
+    advice = "if they never come back: nokv region recover"
+    text, several = f"{name} has {lost}: {absent}; {advice}", f"have {lost}: {all_absent}; {advice}"
+    in_general = f"have {lost}: replicas are missing; {advice}"
+    return _RegionFinding(Severity.STOPS, text, several, in_general, (RECOVER_REGIONS,))
+
+
+def _count_regions(problems: list[_RegionFinding]) -> list[Finding]:
     """Count the regions that have the same problem. The stores are named unless there are many combinations of them."""
+    # For each kind of problem, the sentences of its regions, grouped by the stores that they name.
     kinds: dict[tuple[Severity, str, tuple[Hint, ...]], dict[str, list[str]]] = {}
-    for one in found:
-        kinds.setdefault((one.severity, one.in_general, one.remedies), {}).setdefault(one.of_several, []).append(
-            one.text
-        )
+    for problem in problems:
+        groups = kinds.setdefault((problem.severity, problem.in_general, problem.remedies), {})
+        groups.setdefault(problem.of_several, []).append(problem.text)
     findings = []
     for (severity, in_general, remedies), groups in kinds.items():
         commands = [Hint("regions"), *remedies]
@@ -648,11 +671,12 @@ def _count_regions(found: list[_RegionFinding]) -> list[Finding]:
 def _is_nowhere(region: Region, facts: Facts) -> bool:
     """Return True if some stores run, and none of them has any data of the region."""
     running = [store for store in facts.stores.values() if not store.error]
-    stored = (one for store in running for one in (*store.regions.values(), *store.unserved))
+    stored = (replica for store in running for replica in (*store.regions.values(), *store.unserved))
     return bool(running) and not any(map(region.overlaps, stored))
 
 
 def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:
+    """Return True if the peer's replica exists on a running store, and so counts towards a majority."""
     if _is_unreachable(facts, peer.store_id):
         return True  # The store runs, so its replicas must not be taken for lost.
     store = facts.stores.get(peer.store_id)
@@ -662,9 +686,8 @@ def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:
     return hosted.peer(peer.peer_id) is not None
 
 
-def _behind(status: RegionStatus | None) -> dict[int, int]:
-    if status is None:
-        return {}
+def _behind(status: RegionStatus) -> dict[int, int]:
+    """Return the number of entries that each peer lacks, by its id. `status` is the leader's."""
     last = max((p.match_index for p in status.progress), default=0)
     return {p.peer_id: 0 if p.peer_id == status.local_peer_id else last - p.match_index for p in status.progress}
 
@@ -678,10 +701,6 @@ def _stores(peers: list[Peer]) -> str:
     return f"store{'s' if len(numbers) > 1 else ''} {_listed(numbers)}"
 
 
-def _is_or_are(peers: list[Peer]) -> str:
-    return "is" if len(peers) == 1 else "are"
-
-
 # -- sentences --------------------------------------------------------------------------------------------------------
 def _spare(members: int, missing: int) -> int:
     """Return how many more members can be lost while keeping a majority. It is negative if the majority is gone."""
@@ -693,6 +712,7 @@ def _more_losses(count: int) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
+    """Return "a", "a and b", "a, b and c", and so on."""
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 

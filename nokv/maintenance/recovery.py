@@ -1,8 +1,14 @@
 """`nokv region recover`, which revives regions without a majority from the directory of one stopped store.
 
+Raft cannot change the members of a group that has lost its majority. A recovery therefore goes around it, like etcd's
+`--force-new-cluster` and TiKV's unsafe recovery: it makes one replica the only member of its region, with an epoch far
+beyond that of every other replica. Writes that only the lost replicas had are gone. Most of this module checks that the
+loss is unavoidable: the region really has no majority, and no running store is known to have more of its data.
+
 The rooted log says which regions exist, and heartbeats say which of their stores run. The directory only supplies the
-data, because its own descriptors may be outdated. A recovery is recorded in the log first, and changes the directory
-afterwards. If it is interrupted in between, the same command completes it.
+data, because its own descriptors may be outdated: after a missed split or merge, one local replica may hold the keys of
+several regions, or the reverse. A recovery is recorded in the log first, and changes the directory afterwards. If it is
+interrupted in between, the same command completes it.
 """
 
 from __future__ import annotations
@@ -59,7 +65,7 @@ class _Evidence:
         problems = self.state.stores[peer.store_id].problems
         if len(problems) >= PROBLEMS_MAX and peer.store_id in self.hosted:  # The list is incomplete.
             return region.region_id in self.hosted[peer.store_id]
-        return not any((one.region_id, one.peer_id) == (region.region_id, peer.peer_id) for one in problems)
+        return not any((lost.region_id, lost.peer_id) == (region.region_id, peer.peer_id) for lost in problems)
 
 
 @dataclass(slots=True)
@@ -92,7 +98,7 @@ class Recovery:
         self._gaps = [] if meta is None else meta.gaps()
         self._rebuilt_ids = set() if meta is None else {one.region_id for one in meta.lost_replicas()}
         self._sources: dict[KeyRange, list[RegionLeft]] = {}
-        self._by_id = {one.region.region_id: [one] for one in self.replicas if not one.is_outdated}
+        self._by_id = {local.region.region_id: [local] for local in self.replicas if not local.is_outdated}
 
     def _replicas_of(self, region_id: int) -> list[RegionLeft]:
         """Return the local replica of the region with this id, if there is one. An outdated range is no replica."""
@@ -102,13 +108,13 @@ class Recovery:
         """Return the local replicas and outdated ranges that have data of the region, in the order of their keys."""
         keys = region.start_key, region.end_key
         if keys not in self._sources:
-            found = [one for one in self.replicas if one.region.overlaps(region)]
-            self._sources[keys] = sorted(found, key=lambda one: one.region.start_key)
+            overlapping = [local for local in self.replicas if local.region.overlaps(region)]
+            self._sources[keys] = sorted(overlapping, key=lambda local: local.region.start_key)
         return self._sources[keys]
 
     def missing(self, region: Region) -> list[KeyRange]:
         """Return the parts of the region's range of which the directory has no data."""
-        return without(key_ranges([region]), key_ranges(one.region for one in self.sources(region)))
+        return without(key_ranges([region]), key_ranges(local.region for local in self.sources(region)))
 
     async def plan(
         self, witness: Witness, region_ids: Sequence[int] = (), *, recreate_empty: bool = False
@@ -122,21 +128,30 @@ class Recovery:
         chosen: list[Region] = []
         gone: list[Region] = []
         skipped: list[PreconditionFailed] = []
+
+        # A region that the user names is recovered even from an older replica. Any obstacle to it is an error.
         for region_id in region_ids:
             named = self._named(region_id, regions, evidence, recreate_empty=recreate_empty)
-            chosen += [one for one in named if one not in chosen]
+            chosen += [region for region in named if region not in chosen]
+
+        # Without names, the regions that are better recovered on another store are skipped.
         for region in () if region_ids else regions:
             if self._why_alive(region, evidence):
                 continue
+            lacks_keys = bool(self.missing(region))
             try:
-                if self.missing(region):
+                if lacks_keys:
                     self._check_nowhere_else(region, evidence)
                 else:
                     await self._check_newest(witness, region, evidence)
             except PreconditionFailed as error:
                 skipped.append(error)
+                continue
+            if lacks_keys and not recreate_empty:
+                gone.append(region)
             else:
-                (gone if self.missing(region) and not recreate_empty else chosen).append(region)
+                chosen.append(region)
+
         if gone and not chosen:
             raise self.nothing_left(gone)
         if skipped and not chosen:
@@ -172,8 +187,8 @@ class Recovery:
         recovered = [await self._recovered(witness, plan, region) for region in plan.regions]
         lost_starts: dict[int, int] = {}
         with witness.connections.coordinator(plan.state.holder) as coordinator:
-            for at in range(0, len(recovered), REGIONS_PER_BATCH):
-                batch = recovered[at : at + REGIONS_PER_BATCH]
+            for start in range(0, len(recovered), REGIONS_PER_BATCH):
+                batch = recovered[start : start + REGIONS_PER_BATCH]
                 try:
                     lost_starts = await coordinator.recover_regions(batch, plan.lost_stores)
                 except NotSupported:  # Release 0.5.0 fences a lost store only when that starts.
@@ -181,6 +196,7 @@ class Recovery:
         adopt_regions(self._db, self._store_id, recovered, plan.neighbours, lost_starts)
 
     async def _evidence(self, witness: Witness) -> _Evidence:
+        """Find out which stores run and what they have. Raises unless this store is a stopped member of the cluster."""
         state = await witness.state()
         cluster_id = LocalMeta(self._db).identity().cluster_id
         if cluster_id not in ("", state.status.cluster_id):
@@ -188,20 +204,20 @@ class Recovery:
                 f"{self._db.path} belongs to cluster {cluster_id}, which {state.holder} does not serve",
                 hint="correct --coordinator-addr",
             )
-        members = {number: view for number, view in state.stores.items() if view.liveness != "tombstone"}
+        members = state.members()
         silent = members.keys() - await witness.beating(state, members)
         answers = await witness.connections.each(witness.answer_of(view) for view in members.values())
         state = await witness.state()
         # The calls to unreachable stores can take seconds, in which one may return. A new incarnation does not show
         # that, because another recovery gives one to each lost store.
-        silent -= {one for one in silent if beats_again(members[one], state.store(one))}
-        evidence = _Evidence(state, state.stores.keys() - silent, {}, [], {})
+        silent -= {store_id for store_id in silent if beats_again(members[store_id], state.store(store_id))}
+        evidence = _Evidence(state, running=state.stores.keys() - silent, hosted={}, led=[], stored={})
         for answer in filter(None, answers):
-            hosted = {one.region_id: region_from_pb(one) for one in answer.regions}
+            hosted = {region.region_id: region_from_pb(region) for region in answer.regions}
             evidence.running.add(answer.store_id)
             evidence.hosted[answer.store_id] = hosted
             evidence.stored[answer.store_id] = [*hosted.values(), *map(region_from_pb, answer.unserved)]
-            evidence.led += [(answer.store_id, hosted[one]) for one in answer.leader_region_ids if one in hosted]
+            evidence.led += [(answer.store_id, hosted[led]) for led in answer.leader_region_ids if led in hosted]
         if self._store_id not in members:
             raise PreconditionFailed(f"store {self._store_id} has left the cluster for good")
         if self._store_id in evidence.running:
@@ -228,12 +244,12 @@ class Recovery:
         that range are therefore left alone, because other stores may have newer data of them.
         """
         named = [region for region in regions if region.region_id == region_id]
-        replicas = [*self._replicas_of(region_id), *(one for region in named for one in self.sources(region))]
-        used = [one.region for one in replicas if not one.is_outdated]
+        replicas = [*self._replicas_of(region_id), *(local for region in named for local in self.sources(region))]
+        used = [local.region for local in replicas if not local.is_outdated]
         if not named and not used:  # The region has been merged away, and only its outdated data still has its id.
-            replicas = [one for one in self.replicas if one.region.region_id == region_id]
-            used = [one.region for one in replicas]
-        meant = [one for one in regions if one in named or any(map(one.overlaps, used))]
+            replicas = [local for local in self.replicas if local.region.region_id == region_id]
+            used = [local.region for local in replicas]
+        meant = [region for region in regions if region in named or any(map(region.overlaps, used))]
         lost = [region for region in meant if not self._why_alive(region, evidence)]
         if not lost and not replicas:
             raise UsageError(f"{self._db.path} has no replica of region {region_id}")
@@ -261,9 +277,9 @@ class Recovery:
 
     def _would_vote(self, region: Region) -> bool:
         """Return True if this store would vote in the region after a start."""
-        replicas = [one for one in self.sources(region) if not one.is_outdated]
+        replicas = [local for local in self.sources(region) if not local.is_outdated]
         if replicas:
-            return not any(one.forgot or _is_from_before_recovery(one.region, region) for one in replicas)
+            return not any(local.forgot or _is_from_before_recovery(local.region, region) for local in replicas)
         # In a gap it would start an empty replica, which can elect another member but cannot lead.
         is_in_gap = any(gap.contains(region.start_key) for gap in self._gaps)
         return is_in_gap and len(region.peers) > 1 and region.region_id not in self._rebuilt_ids
@@ -272,7 +288,7 @@ class Recovery:
         """Raise PreconditionFailed if a running store has data that this directory lacks for the region."""
         missing = [Region(0, *keys) for keys in self.missing(region)]
         for store_id, stored in sorted(evidence.stored.items()):
-            if any(one.overlaps(keys) for one in stored for keys in missing):
+            if any(held.overlaps(keys) for held in stored for keys in missing):
                 raise PreconditionFailed(
                     f"store {store_id} has keys of region {region.region_id} that {self._db.path} lacks",
                     hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
@@ -284,7 +300,7 @@ class Recovery:
         hint = f"recover it there, or accept the older data with --region {region_id}"
         if region.peer_on(self._store_id) is None and region_id not in self._rebuilt_ids:
             raise PreconditionFailed(f"region {region_id} has moved to other stores", hint=hint)
-        last_index = max((one.last_index for one in self._replicas_of(region_id)), default=0)
+        last_index = max((local.last_index for local in self._replicas_of(region_id)), default=0)
         for peer in region.peers:
             if region_id in evidence.hosted.get(peer.store_id, ()):
                 with witness.connections.store(evidence.state.stores[peer.store_id].store.address) as store:
@@ -295,8 +311,9 @@ class Recovery:
     def _neighbours(self, chosen: list[Region], regions: list[Region], evidence: _Evidence) -> list[Region]:
         """Return the other regions in the replicas that the recovery uses up. Raises if one needs its replica."""
         chosen_ids = {region.region_id for region in chosen}
-        used = [one.region for region in chosen for one in self.sources(region) if not one.is_outdated]
-        neighbours = [one for one in regions if one.region_id not in chosen_ids and any(map(one.overlaps, used))]
+        used = [local.region for region in chosen for local in self.sources(region) if not local.is_outdated]
+        others = [region for region in regions if region.region_id not in chosen_ids]
+        neighbours = [region for region in others if any(map(region.overlaps, used))]
         for region in neighbours:
             if not self._why_alive(region, evidence, with_this_store=False):
                 raise PreconditionFailed(
@@ -311,11 +328,11 @@ class Recovery:
         sources = self.sources(region)
         own = region.peer_on(self._store_id)
         # A store that starts deletes a replica whose peer id the log does not list, so the local id has priority.
-        own = next((one.peer for one in self._replicas_of(region.region_id) if one in sources), own)
+        own = next((local.peer for local in self._replicas_of(region.region_id) if local in sources), own)
         if own is None:
             with witness.connections.coordinator(plan.state.holder) as coordinator:
                 own = Peer(await coordinator.alloc_id(), self._store_id)
-        epochs = [region.epoch, *(one.region.epoch for one in sources)]
+        epochs = [region.epoch, *(local.region.epoch for local in sources)]
         conf_version = max(epoch.conf_version for epoch in epochs) + EPOCH_JUMP
         version = max(epoch.version for epoch in epochs) + EPOCH_JUMP
         voter = replace(own, role=PeerRole.VOTER)
@@ -325,4 +342,5 @@ class Recovery:
 
 def _is_from_before_recovery(replica: Region, region: Region) -> bool:
     """Return True if the log has recorded a recovery of `region`, of which the descriptor `replica` knows nothing."""
+    # A recovery leaves one member and adds EPOCH_JUMP to the epoch. Half of that counts as such a jump.
     return len(region.peers) == 1 and region.epoch.conf_version - replica.epoch.conf_version >= EPOCH_JUMP // 2

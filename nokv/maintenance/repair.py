@@ -29,7 +29,6 @@ from nokv.maintenance.move import ELECTION_S
 from nokv.maintenance.probes import HOLD_MS
 from nokv.maintenance.reports import Repaired
 from nokv.maintenance.witness import ClusterState, Witness
-from nokv.metaroot.events import StoreLeft
 from nokv.region import PART_BYTES, Region
 
 __all__ = ["Goal", "Progress", "Repair", "assess", "default_replicas"]
@@ -71,9 +70,10 @@ def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progres
         if region.peer_on(leaving) is None and len(region.voters()) >= request.replicas and not region.former_voters:
             continue
         try:
-            parts = route.size[0] // PART_BYTES + 1  # They need not all go to the same store.
+            used_bytes, _ = route.size
+            parts = used_bytes // PART_BYTES + 1  # A large region is copied in parts, which may go to different stores.
             for _ in range(parts):
-                _check_possible(region, route.size[0] // parts, candidates, request)
+                _check_possible(region, used_bytes // parts, candidates, request)
         except PreconditionFailed as error:
             progress.obstacles[route.region.region_id] = error
         else:
@@ -93,6 +93,7 @@ def default_replicas(state: ClusterState, leaving: int) -> int:
 
 
 def _candidates(state: ClusterState, leaving: int) -> dict[int, Candidate]:
+    """Return the stores as the planner will see them once the store `leaving` leaves."""
     candidates = {}
     for store_id, view in state.stores.items():
         store = store_facts(view)
@@ -100,8 +101,9 @@ def _candidates(state: ClusterState, leaving: int) -> dict[int, Candidate]:
         candidates[store_id] = store.candidate(live=is_heard and view.liveness in ("up", "offline"))
         candidates[store_id].leaves |= store_id == leaving
     for route in state.routes:
+        used_bytes, _ = route.size
         for peer in route.region.peers:
-            candidates[peer.store_id].load += route.size[0]
+            candidates[peer.store_id].load += used_bytes
             candidates[peer.store_id].replica_count += 1
     return candidates
 
@@ -185,7 +187,7 @@ class Repair:
                     hint="upgrade the coordinators first, or use the command of their release",
                 )
             if leaving:
-                state.store(leaving)
+                state.store(leaving)  # This raises NotFound for an unknown id.
             if not self._request.replicas:
                 self._request = RepairRequest(default_replicas(state, leaving), self._goal.successor)
             progress = assess(state, leaving, self._request)
@@ -227,12 +229,15 @@ class Repair:
         await self._record_departure(state)
         if not progress.possible:
             return await self._read_regions(state)
-        under_way = [one.operation for one in state.status.operations if one.operation.region_id in self._pending]
+        under_way = [
+            listed.operation for listed in state.status.operations if listed.operation.region_id in self._pending
+        ]
         if under_way:
             return f"region {under_way[0].region_id}: {under_way[0].reason}"
         return f"region {min(self._pending)} waits for its next step"
 
     async def _send_request(self, state: ClusterState, request: RepairRequest) -> None:
+        """Send the request, unless this lease holder has got the same one recently."""
         now, era = self._witness.monotonic(), state.status.lease.era
         if self._sent != (era, request) or now >= self._renew_at:
             with self._witness.connections.coordinator(state.holder) as coordinator:
@@ -241,12 +246,12 @@ class Repair:
             self._renew_at = now + RENEW_S
 
     async def _record_departure(self, state: ClusterState) -> None:
+        """Make the store of the goal give up its replicas, unless it does so already."""
         store_id = self._goal.leaving
         if not store_id or state.store(store_id).liveness in ("offline", "tombstone"):
             return
-        if any(route.region.peer_on(store_id) for route in state.routes):
-            with self._witness.connections.coordinator(state.holder) as coordinator:
-                await coordinator.publish(StoreLeft(store_id))
+        if state.regions_on(store_id):
+            await self._witness.publish_departure(state, store_id)
         elif not state.store(store_id).drains and await self._witness.runs(state, store_id):
             # The event would remove an empty store at once, although it runs.
             with self._witness.connections.store(state.store(store_id).store.address) as store:

@@ -1,4 +1,9 @@
-"""The records that `nokv.maintenance` returns. They are plain dicts, whose keys are the fields of `--json`. Pure."""
+"""The records that `nokv.maintenance` returns. They are ordinary dicts, whose keys are the fields of `--json`. Pure.
+
+Scripts read that output, so a key is never renamed or removed. The classes only let a type checker compare the code
+that builds a record with the code that prints it. A class whose name ends in `Row` is a part of a larger record, and a
+private one holds the keys that several records share.
+"""
 
 from typing import Literal, NotRequired, Required, TypedDict
 
@@ -77,6 +82,8 @@ class RegionCheck(TypedDict):
 
 
 class Check(TypedDict):
+    """The result of comparing the digests of replicas."""
+
     ok: bool
     regions: list[RegionCheck]
 
@@ -119,6 +126,8 @@ class OperationRow(TypedDict):
 
 
 class Verdict(TypedDict):
+    """The findings of a health check."""
+
     problems: list[str]  # missing processes first, and then the worst
     warnings: list[str]  # those problems that do not go away by waiting, and then risks that are no problems
 
@@ -134,6 +143,8 @@ class _Cluster(Verdict):
 
 
 class Health(_Cluster):
+    """The result of `health.judge`. `source` is "stores" if no coordinator has answered."""
+
     source: Literal["truth", "stores"]
     degraded: str
     coordinators: list[CoordinatorRow]
@@ -141,6 +152,8 @@ class Health(_Cluster):
 
 
 class Overview(_Cluster):
+    """A health report in which each region names its leader's process."""
+
     regions: list[NamedRegionRow]
 
 
@@ -195,6 +208,8 @@ class RestartRow(TypedDict):
 
 
 class Execution(TypedDict):
+    """The status that one store reports of itself, for `nokv execution`."""
+
     address: str
     store_id: int
     mode: str
@@ -208,11 +223,15 @@ class Execution(TypedDict):
 
 
 class Repaired(TypedDict):
+    """The result of a repair: the wanted number of replicas, and the ids of the regions that have changed."""
+
     replicas: int
     regions: list[int]
 
 
 class Drain(TypedDict):
+    """What a draining store still holds. `obstacle` says why its replicas cannot move, or is empty."""
+
     store_id: int
     drains: bool
     regions: int
@@ -223,12 +242,16 @@ class Drain(TypedDict):
 # -- the meta-root ----------------------------------------------------------------------------------------------------
 # These mirror protobuf messages, which leave out a field that has its default value.
 class Token(TypedDict, total=False):
+    """A position in the rooted log."""
+
     term: int
     index: int
     revision: int
 
 
 class Release(TypedDict, total=False):
+    """The version of a process, the formats that it supports, and those that it knows to be switched on."""
+
     version: str
     formats: list[str]
     enabled: list[str]
@@ -399,6 +422,8 @@ class BoundaryKeys(TypedDict):
 
 
 class UpgradeStatus(FormatRow):
+    """The inherited keys describe the first format that is off, or the last one if all are on."""
+
     formats: list[FormatRow]
     processes: list[ReleaseRow]
     boundaries: NotRequired[BoundaryKeys]  # only from `upgrade enable`

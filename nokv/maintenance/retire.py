@@ -6,9 +6,7 @@ from nokv.errors import PreconditionFailed
 from nokv.maintenance.repair import default_replicas
 from nokv.maintenance.reports import Drain
 from nokv.maintenance.witness import ClusterState, Witness, beats_again
-from nokv.metaroot.events import StoreLeft
 from nokv.pb.coordinator_pb2 import StoreView
-from nokv.region import Region
 
 __all__ = ["drain_store", "retire_store", "retire_unless_back"]
 
@@ -63,14 +61,14 @@ async def retire_store(witness: Witness, store_id: int, *, dry_run: bool = False
         address = state.store(store_id).store.address
         raise PreconditionFailed(f"store {store_id} runs at {address}", hint="stop it, then run this again")
     if not dry_run:
-        await _publish_removal(witness, state, store_id)
+        await witness.publish_departure(state, store_id)
 
 
 async def retire_unless_back(witness: Witness, store_id: int) -> bool:
     """Remove a store whose replicas were rebuilt. Return False if it has come back meanwhile, and so stays."""
     state, runs = await _wait_until_empty(witness, store_id)
     if not runs:
-        await _publish_removal(witness, state, store_id)
+        await witness.publish_departure(state, store_id)
     return not runs
 
 
@@ -80,11 +78,11 @@ async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterSta
     first = await witness.state()
     runs = await witness.runs(first, store_id)
     state = await witness.state()
-    while _regions_on(state, store_id) and witness.monotonic() < deadline:
+    while state.regions_on(store_id) and witness.monotonic() < deadline:
         await witness.pause()
         state = await witness.state()
     runs = runs or _has_returned(first.store(store_id), state.store(store_id))
-    for region in _regions_on(state, store_id):
+    for region in state.regions_on(store_id):
         peer = next(peer for peer in region.peers if peer.store_id == store_id)
         raise PreconditionFailed(
             f"store {store_id} has peer {peer.peer_id} of region {region.region_id}",
@@ -96,12 +94,3 @@ async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterSta
 def _has_returned(then: StoreView, now: StoreView) -> bool:
     """Return True if the store has started between the two views, or sends heartbeats again."""
     return now.incarnation > then.incarnation or beats_again(then, now)
-
-
-async def _publish_removal(witness: Witness, state: ClusterState, store_id: int) -> None:
-    with witness.connections.coordinator(state.holder) as coordinator:
-        await coordinator.publish(StoreLeft(store_id))
-
-
-def _regions_on(state: ClusterState, store_id: int) -> list[Region]:
-    return [route.region for route in state.routes if route.region.peer_on(store_id) is not None]

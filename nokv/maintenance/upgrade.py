@@ -51,23 +51,24 @@ class Upgrade:
         return self._status(self._facts())
 
     def _status(self, facts: Facts) -> UpgradeStatus:
-        processes = [self._about("coordinator", one.address, one.address) for one in facts.coordinators]
-        named = {one["name"] for one in processes} | set(self.coordinators)
+        processes = [self._about("coordinator", c.address, c.address) for c in facts.coordinators]
+        # The lease holder counts even if the caller's list of coordinators lacks it.
+        named = {process["name"] for process in processes} | set(self.coordinators)
         holders = {c.holder: c.holder_address for c in facts.coordinators if c.holder_address not in {"", *named}}
-        processes += [self._about("coordinator", name, at) for name, at in holders.items() if name not in named]
-        processes += [self._about("meta-root", f"meta-root-{one.node_id}", one.address) for one in facts.meta_roots]
-        stores = [store for _, store in sorted(facts.stores.items()) if store.state != "tombstone"]
-        processes += [self._about("store", f"store-{one.store_id}", one.address) for one in stores]
+        processes += [self._about("coordinator", name, holders[name]) for name in holders if name not in named]
+        processes += [self._about("meta-root", f"meta-root-{root.node_id}", root.address) for root in facts.meta_roots]
+        processes += [self._about("store", f"store-{store.store_id}", store.address) for store in facts.members()]
         unknown = [] if facts.meta_roots else ["the meta-roots are not known, or cannot be reached from here"]
         formats = _formats(processes, unknown)
-        first = next((one for one in formats if not one["enabled"]), formats[-1])
-        for one in processes:
-            one["enabled"] = first["format"] in one["formats_enabled"]
+        first = next((row for row in formats if not row["enabled"]), formats[-1])
+        for process in processes:
+            process["enabled"] = first["format"] in process["formats_enabled"]
         name, enabled, blockers = first["format"], first["enabled"], first["blockers"]
         return {"format": name, "enabled": enabled, "blockers": blockers, "formats": formats, "processes": processes}
 
     def _about(self, role: str, name: str, address: str) -> ReleaseRow:
-        found = ReleaseRow(name=name, role=role, address=address, release=None, formats=[], formats_enabled=[])
+        """Ask one process for its release. A coordinator that answers gets its own id as its name."""
+        row = ReleaseRow(name=name, role=role, address=address, release=None, formats=[], formats_enabled=[])
         status: Any
         try:
             if role == "coordinator":
@@ -83,10 +84,10 @@ class Upgrade:
                     status = store.execution_status(brief=True)
                 since_0_2 = status.HasField("figures")
         except NoKVError as error:
-            return {**found, "error": str(error)}
+            return {**row, "error": str(error)}
         release = _release(status.release, status.cluster_id, since_0_2=since_0_2)
-        found["formats"], found["formats_enabled"] = list(release.formats), list(release.enabled)
-        return {**found, "name": name, "release": release.version}
+        row["formats"], row["formats_enabled"] = list(release.formats), list(release.enabled)
+        return {**row, "name": name, "release": release.version}
 
     def _facts(self) -> Facts:
         return gather(self.coordinators, None, self.meta_roots, tls=self.tls)
@@ -122,6 +123,7 @@ class Upgrade:
         if roles[name] == "store":
             return self._hand_over(int(name.removeprefix("store-")), waiter)
         waiter.sleep(RESUME_S)  # The calls wait in other programs, so their end cannot be observed.
+        # One standby replaces a coordinator, but the meta-roots need a majority.
         enough = list(roles.values()).count(roles[name]) >= (2 if roles[name] == "coordinator" else 3)
         return [] if enough else [f"scans, snapshots and new clients may wait while {name} is down"]
 
@@ -142,6 +144,7 @@ class Upgrade:
         return ""
 
     def _hand_over(self, store_id: int, waiter: Waiter) -> list[str]:
+        """Move the store's leaders to other voters. Return a warning for each region that needs this store."""
         facts = self._facts()
         store = facts.stores[store_id]
         voters = {r.region_id: sum(p.role is PeerRole.VOTER for p in r.peers) for r in store.regions.values()}
@@ -180,15 +183,15 @@ class Upgrade:
         facts = self._facts()
         processes = self._status(facts)["processes"]
         _refuse_earlier(processes)
-        roots = [one for one in processes if one["role"] == "meta-root"]
+        roots = [process for process in processes if process["role"] == "meta-root"]
         hosts = {f"store-{peer.store_id}" for region in facts.regions for peer in region.peers}
-        for one in (*roots, *(one for one in processes if one["name"] in hosts)):
-            if not one["release"]:
-                return f"{one['name']} does not answer at {one['address']}"
+        for process in (*roots, *(process for process in processes if process["name"] in hosts)):
+            if not process["release"]:
+                return f"{process['name']} does not answer at {process['address']}"
         if not roots:
             return "the meta-roots do not answer"
         for name in (FORMAT_V2, FORMAT_V3):
-            enable_format([one["address"] for one in roots], name, self.tls)
+            enable_format([process["address"] for process in roots], name, self.tls)
         return ""
 
     def boundaries(self) -> Boundaries:
@@ -235,14 +238,16 @@ def _release(reported: meta_pb2.Release, cluster_id: str, *, since_0_2: bool) ->
     """
     if (release := release_from_pb(reported)) is not None:
         return release
-    return Release("0.2.0", (FORMAT_V2,), (FORMAT_V2,) if cluster_id else ()) if since_0_2 else Release("0.1.0")
+    if not since_0_2:
+        return Release("0.1.0")
+    return Release("0.2.0", (FORMAT_V2,), (FORMAT_V2,) if cluster_id else ())
 
 
 def _refuse_earlier(processes: list[ReleaseRow]) -> None:
     """Raise MemberRefused if one of the processes runs a release that this one cannot run beside."""
-    for one in processes:
-        if one["release"] and Release(one["release"]).is_too_old:
-            raise no_rolling_upgrade(one["name"])
+    for process in processes:
+        if process["release"] and Release(process["release"]).is_too_old:
+            raise no_rolling_upgrade(process["name"])
 
 
 def _formats(processes: list[ReleaseRow], common_blockers: list[str]) -> list[FormatRow]:

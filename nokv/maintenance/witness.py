@@ -17,8 +17,10 @@ from nokv.coordinator.view import Route
 from nokv.errors import NotFound, NotTrusted, Unavailable
 from nokv.maintenance.connections import Connections, connected
 from nokv.maintenance.facts import store_status
+from nokv.metaroot.events import StoreLeft
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
+from nokv.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["CALL_S", "ClusterState", "Witness", "beats_again", "with_witness"]
@@ -46,6 +48,13 @@ class ClusterState:
         if store_id not in self.stores:
             raise NotFound(f"no store {store_id}", hint="nokv stores")
         return self.stores[store_id]
+
+    def members(self) -> dict[int, StoreView]:
+        """Return the stores that have not been removed for good."""
+        return {store_id: view for store_id, view in self.stores.items() if view.liveness != "tombstone"}
+
+    def regions_on(self, store_id: int) -> list[Region]:
+        return [route.region for route in self.routes if route.region.peer_on(store_id) is not None]
 
 
 def beats_again(then: StoreView, now: StoreView) -> bool:
@@ -99,7 +108,13 @@ class Witness:
         while True:
             is_doubtful = False
             for store_id in asked - beating:
-                pairs = [(first[at][store_id], newest[at][store_id]) for at in newest if store_id in first[at]]
+                # Each coordinator is compared only with itself, because it times heartbeats by its own clock. A store
+                # that has reported a stall still has a process.
+                pairs = [
+                    (first[address][store_id], newest[address][store_id])
+                    for address in newest
+                    if store_id in first[address]
+                ]
                 if any(now.stall or now.last_heartbeat_ms not in (0, then.last_heartbeat_ms) for then, now in pairs):
                     beating.add(store_id)
                 elif any(max(now.silent_ms, waited_ms) < STORE_SILENT_MS for _, now in pairs):
@@ -127,7 +142,13 @@ class Witness:
             return False
         return await self.answer_of(view) is not None or bool(await self.beating(state, [store_id]))
 
+    async def publish_departure(self, state: ClusterState, store_id: int) -> None:
+        """Record that the store leaves. That removes an empty store for good, and marks any other as leaving."""
+        with self.connections.coordinator(state.holder) as coordinator:
+            await coordinator.publish(StoreLeft(store_id))
+
     async def _holder(self) -> tuple[str, CoordinatorStatusResponse]:
+        """Return the address and the status of the lease holder. During a takeover, wait for the new one."""
         deadline = self.monotonic() + TAKE_OVER_S
         while True:
             addresses = list(self.coordinators)
@@ -143,8 +164,10 @@ class Witness:
                     self.coordinators = list(dict.fromkeys([address, *self.coordinators]))
                     return address, status
                 if status.lease.address and status.lease.address not in addresses:
+                    # The loop also reaches this address.
                     addresses.append(status.lease.address)
             if len(errors) == len(addresses):
+                # A refused certificate tells the user more than a silent address does.
                 raise max(errors, key=lambda error: isinstance(error, NotTrusted))
             if self.monotonic() >= deadline:
                 raise Unavailable(
@@ -159,7 +182,7 @@ class Witness:
         for address in dict.fromkeys(addresses):
             try:
                 with self.connections.coordinator(address) as coordinator:
-                    views[address] = {one.store.store_id: one for one in (await coordinator.stores_message()).stores}
+                    views[address] = {view.store.store_id: view for view in (await coordinator.stores_message()).stores}
             except Unavailable:
                 if address == state.holder:
                     raise
