@@ -23,7 +23,6 @@ from nokv.local.site import FORMAT, TOPOLOGY_FILE, Node, Site
 from nokv.maintenance.repair import Goal, Repair
 from nokv.maintenance.root_members import change_member, members_now
 from nokv.maintenance.witness import POLL_S, ClusterState, Witness, with_witness
-from nokv.metaroot.events import StoreLeft
 from nokv.rpc.tls import Tls, load_tls, split_address
 
 __all__ = ["SiteCluster", "has_store", "root_answers"]
@@ -34,12 +33,11 @@ SOURCE_STORE_MIN = 100
 
 def has_store(state: ClusterState, node: Node) -> bool:
     """Return True if the machine's store is a member of the cluster."""
-    view = state.stores.get(node.machine.number)
-    return view is not None and view.liveness != "tombstone"
+    return node.machine.number in state.members()
 
 
 def _has_replicas(state: ClusterState, node: Node) -> bool:
-    return any(route.region.peer_on(node.machine.number) for route in state.routes)
+    return bool(state.regions_on(node.machine.number))
 
 
 def _roots(state: ClusterState) -> dict[int, str]:
@@ -71,8 +69,7 @@ class SiteCluster:
     def has_majorities(self) -> bool:
         """Return True if every region has a leader, and a majority on stores that send heartbeats."""
         state = self.state()
-        members = [number for number, view in state.stores.items() if view.liveness != "tombstone"]
-        running = with_witness(self._coordinators, self.tls, lambda witness: witness.beating(state, members))
+        running = with_witness(self._coordinators, self.tls, lambda witness: witness.beating(state, state.members()))
         return all(route.leader is not None and route.region.has_majority(running) for route in state.routes)
 
     def site(self) -> Site:
@@ -82,11 +79,13 @@ class SiteCluster:
         hosts = {number: split_address(view.store.address)[0] for number, view in state.stores.items()}
         hosts |= {number: split_address(address)[0] for number, address in roots.items()}
         last = max((number for number in hosts if number < SOURCE_STORE_MIN), default=0)
+        # A large site's own numbers continue without a gap into the ids of the moved directories.
         while last >= SOURCE_STORE_MIN - 1 and last + 1 in hosts:
             last += 1
         nodes = []
         for number in range(1, last + 1):
             zone = state.stores[number].labels.get("zone", "") if number in state.stores else ""
+            # A number that the cluster has never seen becomes a former machine without a real host.
             node = Node(Machine(hosts.get(number, "unknown.invalid"), "", zone, TOPOLOGY_FILE, number), number in roots)
             node.replaced_by = 0 if node.has_meta_root or has_store(state, node) else number
             nodes.append(node)
@@ -109,7 +108,7 @@ class SiteCluster:
         successor = site.successor_of(leaving)
         if _has_replicas(state, leaving) and (successor is None or has_store(state, successor)):
             goal = Goal(leaving=leaving.machine.number)  # The other machines must have room for its replicas.
-            with_witness(self._coordinators, self.tls, lambda one: Repair(one, goal, self._wait_s, self._say).look())
+            with_witness(self._coordinators, self.tls, lambda witness: self._repair_on(witness, goal).look())
 
     def plan(self, state: ClusterState, arriving: Sequence[Node], leaving: Node | None) -> list[str]:
         """Describe the steps that are left."""
@@ -121,15 +120,21 @@ class SiteCluster:
             steps.append(f"wait until {name} runs on {node.machine.host}")
         if leaving is not None:
             number = leaving.machine.number
-            steps += [f"remove meta-root {number}"] * (number in _roots(state))
-            steps += [f"rebuild the replicas of store {number} on the others"] * _has_replicas(state, leaving)
-            steps += [f"retire store {number}; its directory can never join again"] * has_store(state, leaving)
+            if number in _roots(state):
+                steps.append(f"remove meta-root {number}")
+            if _has_replicas(state, leaving):
+                steps.append(f"rebuild the replicas of store {number} on the others")
+            if has_store(state, leaving):
+                steps.append(f"retire store {number}; its directory can never join again")
         return steps
 
     def change(self, site: Site, directory: Path, arriving: Sequence[Node], leaving: Node | None) -> None:
         """Carry out the plan. The folders in `directory` have been written."""
+        # 1. A lost meta-root leaves at once, so that the larger group does not need it for a majority.
         if leaving is not None and leaving.has_meta_root and not root_answers(leaving.root_address, self.tls):
             self._remove_root(leaving)
+
+        # 2. Announce all new machines before waiting for any, so that the operator can start them together.
         for node in arriving:
             if node.has_meta_root and node.machine.number not in (roots := _roots(self.state())):
                 change_member(list(roots.values()), "add", node.machine.number, node.root_address, tls=self.tls)
@@ -140,12 +145,19 @@ class SiteCluster:
         for node in arriving:
             self._until(partial(self._awaited, node))
             self._say(f"{node.machine.host} has joined")
+
+        # 3. Take the old machine out.
         if leaving is not None:
             self._remove_root(leaving)
             self._empty_store(site, leaving)
             if len(site.active) == 1 and has_store(self.state(), leaving):
-                time.sleep(2 * REFRESH_S)  # Programs know no other machine until they have asked this one again.
+                # Running programs may know only the old machine, which stops once its store is retired. They learn the
+                # new address when they next ask the old coordinator, which each does every REFRESH_S. No server knows
+                # all clients or can call them, so there is no event to wait for. The second period covers a slow call.
+                time.sleep(2 * REFRESH_S)
             self._until(lambda: self._retire_store(leaving))
+
+        # 4. Add the replicas for which there are enough machines now.
         if not self.outdated_machines(site):  # Their coordinators would remove the new replicas again.
             self._replicate(site)
 
@@ -154,7 +166,8 @@ class SiteCluster:
         outdated = []
         for node in site.active[: REPLICAS - 1]:
             with suppress(Unavailable), CoordinatorAdmin(node.coordinator_address, tls=self.tls) as coordinator:
-                outdated += [node] * (coordinator.status().replicas < min(REPLICAS, len(site.active)))
+                if coordinator.status().replicas < min(REPLICAS, len(site.active)):
+                    outdated.append(node)
         return outdated
 
     def _awaited(self, node: Node) -> str:
@@ -164,19 +177,21 @@ class SiteCluster:
             return f"store {number} does not run on {node.machine.host}"
         if node.has_meta_root:
             members = members_now(list(_roots(state).values()), self.tls)["members"]
-            if not any(one.get("node_id") == number and one.get("voter") for one in members):
+            if not any(member.get("node_id") == number and member.get("voter") for member in members):
                 return f"meta-root {number} does not vote"
         return ""
 
     def _remove_root(self, node: Node) -> None:
         roots, number = _roots(self.state()), node.machine.number
         if number in roots:
-            # It is asked last, because it may be dead.
-            change_member(sorted(roots.values(), key=roots[number].__eq__), "remove", number, tls=self.tls)
+            # The leaving member is asked last, because it may be dead.
+            addresses = sorted(roots.values(), key=lambda address: address == roots[number])
+            change_member(addresses, "remove", number, tls=self.tls)
             self._say(f"meta-root {number} has been removed")
-            self._until(lambda: "the coordinators still list it" * (number in _roots(self.state())))
+            self._until(lambda: "the coordinators still list it" if number in _roots(self.state()) else "")
 
     def _empty_store(self, site: Site, node: Node) -> None:
+        """Rebuild the replicas of a leaving machine on the others. A successor that is still empty gets them."""
         state, successor = self.state(), site.successor_of(node)
         running = sum(view.liveness == "up" for number, view in state.stores.items() if number != node.machine.number)
         # After a recovery the store has no replicas, and the regions get theirs back once there are enough machines.
@@ -197,20 +212,19 @@ class SiteCluster:
                 self._repair(Goal(replicas=state.status.replicas))
 
     def _repair(self, goal: Goal) -> None:
-        repair = partial(Repair, goal=goal, wait_s=self._wait_s, say=self._say, advance=self._advance)
-        with_witness(self._coordinators, self.tls, lambda witness: repair(witness).run())
+        with_witness(self._coordinators, self.tls, lambda witness: self._repair_on(witness, goal).run())
+
+    def _repair_on(self, witness: Witness, goal: Goal) -> Repair:
+        return Repair(witness, goal, self._wait_s, self._say, self._advance)
 
     def _retire_store(self, node: Node) -> str:
         """Remove the empty store even if it runs. Its machine then stops by itself. Return "" once it is gone."""
         state = self.state()
         if not has_store(state, node):
             return ""
-
-        async def publish(witness: Witness) -> None:
-            with witness.connections.coordinator(state.holder) as coordinator:
-                await coordinator.publish(StoreLeft(node.machine.number))
-
-        with_witness(self._coordinators, self.tls, publish)  # With replicas left, this only marks it as leaving.
+        with_witness(
+            self._coordinators, self.tls, lambda witness: witness.publish_departure(state, node.machine.number)
+        )
         return f"store {node.machine.number} has not left yet"
 
     def _until(self, awaited: Callable[[], str]) -> None:

@@ -30,7 +30,9 @@ from nokv.timestamps import physical_ms
 __all__ = ["OK", "PROBLEM", "Finding", "certificates", "clock", "cluster_clock", "disk", "limits", "ports", "versions"]
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
-SYNCS, SYNC_S_MAX, SLOW_SYNC_MS = 100, 1.0, 10.0
+SYNCS, SYNC_S_MAX = 100, 1.0  # the measurement of a disk ends at either bound
+SLOW_SYNC_MS = 10.0
+TIME_ERROR = 5  # the result of adjtimex(2) for a clock that is not synchronised
 UNSAFE_FILE_SYSTEMS = {
     **dict.fromkeys(("tmpfs", "ramfs"), "it keeps nothing over a restart"),
     **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3"), "locks and mapped files are not reliable over a network"),
@@ -98,11 +100,10 @@ def ports(addresses: Sequence[str], *, needed: bool) -> Iterator[Finding]:
 
 def clock() -> Iterator[Finding]:
     now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
-    # A zeroed `struct timex` only queries. The result is -1 if that is forbidden, and 5 if the clock is not
-    # synchronised.
+    # A zeroed `struct timex` only queries. The result is -1 if that is forbidden.
     may_ask = LINUX and is_unfiltered()
     state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)) if may_ask else -1
-    if state == 5:
+    if state == TIME_ERROR:
         yield Finding(WARNING, f"{now}, not synchronised; values expire by this clock", "run an NTP client")
     else:
         yield Finding(OK, f"{now}, {'synchronised' if state >= 0 else 'synchronisation unknown'}")
@@ -124,7 +125,9 @@ def disk(directory: str) -> Iterator[Finding]:
     path = Path(directory).resolve()
     path = next(folder for folder in (path, *path.parents) if folder.is_dir())
     free, kind = shutil.disk_usage(path).free, _file_system(path)
-    state = OK if free >= 1 << 30 else WARNING if free >= 128 << 20 else PROBLEM
+    state = OK
+    if free < 1 << 30:
+        state = PROBLEM if free < 128 << 20 else WARNING
     yield Finding(state, f"{free / 1e9:,.1f} GB free in {path}", "" if state == OK else "free some space")
     if kind in UNSAFE_FILE_SYSTEMS:
         yield Finding(WARNING, f"it is {kind}: {UNSAFE_FILE_SYSTEMS[kind]}", "keep data on a local disk")
@@ -155,6 +158,7 @@ def _file_system(path: Path) -> str:
     """Return the type of the file system that holds `path`, or an empty string if it is unknown."""
     table = Path("/proc/self/mounts")
     mounts = [line.split() for line in os.fsdecode(table.read_bytes()).splitlines()] if LINUX and table.exists() else []
+    # A line has the device, the mount point with its spaces escaped, and the type.
     kinds = {Path(mount[1].replace("\\040", " ")): mount[2] for mount in mounts}
     return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
 
@@ -187,7 +191,7 @@ def _verified_certificate(tls: Tls) -> Any:
     calling.verify_mode = ssl.CERT_NONE  # a client certificate is not valid for the server's side
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     client, server = calling.wrap_bio(back, there), tls.server_context().wrap_bio(there, back, server_side=True)
-    for side in (client, server) * 3:
+    for side in (client, server) * 3:  # Each side runs until it needs the other's next message.
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
     return server.getpeercert()

@@ -106,17 +106,12 @@ def _reserve(port: int) -> bool:
 
 def free_ports(count: int, taken: Container[int] = ()) -> list[int]:
     """Return `count` distinct free loopback ports. No other caller gets them for about a minute."""
-    found: list[int] = []
-    start = random.randrange(len(PORTS))
-    for step in range(len(PORTS)):
-        if len(found) == count:
-            break
-        port = PORTS[(start + step) % len(PORTS)]
-        if port not in taken and _reserve(port):
-            found.append(port)
-    if len(found) < count:
+    start = random.randrange(len(PORTS))  # Concurrent callers then rarely try the same ports.
+    candidates = itertools.chain(PORTS[start:], PORTS[:start])
+    ports = list(itertools.islice((port for port in candidates if port not in taken and _reserve(port)), count))
+    if len(ports) < count:
         raise Unavailable(f"cannot find {count} free loopback ports", hint="stop something: nokv cluster down --db DIR")
-    return found
+    return ports
 
 
 @dataclass(slots=True, frozen=True)
@@ -131,6 +126,8 @@ class ProcessSpec:
 
 @dataclass(slots=True)
 class ProcessRecord:
+    """One process in cluster.json. `arguments` is its command line without the leading `nokv`."""
+
     name: str
     role: str  # meta-root, coordinator, store
     id: int
@@ -140,7 +137,7 @@ class ProcessRecord:
     log: str
     arguments: list[str] = field(default_factory=list)
     pid: int = 0
-    identity: str = ""
+    identity: str = ""  # tells the process from a later one with the same pid
 
     @property
     def state(self) -> str:
@@ -148,6 +145,10 @@ class ProcessRecord:
         if processes.is_alive(self.pid, self.identity):
             return "running"
         return "dead" if self.pid else "stopped"
+
+    @property
+    def is_running(self) -> bool:
+        return self.state == "running"
 
 
 @dataclass(slots=True, frozen=True)
@@ -185,9 +186,9 @@ class Promotion:
 
     workdir: str
     replicas: int
-    pinned_ts: int = 0
-    report: RunReport | None = None
-    leaves: bool = False
+    pinned_ts: int = 0  # the timestamp at which the replicas are compared with the original
+    report: RunReport | None = None  # set once the replicas have been verified
+    leaves: bool = False  # True once the source's store has been verified and may be removed
     finished: bool = False
 
 
@@ -203,7 +204,12 @@ def _is_database(path: Path) -> bool:
 class LocalCluster:
     """Describes, starts and stops the processes of a local cluster.
 
-    Every change is written to cluster.json before the method returns. The class is not thread-safe.
+    No daemon owns the processes. They outlive the command that has started them, and any later command finds them
+    through cluster.json. Every change is therefore written to that file before the method returns, and a command that
+    changes the cluster does so inside `locked`. The class is not thread-safe.
+
+    If `outside` is None, the whole cluster is here, on loopback. Otherwise the folder belongs to a cluster on several
+    machines, and has the processes of one `machine`, the store of a `promotion`, or none at all.
     """
 
     def __init__(
@@ -215,9 +221,9 @@ class LocalCluster:
         tls_dir: str = "",
         options: Options | None = None,
     ) -> None:
-        """`tls_dir` is a CA's directory, or empty for no TLS. Each process uses TLS_DIR/NAME, and commands
-        TLS_DIR/admin.
+        """Make a description in memory.
 
+        `tls_dir` is a CA's directory, or empty for no TLS. Each process uses TLS_DIR/NAME, and commands TLS_DIR/admin.
         `options` holds further command-line options for each role. They also apply to processes that are added later.
         """
         self.directory = directory
@@ -261,23 +267,21 @@ class LocalCluster:
 
     @staticmethod
     def resized(plan: list[ProcessSpec], counts: dict[str, int]) -> list[ProcessSpec]:
-        """Return `plan` with the number of processes that `counts` gives for each role, dropping or adding the last
-        ones.
-        """
-        found: list[ProcessSpec] = []
+        """Return `plan` with as many processes of each role as `counts` says. The last ones are dropped or added."""
+        resized: list[ProcessSpec] = []
         for role in START_ORDER:
             specs = [spec for spec in plan if spec.role == role]
             count = counts.get(role, len(specs))
             free = (number for number in itertools.count(1) if number not in {spec.id for spec in specs})
-            found += specs[: max(count, 0)]
-            found += [ProcessSpec(role, next(free)) for _ in range(count - len(specs))]
+            resized += specs[: max(count, 0)]
+            resized += [ProcessSpec(role, next(free)) for _ in range(count - len(specs))]
             if role == "meta-root" and count not in (1, 3, 5):
                 raise UsageError(f"a cluster has 1, 3 or 5 meta-roots, not {count}")
-            if count < (role == "coordinator"):
+            if count < 0 or (count == 0 and role == "coordinator"):
                 raise UsageError(
                     "a cluster needs at least one coordinator, and the number of stores cannot be negative"
                 )
-        return found
+        return resized
 
     @classmethod
     def describe_new(
@@ -295,24 +299,28 @@ class LocalCluster:
         With `tls_dir`, also create the CA and the certificates that are missing.
         """
         cls.prepare_directory(path)
-        ports = iter(free_ports(2 * len(plan)))
         ca = str(_whole(tls_dir)) if tls_dir is not None else ""
         cluster = cls(path, [], tls_dir=ca, options=options)
         cluster.outside, cluster.promotion = outside, promotion
         cluster.first_counts = dict(Counter(spec.role for spec in plan))
+        cluster._add_records(plan)
+        return cluster
+
+    def _add_records(self, plan: list[ProcessSpec]) -> list[ProcessRecord]:
+        """Give the processes their ports, directories, certificates and command lines, and save the description."""
+        addresses = (f"127.0.0.1:{port}" for port in free_ports(2 * len(plan), self._ports()))
+        added = []
         for spec in plan:
             name = f"{spec.role}-{spec.id}"
-            free, metrics = (f"127.0.0.1:{next(ports)}" for _ in range(2))
-            workdir = str(_whole(spec.workdir) if spec.workdir else path / name)
-            record = ProcessRecord(
-                name, spec.role, spec.id, spec.address or free, metrics, workdir, cluster.new_log(name)
-            )
-            cluster.records.append(record)
-        cluster.issue_certificates()
-        for record in cluster.records:
-            record.arguments = cluster.arguments(record)
-        cluster.save()
-        return cluster
+            address = spec.address or next(addresses)
+            workdir = str(_whole(spec.workdir) if spec.workdir else self.directory / name)
+            added.append(ProcessRecord(name, spec.role, spec.id, address, next(addresses), workdir, self.new_log(name)))
+        self.records += added
+        self.issue_certificates()
+        for record in added:  # A command line names the other processes, so all must be listed first.
+            record.arguments = self.arguments(record)
+        self.save()
+        return added
 
     @staticmethod
     def prepare_directory(path: Path) -> None:
@@ -334,30 +342,37 @@ class LocalCluster:
 
     def new_log(self, name: str) -> str:
         """Return the path for the log of a new process. It is NAME.log, or NAME.2.log and so on if that exists."""
-        paths = (self.directory / f"{name}{f'.{number}' * (number > 1)}.log" for number in itertools.count(1))
+        names = itertools.chain([name], (f"{name}.{number}" for number in itertools.count(2)))
+        paths = (self.directory / f"{stem}.log" for stem in names)
         return str(next(path for path in paths if not os.path.lexists(path)))
 
     def arguments(self, record: ProcessRecord) -> list[str]:
         """Return the command line that follows from the present description, without the leading `nokv`."""
-        roots = [f"{root.id}={root.address}" for root in self.role("meta-root")]
-        common = ["--addr", record.address, "--metrics-addr", record.metrics_address]
-        common += self.options.get(record.role, [])
-        if self.tls_dir:
-            common += ["--tls-dir", str(Path(self.tls_dir) / record.name)]
-        if self.outside is not None:
-            return _arguments_in(self.outside.coordinators, self.client_tls_dir, record) + common
-        if record.role == "meta-root":
-            peers = [option for root in roots for option in ("--peer", root)]
-            return ["meta-root", "--node-id", str(record.id), "--workdir", record.workdir, *peers, *common]
-        if record.role == "etcd":
-            peers = [option for one in self.role("etcd") for option in ("--peer", f"{one.id}={one.address}")]
-            member = ["--node-id", str(record.id), "--name", record.name, "--workdir", record.workdir]
-            return ["etcd", *member, *peers, *common]
         if record.role == "coordinator":
-            peers = [option for root in roots for option in ("--root-peer", root)]
-            return ["coordinator", "--coordinator-id", record.name, *LEASE, *peers, *common]
-        coordinators = [option for c in self.role("coordinator") for option in ("--coordinator-addr", c.address)]
-        return ["serve", "--store-id", str(record.id), "--workdir", record.workdir, *coordinators, *common]
+            words = ["coordinator", "--coordinator-id", record.name]
+        elif record.role == "meta-root":
+            words = ["meta-root", "--node-id", str(record.id), "--workdir", record.workdir]
+        elif record.role == "etcd":
+            words = ["etcd", "--node-id", str(record.id), "--name", record.name, "--workdir", record.workdir]
+        else:
+            words = ["serve", "--store-id", str(record.id), "--workdir", record.workdir]
+        words += self._contact_arguments(record.role)
+        words += ["--addr", record.address, "--metrics-addr", record.metrics_address]
+        words += self.options.get(record.role, [])
+        if self.tls_dir:
+            words += ["--tls-dir", str(Path(self.tls_dir) / record.name)]
+        return words
+
+    def _contact_arguments(self, role: str) -> list[str]:
+        """Return the options with which a process of this role finds the others."""
+        if self.outside is not None:  # Meta-roots and coordinators get the topology file among their `options`.
+            coordinators = ["--coordinator-addr", ",".join(self.outside.coordinators)] if role == "store" else []
+            return coordinators + (["--tls-dir", self.client_tls_dir] if self.client_tls_dir else [])
+        if role == "store":
+            return _repeated("--coordinator-addr", [record.address for record in self.role("coordinator")])
+        if role == "coordinator":
+            return [*LEASE, *_repeated("--root-peer", [f"{root.id}={root.address}" for root in self.role("meta-root")])]
+        return _repeated("--peer", [f"{peer.id}={peer.address}" for peer in self.role(role)])
 
     def add_store(self, *, store_id: int = 0) -> ProcessRecord:
         """Add a store to the description without starting it."""
@@ -369,29 +384,12 @@ class LocalCluster:
         number = number or max((r.id for r in self.role(role)), default=0) + 1
         if any(r.id == number for r in self.role(role)):
             raise PreconditionFailed(f"{role} {number} is already part of {self.directory}")
-        name = f"{role}-{number}"
-        address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2, self._ports()))
-        record = ProcessRecord(name, role, number, address, metrics, str(self.directory / name), self.new_log(name))
-        record.arguments = self.arguments(record)
-        self.records.append(record)
-        self.issue_certificates()
-        self.save()
-        return record
+        return self._add_records([ProcessSpec(role, number)])[0]
 
     def add_etcd(self, count: int) -> list[str]:
         """Add the members of a new etcd cluster to the description without starting them, and return their names."""
-        addresses = (f"127.0.0.1:{port}" for port in free_ports(2 * count, self._ports()))
-        for number in range(1, count + 1):
-            path = self.directory / f"etcd-{number}"
-            log = self.new_log(path.name)
-            self.records.append(
-                ProcessRecord(path.name, "etcd", number, next(addresses), next(addresses), str(path), log)
-            )
-        for record in self.role("etcd"):
-            record.arguments = self.arguments(record)
-        self.issue_certificates()
-        self.save()
-        return [record.name for record in self.role("etcd")]
+        plan = [ProcessSpec("etcd", number) for number in range(1, count + 1)]
+        return [record.name for record in self._add_records(plan)]
 
     def redescribe(self, records: list[ProcessRecord]) -> list[str]:
         """Replace the records. Stop the processes that are left out or get another command line, and name them.
@@ -401,7 +399,7 @@ class LocalCluster:
         """
         wanted = {record.name: record.arguments for record in records}
         outdated = [record for record in self.records if record.arguments != wanted.get(record.name)]
-        stopped = [record.name for record in outdated if record.state == "running"]
+        stopped = [record.name for record in outdated if record.is_running]
         for record in reversed(outdated):
             _terminate(record)
         before = {record.name: record for record in self.records}
@@ -434,11 +432,13 @@ class LocalCluster:
 
     @classmethod
     def load(cls, directory: str | Path) -> LocalCluster:
+        """Read the description in `directory`. Raise NotFound if there is none, and UsageError if it is malformed."""
         path = _whole(directory)
         file = path / "cluster.json"
         try:
             document = read_description(str(path))
             if "machine" in document and not document["processes"] and (path / STARTED_FILE).exists():
+                # The folder has been copied from its site again, which must not make it forget its processes.
                 started = json.loads((path / STARTED_FILE).read_bytes())
                 document |= {name: started[name] for name in ("processes", "options")}
             records = [ProcessRecord(**record) for record in document["processes"]]
@@ -455,7 +455,7 @@ class LocalCluster:
                 raise NotFound(f"{path} is a database, not a cluster", hint=f"nokv status --db {quoted}") from None
             raise NotFound(f"{path} holds no cluster", hint=f"nokv cluster up --db {quoted}") from None
         except (ValueError, KeyError, TypeError) as error:
-            if isinstance(error, NoKVError):
+            if isinstance(error, NoKVError):  # Some of our errors are also built-in ones, and say more.
                 raise
             raise UsageError(f"{file} is not a cluster description: {error}") from None
 
@@ -543,7 +543,7 @@ class LocalCluster:
     def start(self, name: str, *, wait: bool = True, environment: dict[str, str] | None = None) -> ProcessRecord:
         """Start one process on its recorded ports; with `wait`, return when it is ready for work."""
         record = self.get(name)
-        if record.state == "running":
+        if record.is_running:
             raise PreconditionFailed(f"{name} already runs with pid {record.pid}")
         arguments = [*record.arguments, *self._learned_arguments(record)]
         with contextlib.suppress(FileExistsError):  # the server reports a file of this name
@@ -584,15 +584,17 @@ class LocalCluster:
             return words + [f"--coordinator-addr={address}" for address in further]
         if known.standing is Standing.FOUNDS and not cluster_id:
             return words  # A founding waits for every meta-root that it knows of, so it must know only the listed ones.
-        words += ["--join"] * (record.role == "meta-root")
+        if record.role == "meta-root":
+            words.append("--join")
         return words + [f"--contact={number}={address}" for number, address in known.meta_roots.items()]
 
     def start_all(self, *, wait: bool = True, without: Container[str] = ()) -> None:
+        """Start the processes that do not run, role by role, except for those named in `without`."""
         for record in self.records:  # a drill that was killed may have left one paused
             processes.send_signal(record.pid, record.identity, signal.SIGCONT)
         for role in (*START_ORDER, DASHBOARD):
-            names = [r.name for r in self.role(role) if r.state != "running" and not self.is_run_by_others(r)]
-            names = [name for name in names if name not in without]
+            stopped = [record for record in self.role(role) if not record.is_running and record.name not in without]
+            names = [record.name for record in stopped if not self.is_run_by_others(record)]
             for name in names:
                 self.start(name, wait=False)
             if wait:
@@ -600,8 +602,9 @@ class LocalCluster:
 
     def is_run_by_others(self, record: ProcessRecord) -> bool:
         """Return True for the store of a joined directory that a service manager, for example, has taken over."""
-        if self.outside is None or self.promotion is None or record.state == "running":
+        if self.outside is None or self.promotion is None or record.is_running:
             return False
+        # The probe returns "" if a store answers at the address, although we have started none.
         return not _default_probe(self.client_tls_dir, needs_quorum=False)(record.role, record.address)
 
     def wait_ready(self, names: list[str], timeout_s: float = READY_TIMEOUT_S) -> None:
@@ -613,24 +616,20 @@ class LocalCluster:
         probe = self._probe or _default_probe(self.client_tls_dir, needs_quorum=self.outside is None)
         deadline = self.monotonic() + timeout_s
         records = [self.get(name) for name in names]
-        for name, record in zip(names, records, strict=True):
+        for record in records:
             faults = processes.page_faults(record.pid)
             while True:
-                for one in records:  # check all: a process that has exited may be why this one is not ready
-                    processes.wait_gone(one.pid, one.identity, 0.0)
-                    if one.state != "running":
-                        raise Unavailable(
-                            f"{one.name} stopped while starting: {last_error(one.log)}", hint=f"read {one.log}"
-                        )
+                for started in records:  # A process that has exited may be the reason why this one is not ready.
+                    _check_alive(started)
                 waits_for = probe(record.role, record.address)
                 if not waits_for:
                     break
                 if self.monotonic() > deadline:
+                    # A process that causes page faults and does not listen yet is still reading its directory.
                     before, faults = faults, processes.page_faults(record.pid)
                     if faults == before or _listens(record.address):
-                        raise Unavailable(
-                            f"{name} is not ready after {timeout_s:g} s: {waits_for}", hint=f"read {record.log}"
-                        )
+                        message = f"{record.name} is not ready after {timeout_s:g} s: {waits_for}"
+                        raise Unavailable(message, hint=f"read {record.log}")
                     deadline = self.monotonic() + timeout_s
                 time.sleep(POLL_S)
 
@@ -667,7 +666,7 @@ class LocalCluster:
                 "role": r.role,
                 "address": r.address,
                 "metrics_address": r.metrics_address,
-                "pid": r.pid if r.state == "running" else None,
+                "pid": r.pid if r.is_running else None,
                 "state": r.state,
                 "workdir": r.workdir,
                 "log": r.log,
@@ -676,27 +675,25 @@ class LocalCluster:
         ]
 
 
+def _check_alive(record: ProcessRecord) -> None:
+    processes.wait_gone(record.pid, record.identity, 0.0)  # This reaps a child that has exited.
+    if not record.is_running:
+        raise Unavailable(f"{record.name} stopped while starting: {last_error(record.log)}", hint=f"read {record.log}")
+
+
 def _terminate(record: ProcessRecord) -> bool:
-    orderly = True
-    processes.send_signal(record.pid, record.identity, signal.SIGCONT)  # a drill may have paused it
-    if processes.send_signal(record.pid, record.identity, signal.SIGTERM) and not processes.wait_gone(
-        record.pid, record.identity, STOP_TIMEOUT_S
-    ):
-        orderly = False
-        processes.send_signal(record.pid, record.identity, signal.SIGKILL)
-        processes.wait_gone(record.pid, record.identity, STOP_TIMEOUT_S)
-    return orderly
+    """End the process if it runs. Return False if it had to be killed."""
+    pid, identity = record.pid, record.identity
+    processes.send_signal(pid, identity, signal.SIGCONT)  # a drill may have paused it
+    if not processes.send_signal(pid, identity, signal.SIGTERM) or processes.wait_gone(pid, identity, STOP_TIMEOUT_S):
+        return True
+    processes.send_signal(pid, identity, signal.SIGKILL)
+    processes.wait_gone(pid, identity, STOP_TIMEOUT_S)
+    return False
 
 
-def _arguments_in(coordinators: list[str], tls_dir: str | None, record: ProcessRecord) -> list[str]:
-    """Return the beginning of the command line for a process of a cluster on several machines."""
-    tls = ["--tls-dir", tls_dir] if tls_dir else []
-    if record.role == "meta-root":
-        return ["meta-root", "--node-id", str(record.id), "--workdir", record.workdir, *tls]
-    if record.role == "coordinator":
-        return ["coordinator", "--coordinator-id", record.name, *tls]
-    store = ["--store-id", str(record.id), "--workdir", record.workdir]
-    return ["serve", *store, "--coordinator-addr", ",".join(coordinators), *tls]
+def _repeated(option: str, values: list[str]) -> list[str]:
+    return [word for value in values for word in (option, value)]
 
 
 def _listens(address: str) -> bool:
@@ -705,7 +702,8 @@ def _listens(address: str) -> bool:
     return not connect_error(address, 1.0)
 
 
-def _child_environment(*, is_local: bool = True) -> dict[str, str]:
+def _child_environment(*, is_local: bool) -> dict[str, str]:
+    """Return the environment of a server, which imports the same copy of nokv as this process."""
     root = str(Path(next(iter(nokv.__path__))).parent)
     path = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     environment = {k: v for k, v in os.environ.items() if k not in DROPPED and not k.startswith(SERVER_VARIABLES)}

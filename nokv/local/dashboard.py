@@ -35,4 +35,4 @@ def start_dashboard(cluster: LocalCluster, *, drills: bool) -> ProcessRecord:
     if arguments != record.arguments:
         record.arguments = arguments
         cluster.stop(DASHBOARD)
-    return record if record.state == "running" else cluster.start(DASHBOARD)
+    return record if record.is_running else cluster.start(DASHBOARD)

@@ -23,7 +23,7 @@ def departed(found: LocalCluster) -> set[str]:
     """Return the names of the processes that have left the cluster, as far as its running meta-roots know."""
     states = []
     for record in found.role("meta-root"):
-        if record.state == "running":
+        if record.is_running:
             with suppress(NoKVError), RootAdmin(record.address, tls=load_tls(found.client_tls_dir)) as root:
                 states.append(state_from_pb(root.snapshot(linearizable=False).state))
     if not states:
@@ -41,7 +41,7 @@ def start_members(found: LocalCluster, say: Callable[[str], None]) -> None:
             return found.start_all(without=left)
         except Unavailable:
             for record in found.role("meta-root"):  # The one that has failed may have been faster than the others.
-                if record.state == "running" and any(one.state == "dead" for one in found.role("meta-root")):
+                if record.is_running and any(one.state == "dead" for one in found.role("meta-root")):
                     with suppress(Unavailable):
                         found.wait_ready([record.name])
             if not (more := (departed(found) & {record.name for record in found.records}) - left):

@@ -42,7 +42,7 @@ def check_fault(cluster: LocalCluster, fault: str, name: str) -> ProcessRecord:
     record = cluster.get(name)
     if record.role not in ROLES:
         raise UsageError(f"{name} belongs to none of the three planes", hint="name a meta-root, coordinator or store")
-    if record.state != "running":
+    if not record.is_running:
         raise PreconditionFailed(f"{name} does not run", hint=f"nokv cluster start {name}")
     if fault == "partition" and _partitioned(record) is None:  # the signal would kill a process of an older release
         raise NotSupported(f"{name} cannot be partitioned", hint="start it again with this release")

@@ -23,33 +23,36 @@ LOCAL_NUMBERS = (1, 2, 3)
 """The ids of the meta-roots and stores of a local cluster with the default options."""
 
 
-def set_aside(found: LocalCluster, directories: list[Path]) -> Path:
+def set_aside(cluster: LocalCluster, directories: list[Path]) -> Path:
     """Stop the processes of a locked folder that use these directories, move those, and return their new place."""
-    for record in reversed(found.records):
+    for record in reversed(cluster.records):
         if Path(record.workdir) in directories:
-            found.stop(record.name)
-    place = Path(tempfile.mkdtemp(prefix=time.strftime("set-aside-%Y%m%dT%H%M%S-"), dir=found.directory))
+            cluster.stop(record.name)
+    place = Path(tempfile.mkdtemp(prefix=time.strftime("set-aside-%Y%m%dT%H%M%S-"), dir=cluster.directory))
     for directory in directories:
-        if directory.parent == found.directory:
+        if directory.parent == cluster.directory:
             directory.rename(place / directory.name)
         else:  # It may be on another disk, where it has to stay.
             directory.rename(directory.with_name(f"{directory.name}.{place.name}"))
     return place
 
 
-def undo_mistaken_start(found: LocalCluster, number: int, say: Callable[[str], None]) -> None:
+def undo_mistaken_start(cluster: LocalCluster, number: int, say: Callable[[str], None]) -> None:
     """Set aside what a local cluster has left in the locked folder of machine `number`.
 
     The machine's own directories go only if they belong to that cluster, because they may have been emptied by hand and
     rebuilt since. They go first, so that an interrupted call still finds its evidence.
     """
-    witness = found.directory / f"meta-root-{max(set(LOCAL_NUMBERS) - {number})}"
-    if not witness.is_dir() or not (cluster_id := _local_cluster_id(witness)):
+    # A machine never has the meta-root of another number, so such a directory is the evidence.
+    foreign_root = cluster.directory / f"meta-root-{max(set(LOCAL_NUMBERS) - {number})}"
+    if not foreign_root.is_dir() or not (cluster_id := _local_cluster_id(foreign_root)):
         return
-    own = [found.directory / f"{role}-{number}" for role in ("store", "meta-root")]
-    others = [found.directory / f"{role}-{n}" for role in ("store", "meta-root") for n in LOCAL_NUMBERS if n != number]
+    own = [cluster.directory / f"{role}-{number}" for role in ("store", "meta-root")]
+    others = [
+        cluster.directory / f"{role}-{n}" for role in ("store", "meta-root") for n in LOCAL_NUMBERS if n != number
+    ]
     wrong = [path for path in own if path.is_dir() and _cluster_id_in(path) == cluster_id]
-    place = set_aside(found, wrong + [path for path in others if path.is_dir()])
+    place = set_aside(cluster, wrong + [path for path in others if path.is_dir()])
     say(f"warning  a local cluster had been started in this folder by mistake. Its data is now in {place}")
     say("If other machines have met it and do not join, run `nokv cluster reset` on each that has no data yet")
 

@@ -30,75 +30,78 @@ from nokv.server.addresses import check_listen, is_loopback_host, is_wildcard, l
 __all__ = ["check_own_address", "isolation_warning", "join_address", "listen_host", "machine_of", "plan_machine"]
 
 METRICS_PORTS = {"meta-root": 9380, "coordinator": 9379, "store": 9160}
-CONTACT_S, CONTACTS_MAX = 1.0, 6
+CONTACT_S, CONTACTS_MAX = 1.0, 6  # the timeout and the number of the connections that `isolation_warning` tries
 
 
-def machine_of(found: LocalCluster) -> Machine | None:
+def machine_of(cluster: LocalCluster) -> Machine | None:
     """Return the machine whose topology file places the processes of this folder, or None if no file does."""
-    if found.machine is not None:
-        return found.machine if found.machine.topology else None
+    if cluster.machine is not None:
+        return cluster.machine if cluster.machine.topology else None
     # Release 0.7.0 recorded the file only among the options.
-    topology = dict(pairwise(found.options.get("store", []))).get("--config")
-    if found.outside is None or topology is None or not found.records:
+    topology = dict(pairwise(cluster.options.get("store", []))).get("--config")
+    if cluster.outside is None or topology is None or not cluster.records:
         return None
-    return Machine(split_address(found.records[0].address)[0], topology=topology)
+    return Machine(split_address(cluster.records[0].address)[0], topology=topology)
 
 
 def plan_machine(directory: str, given: Mapping[str, Any], say: Callable[[str], None]) -> LocalCluster:
     """Describe this machine's processes, and stop those that run in another way. `given` has the user's options."""
     path = Path(local_path(directory)).absolute()
     if (path / "cluster.json").exists():
-        found = LocalCluster.load(path)
-        with found.locked():
-            if found.machine is not None and found.machine.number:
-                undo_mistaken_start(found, found.machine.number, say)
-            if stopped := found.redescribe(_plan(found, given, say)):
+        cluster = LocalCluster.load(path)
+        with cluster.locked():
+            if cluster.machine is not None and cluster.machine.number:
+                undo_mistaken_start(cluster, cluster.machine.number, say)
+            if stopped := cluster.redescribe(_plan(cluster, given, say)):
                 say(f"stopped for the new settings: {', '.join(stopped)}")
     else:
-        found = LocalCluster(path, [])
-        records = _plan(found, given, say)
+        cluster = LocalCluster(path, [])
+        records = _plan(cluster, given, say)
         LocalCluster.prepare_directory(path)
-        found.redescribe(records)
-    return found
+        cluster.redescribe(records)
+    return cluster
 
 
-def _plan(found: LocalCluster, given: Mapping[str, Any], say: Callable[[str], None]) -> list[ProcessRecord]:
+def _plan(cluster: LocalCluster, given: Mapping[str, Any], say: Callable[[str], None]) -> list[ProcessRecord]:
     """Put the user's options into `found` without saving it, and return the records that follow from them."""
-    machine = machine_of(found) or Machine("")
+    # 1. Find this machine's processes in the topology file.
+    machine = machine_of(cluster) or Machine("")
     if "topology" in given:
         machine = replace(machine, topology=os.path.abspath(local_path(given["topology"])))
-    found.machine = machine = replace(machine, host=given.get("host", machine.host))
-    topology = str(found.directory / machine.topology)
+    cluster.machine = machine = replace(machine, host=given.get("host", machine.host))
+    topology = str(cluster.directory / machine.topology)
     everywhere = process_specs(load_topology(topology))
     hosts = list(dict.fromkeys(split_address(spec.address)[0] for spec in everywhere))
     if machine.host not in hosts:
         raise UsageError(f"{topology} has no process on {machine.host}", hint=f"one of: {', '.join(hosts)}")
     specs = [spec for spec in everywhere if split_address(spec.address)[0] == machine.host]
-    _check_same_machine(found, machine, specs)
+    _check_same_machine(cluster, machine, specs)
 
-    tls_dir = found.outside.tls_dir if found.outside is not None else ""
-    insecure = "--insecure-listen" in found.options.get("store", [])
+    # 2. Decide on TLS, and on the address to listen on.
+    tls_dir = cluster.outside.tls_dir if cluster.outside is not None else ""
+    insecure = "--insecure-listen" in cluster.options.get("store", [])
     if "tls_dir" in given or "insecure_listen" in given:  # One replaces the other.
         if tls_dir and "tls_dir" not in given:
-            again = shlex.join(["--tls-dir", str(found.client_tls_dir)])
+            again = shlex.join(["--tls-dir", str(cluster.client_tls_dir)])
             say(f"warning  --insecure-listen turns TLS off on this machine, until it is started with {again}")
         tls_dir = os.path.abspath(local_path(given["tls_dir"])) if "tls_dir" in given else ""
         insecure = "insecure_listen" in given
-    found.outside = Outside([spec.address for spec in everywhere if spec.role == "coordinator"], tls_dir)
-    tls = load_tls(found.client_tls_dir)
+    cluster.outside = Outside([spec.address for spec in everywhere if spec.role == "coordinator"], tls_dir)
+    tls = load_tls(cluster.client_tls_dir)
     if tls is not None and (expiry := tls.expiry_warning(time.time())):
         say(f"warning  {expiry}")
     has_tls = tls is not None
     listen = listen_host(machine, hosts, has_tls=has_tls, say=say)
     check_listen(join_address(listen, split_address(specs[0].address)[1]), has_tls or insecure)
 
-    options = with_server_options(found.options, given)
-    found.options = {
+    # 3. Make the command lines.
+    options = with_server_options(cluster.options, given)
+    cluster.options = {
         role: with_flag(with_flag(options.get(role, []), "--config", topology), "--insecure-listen", insecure)
         for role in METRICS_PORTS
     }
     stores = sum(spec.role == "store" for spec in everywhere)
-    return [_record(found, machine, spec, listen, stores) for spec in specs]
+    return [_record(cluster, machine, spec, listen, stores) for spec in specs]
 
 
 def listen_host(machine: Machine, hosts: Sequence[str], *, has_tls: bool, say: Callable[[str], None]) -> str:
@@ -124,14 +127,14 @@ def _has_only_ipv4(host: str) -> bool:
         return False
 
 
-def isolation_warning(found: LocalCluster) -> str:
+def isolation_warning(cluster: LocalCluster) -> str:
     """Return a warning if a machine that does not found its cluster finds no other coordinator, and otherwise ""."""
     from nokv.local.readiness import connect_error
 
-    known = read_members(found.directory)
-    if found.machine is None or (known.standing is Standing.FOUNDS and not known.cluster_id):
+    known = read_members(cluster.directory)
+    if cluster.machine is None or (known.standing is Standing.FOUNDS and not known.cluster_id):
         return ""
-    others = [address for address in found.coordinator_addresses if split_address(address)[0] != found.machine.host]
+    others = [address for address in cluster.coordinator_addresses if split_address(address)[0] != cluster.machine.host]
     if not others or not all(connect_error(address, CONTACT_S) for address in others[:CONTACTS_MAX]):
         return ""
     return (
@@ -144,58 +147,61 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def check_own_address(found: LocalCluster) -> None:
+def check_own_address(cluster: LocalCluster) -> None:
     """Raise PreconditionFailed if the processes are to listen on an address of another machine.
 
     Starting them would not show that, because the servers of that machine answer the readiness probe.
     """
-    for record in found.records[:1]:
+    for record in cluster.records[:1]:
         host = split_address(dict(pairwise(record.arguments))["--addr"])[0]
         try:
             socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
         except OSError as error:  # The server itself reports any other reason.
             if error.errno == errno.EADDRNOTAVAIL and host != "::":
                 raise PreconditionFailed(
-                    f"{found.directory} is the folder of {host}, which is not an address of this machine",
+                    f"{cluster.directory} is the folder of {host}, which is not an address of this machine",
                     hint="use this machine's own folder or --host. Behind NAT, give `nokv cluster init` both "
                     f"addresses: --host OWN_ADDRESS,advertise={host}",
                 ) from None
 
 
-def _check_same_machine(found: LocalCluster, machine: Machine, specs: list[ProcessSpec]) -> None:
+def _check_same_machine(cluster: LocalCluster, machine: Machine, specs: list[ProcessSpec]) -> None:
+    """Raise UsageError if the folder's number or data belong to another machine than the one that `specs` describe."""
     names = {f"{spec.role}-{spec.id}" for spec in specs if spec.role != "coordinator"}
     if machine.number and names and not any(name.endswith(f"-{machine.number}") for name in names):
         raise UsageError(
-            f"{found.directory} is the folder of machine {machine.number}, and {machine.host} is another machine",
+            f"{cluster.directory} is the folder of machine {machine.number}, and {machine.host} is another machine",
             hint="leave out --host, and copy each folder to its own machine",
         )
     had = {
         record.name
-        for record in found.records
-        if record.role != "coordinator" and any(map(_has_files, (Path(record.workdir), found.directory / record.name)))
+        for record in cluster.records
+        if record.role != "coordinator"
+        and any(map(_has_files, (Path(record.workdir), cluster.directory / record.name)))
     }
     if had and had.isdisjoint(names):
         raise UsageError(
-            f"{found.directory} has the data of {' and '.join(sorted(had))}, and the topology gives this host neither",
+            f"{cluster.directory} has the data of {' and '.join(sorted(had))}, and the topology gives this host neither",
             hint="check --host and --config, or name a new directory with --db",
         )
 
 
-def _record(found: LocalCluster, machine: Machine, spec: ProcessSpec, listen: str, stores: int) -> ProcessRecord:
+def _record(cluster: LocalCluster, machine: Machine, spec: ProcessSpec, listen: str, stores: int) -> ProcessRecord:
+    """Return the record of one process of this machine. `stores` is the number of stores in the whole cluster."""
     # The position of a coordinator in the file changes when a machine is replaced, and its name must stay unique.
     number = machine.number if machine.number and spec.role == "coordinator" else spec.id
     name = f"{spec.role}-{number}"
-    before = next((record for record in found.records if record.name == name), None)
+    before = next((record for record in cluster.records if record.name == name), None)
     if machine.number:
         metrics = join_address(listen if is_loopback_host(listen) else "127.0.0.1", METRICS_PORTS[spec.role])
     else:  # A file of the user's may put several stores on one host.
         metrics = before.metrics_address if before else f"127.0.0.1:{free_ports(1)[0]}"
-    log = str(found.directory / Path(before.log).name) if before else found.new_log(name)
+    log = str(cluster.directory / Path(before.log).name) if before else cluster.new_log(name)
     bound = join_address(listen, split_address(spec.address)[1])
     address = spec.address if is_wildcard(bound) else bound  # The commands on this machine call it there.
-    workdir = _workdir(spec.workdir, found.directory / name, before)
+    workdir = _workdir(spec.workdir, cluster.directory / name, before)
     record = ProcessRecord(name, spec.role, number, address, metrics, workdir, log)
-    words = found.arguments(record)
+    words = cluster.arguments(record)
     if listen != machine.host:
         words = [*with_flag(words, "--addr", bound), "--advertise-addr", spec.address]
     if spec.role == "coordinator" and "--replicas" not in words:

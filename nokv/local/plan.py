@@ -76,8 +76,9 @@ def plan_cluster(
         _check_seed(seed)
     if replicas is not None and not 1 <= replicas <= max(stores, 1):
         raise UsageError(f"--replicas {replicas} does not fit {stores} stores")
-    size = replicas if replicas is not None else (1 if seed is not None else min(REPLICAS, stores))
-    found = LocalCluster.create(
+    default_size = 1 if seed is not None else min(REPLICAS, stores)
+    size = replicas or default_size
+    cluster = LocalCluster.create(
         directory,
         meta_roots=meta_roots,
         coordinators=coordinators,
@@ -87,10 +88,10 @@ def plan_cluster(
         options=options,
         promotion=Promotion(os.path.realpath(seed), size) if seed is not None and size > 1 else None,
     )
-    return found, [(number, number * 100 + 1) for number in range(1, min(size, stores) + 1)]
+    return cluster, [(number, number * 100 + 1) for number in range(1, min(size, stores) + 1)]
 
 
-def check_unchanged(found: LocalCluster, given: Mapping[str, Any], say: Callable[[str], None]) -> None:
+def check_unchanged(cluster: LocalCluster, given: Mapping[str, Any], say: Callable[[str], None]) -> None:
     """Raise UsageError if an option that the user has given asks for a change that an existing cluster cannot make.
 
     The command that has created a cluster still starts it after processes were added.
@@ -98,28 +99,29 @@ def check_unchanged(found: LocalCluster, given: Mapping[str, Any], say: Callable
 
     def refuse(fact: str, option: str) -> UsageError:
         hint = f"leave out {option}, or name a new directory with --db"
-        return UsageError(f"the cluster in {found.directory} {fact}, and {option} cannot change that", hint=hint)
+        return UsageError(f"the cluster in {cluster.directory} {fact}, and {option} cannot change that", hint=hint)
 
     for name, role in (("meta_roots", "meta-root"), ("coordinators", "coordinator"), ("stores", "store")):
-        has = len(found.role(role))
-        wanted, fact = given.get(name, has), f"has {has} {role}{'s' * (has != 1)}"
-        if wanted < found.first_counts.get(role, 0) or (wanted != has and role == "meta-root"):
+        has = len(cluster.role(role))
+        wanted = given.get(name, has)
+        fact = f"has {has} {role}{'s' * (has != 1)}"
+        if wanted < cluster.first_counts.get(role, 0) or (wanted != has and role == "meta-root"):
             raise refuse(fact, f"--{role}s {wanted}")
         if wanted < has:
             say(f"warning  the cluster {fact} by now, and --{role}s {wanted} removes none")
     for name, role in SERVER_OPTIONS.items():
-        if name in given and not found.role("coordinator"):
+        if name in given and not cluster.role("coordinator"):
             raise refuse(f"has no {role}", f"--{name.replace('_', '-')}")
-    if (members := len(found.role("etcd"))) and int(given.get("etcd", members)) != members:
+    if (members := len(cluster.role("etcd"))) and int(given.get("etcd", members)) != members:
         raise refuse(f"has {members} etcd member{'s' * (members != 1)}", f"--etcd {given['etcd']}")
-    served = [os.path.realpath(record.workdir) for record in found.role("store")]
+    served = [os.path.realpath(record.workdir) for record in cluster.role("store")]
     if "seed" in given and os.path.realpath(local_path(given["seed"])) not in served:
         raise refuse(f"does not serve {given['seed']}", "--seed")
     stores = given.get("stores", len(served))
     if "replicas" in given and not 1 <= given["replicas"] <= max(stores, 1):
         raise UsageError(f"--replicas {given['replicas']} does not fit {stores} stores")
     for spec in process_specs(load_topology(given["topology"])) if "topology" in given else ():
-        record = next((record for record in found.role(spec.role) if record.id == spec.id), None)
+        record = next((record for record in cluster.role(spec.role) if record.id == spec.id), None)
         if record is None:
             if f"{spec.role.replace('-', '_')}s" not in given:  # A number overrides the file.
                 raise refuse(f"has no {spec.role}-{spec.id}", "--config")
@@ -134,24 +136,27 @@ def is_same_workdir(listed: Path, recorded: str) -> bool:
     return Path(recorded).parts[-len(listed.parts) :] == listed.parts or listed.resolve() == Path(recorded).resolve()
 
 
-def replan_cluster(found: LocalCluster, given: Mapping[str, Any]) -> list[str]:
+def replan_cluster(cluster: LocalCluster, given: Mapping[str, Any]) -> list[str]:
     """Give the processes of a locked cluster the user's options. Return those that had to be stopped for that."""
-    before = found.options, found.tls_dir, found.outside
-    found.options = with_server_options(found.options, given)
+    before = cluster.options, cluster.tls_dir, cluster.outside
+    cluster.options = with_server_options(cluster.options, given)
     if "tls_dir" in given:
         tls_dir = os.path.abspath(local_path(given["tls_dir"]))
-        if found.outside is not None:
+        if cluster.outside is not None:
             load_tls(tls_dir)
-            found.outside = replace(found.outside, tls_dir=tls_dir)
-        elif not found.tls_dir or os.path.realpath(tls_dir) != os.path.realpath(found.tls_dir):
-            found.tls_dir = tls_dir
-            found.issue_certificates()
-    if "replicas" in given and found.promotion is not None and not found.promotion.finished:
-        found.promotion = replace(found.promotion, replicas=given["replicas"])
-    if (found.options, found.tls_dir, found.outside) == before:
+            cluster.outside = replace(cluster.outside, tls_dir=tls_dir)
+        elif not cluster.tls_dir or os.path.realpath(tls_dir) != os.path.realpath(cluster.tls_dir):
+            cluster.tls_dir = tls_dir
+            cluster.issue_certificates()
+    if "replicas" in given and cluster.promotion is not None and not cluster.promotion.finished:
+        cluster.promotion = replace(cluster.promotion, replicas=given["replicas"])
+    if (cluster.options, cluster.tls_dir, cluster.outside) == before:
         return []
-    return found.redescribe(
-        [one if one.role == DASHBOARD else replace(one, arguments=found.arguments(one)) for one in found.records]
+    return cluster.redescribe(
+        [
+            record if record.role == DASHBOARD else replace(record, arguments=cluster.arguments(record))
+            for record in cluster.records
+        ]
     )
 
 
@@ -165,10 +170,10 @@ def with_server_options(options: Options, given: Mapping[str, Any]) -> Options:
 
 def with_flag(words: list[str], flag: str, value: object) -> list[str]:
     """Return a command line in which `flag` has this value. True and False add and remove a flag without a value."""
-    at = words.index(flag) if flag in words else len(words)
+    index = words.index(flag) if flag in words else len(words)
     if isinstance(value, bool):
-        return [*words[:at], *[flag] * value, *words[at + 1 :]]
-    return [*words[:at], flag, str(value), *words[at + 2 :]]
+        return [*words[:index], *[flag] * value, *words[index + 1 :]]
+    return [*words[:index], flag, str(value), *words[index + 2 :]]
 
 
 def _check_seed(seed: str) -> None:

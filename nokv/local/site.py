@@ -6,8 +6,12 @@
     SITE/node-N/          a certificate, cluster.json, members.json, a copy of the topology and a systemd unit
     SITE/source/, app/, admin/   a certificate, cluster.json and members.json
 
-site.json is written first, and each later step adds only what is missing or outdated, so a repeated call continues.
-docs/internals/formats/site.md describes it.
+The operator copies each folder to its machine, so this module calls no server. `edit_site` computes a changed site in
+memory, `write_site` brings the files up to date, and changes.py then changes the running cluster.
+
+A machine's number is its position in site.json, counted from 1, and the id of its processes. The cluster never accepts
+a removed id again, so a former machine stays in the list. site.json is written first, and each later step adds only
+what is missing or outdated, so a repeated call continues. docs/internals/formats/site.md describes the files.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ FORMAT = 1
 ROOT_PORT, COORDINATOR_PORT, STORE_PORT = 2380, 2379, 20160
 META_ROOTS = 3
 NODES_MAX = 1000
+ZONE_CHARACTERS_MAX = 64
 FORMER_MAX = 6
 """Maximum number of former machines at which a new folder looks for its cluster."""
 SITE_BYTES_MAX = 2 << 20
@@ -104,13 +109,15 @@ class Site(msgspec.Struct, forbid_unknown_fields=True):
         for _ in self.nodes:  # An edited file may have a circle.
             if node.replaced_by in (0, node.machine.number):
                 break
-            if not (node := self.nodes[node.replaced_by - 1]).replaced_by:
+            node = self.nodes[node.replaced_by - 1]
+            if not node.replaced_by:
                 return node
         return None
 
     @property
     def meta_roots_missing(self) -> int:
-        return (META_ROOTS if len(self.active) >= META_ROOTS else 1) - sum(node.has_meta_root for node in self.active)
+        wanted = META_ROOTS if len(self.active) >= META_ROOTS else 1
+        return wanted - sum(node.has_meta_root for node in self.active)
 
     @property
     def folders(self) -> dict[str, tuple[Role, Machine | None]]:
@@ -127,7 +134,7 @@ def parse_machine(text: str, option: str) -> Machine:
     fields = {name: value for name, _, value in (part.partition("=") for part in others)}
     known = {"advertise"} if option == "--source" else {"zone", "advertise"}
     if len(fields) < len(others) or not fields.keys() <= known or not all(fields.values()):
-        form = f"HOST{'[,zone=NAME]' * ('zone' in known)}[,advertise=HOST]"
+        form = "HOST[,zone=NAME][,advertise=HOST]" if "zone" in known else "HOST[,advertise=HOST]"
         raise UsageError(f"{option} {text!r} is not {form}", hint="give each machine a --host of its own")
     return _machine(first, fields.get("advertise", first), fields.get("zone", ""))
 
@@ -136,8 +143,8 @@ def _machine(listen: str, host: str, zone: str) -> Machine:
     listen, host = _host(listen), _host(host)
     if host in WILDCARDS:
         raise UsageError(f"no other machine can call {host}", hint="add ,advertise=HOST with its real name")
-    if len(zone) > 64 or not zone.isprintable():
-        raise UsageError(f"{zone!r} is no zone, which has up to 64 printable characters")
+    if len(zone) > ZONE_CHARACTERS_MAX or not zone.isprintable():
+        raise UsageError(f"{zone!r} is no zone, which has up to {ZONE_CHARACTERS_MAX} printable characters")
     return Machine(host, "" if listen == host else listen, zone)
 
 
@@ -147,6 +154,7 @@ def _host(text: str) -> str:
     if "%" not in host:
         with suppress(ValueError):
             return str(ipaddress.ip_address(host))
+    # A name consists of DNS labels. Its last label is no number, or it would be a mistyped address.
     if not re.fullmatch(r"([a-z0-9-]{1,63}\.)*(?!\d+$)[a-z0-9-]{1,63}", host):
         raise UsageError(f"{text!r} is neither the name nor the address of a machine")
     return host
@@ -170,8 +178,8 @@ def edit_site(
         raise UsageError(f"a site has at most {NODES_MAX} machines, including the replaced ones")
 
     left_out = ", ".join(node.machine.host for node in site.active if node not in named)
-    is_new = {node.machine.number > len(before.nodes) for node in named}
-    if left_out and is_new == {False, True}:  # The list was repeated with another host, perhaps to correct a typo.
+    new = [node for node in named if node.machine.number > len(before.nodes)]
+    if left_out and 0 < len(new) < len(named):  # The list was repeated with another host, perhaps to correct a typo.
         say(f"warning  the site also keeps {left_out}. If that was a mistake and nothing runs yet, use a new SITE")
     return site
 
@@ -186,16 +194,20 @@ def write_site(directory: Path, site: Site, say: Callable[[str], None], *, earli
     # This is read before anything is written, because a folder without a certificate counts as new.
     members = _members(directory, before, site, earlier)
 
+    # 1. Write the site and its authority.
     make_private_directory(directory)
     _write(directory / SITE_FILE, site)
     now = datetime.datetime.now(datetime.UTC)
     if not (directory / CA_FILE).exists():
         init_ca(directory, resume=True, now=now, name=f"NoKV CA {now:%Y-%m-%d %H:%M:%S}" if earlier else "NoKV CA")
-    if earlier is not None and (trusted := (earlier / CA_FILE).read_bytes()) not in (directory / CA_FILE).read_bytes():
-        # The folders trust both authorities, so that they can be exchanged one by one.
-        replace_file(str(directory / CA_FILE), (directory / CA_FILE).read_bytes() + trusted, OsFiles())
+    if earlier is not None:  # The folders trust both authorities, so that they can be exchanged one by one.
+        own, trusted = (directory / CA_FILE).read_bytes(), (earlier / CA_FILE).read_bytes()
+        if trusted not in own:
+            replace_file(str(directory / CA_FILE), own + trusted, OsFiles())
+
+    # 2. Write the topology. A file that follows from neither the old site nor the new one is set aside.
     topology = _topology(site.active)
-    expected = {_encode(_topology(one.active)) for one in (before, site) if one.active}
+    expected = {_encode(_topology(version.active)) for version in (before, site) if version.active}
 
     def write_topology(path: Path) -> None:
         if path.exists() and path.read_bytes() not in expected:
@@ -204,6 +216,8 @@ def write_site(directory: Path, site: Site, say: Callable[[str], None], *, earli
         _write(path, topology)
 
     write_topology(directory / TOPOLOGY_FILE)
+
+    # 3. Write the folders.
     outside = Outside([topology.coordinator.addr, *topology.coordinator.standbys], tls_dir=OWN_FOLDER)
     for name, (role, machine) in site.folders.items():
         folder = directory / name
@@ -229,7 +243,7 @@ def _members(directory: Path, before: Site, site: Site, earlier: Path | None) ->
     """
     present = {name: read_members(directory / name) for name in site.folders}
     known = present["admin"] if earlier is None else read_members(earlier)
-    cluster_id = next((one.cluster_id for one in (known, *present.values()) if one.cluster_id), "")
+    cluster_id = next((folder.cluster_id for folder in (known, *present.values()) if folder.cluster_id), "")
     listed = {*known.coordinators, *(node.coordinator_address for node in before.active)}
     former = [n for n in site.nodes if n.replaced_by and (n.coordinator_address in listed or not cluster_id)]
     nodes = [*site.active, *former[-FORMER_MAX:]]
@@ -239,7 +253,8 @@ def _members(directory: Path, before: Site, site: Site, earlier: Path | None) ->
     joining = {node.replaced_by for node in site.nodes}
     members = {}
     for name, (_, machine) in site.folders.items():
-        number, standing = machine.number if machine else 0, present[name].standing
+        number = machine.number if machine else 0
+        standing = present[name].standing
         is_new = not any((directory / name / file).exists() for file in (MEMBERS_FILE, CERTIFICATE_FILE))
         # Machine 1 may always found, in case the first call was interrupted. The others take part in its founding.
         if number > 1 and (number in joining or (is_new and before.nodes)):
@@ -274,6 +289,7 @@ def decode_site(data: bytes, path: str) -> Site:
 
 
 def _checked(site: Site) -> Site:
+    """Return the site. Raise UsageError if it breaks one of the rules in docs/internals/formats/site.md."""
     numbered = [(node.machine, TOPOLOGY_FILE, number) for number, node in enumerate(site.nodes, 1)]
     for machine, topology, number in numbered + ([(site.source, "", 0)] if site.source else []):
         parsed = _machine(machine.listen or machine.host, machine.host, machine.zone)
@@ -293,7 +309,7 @@ def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> list[
     """Add the new machines to `site`, update the known ones, and decide which have a meta-root. Return both kinds."""
     named: list[Node] = []
     for machine in machines:
-        if replaced in _hosts(machine):
+        if replaced in _hosts(machine):  # The user may repeat the original list of hosts.
             continue
         node = next((node for node in site.active if set(_hosts(node.machine)) & set(_hosts(machine))), None)
         if node is None:
@@ -316,6 +332,7 @@ def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> list[
 
 
 def _replace(site: Site, host: str, named: list[Node]) -> None:
+    """Let the last of the `named` machines take the place of `host`, unless an earlier call has done that."""
     old = site.find(host)
     if old.replaced_by:
         if (successor := site.successor_of(old)) is None:
@@ -329,7 +346,8 @@ def _replace(site: Site, host: str, named: list[Node]) -> None:
             "its folder again, and after a recovery also `nokv cluster add`"
         )
         raise UsageError(f"{host} needs a new machine to take its place", hint=hint)
-    old.replaced_by, named[-1].has_meta_root = named[-1].machine.number, old.has_meta_root
+    old.replaced_by = named[-1].machine.number
+    named[-1].has_meta_root = old.has_meta_root
 
 
 def _remove(site: Site, old: Node) -> None:
@@ -339,7 +357,8 @@ def _remove(site: Site, old: Node) -> None:
     if not old.has_meta_root:
         old.replaced_by = old.machine.number
     elif (successor := next((node for node in site.active if not node.has_meta_root), None)) is not None:
-        old.replaced_by, successor.has_meta_root = successor.machine.number, True
+        old.replaced_by = successor.machine.number
+        successor.has_meta_root = True
     else:
         hint = Hint("cluster replace SITE {} --with NEW_HOST", old.machine.host, needs=Needs.NOTHING)
         raise PreconditionFailed(f"no other machine can take over the meta-root of {old.machine.host}", hint=hint)
@@ -377,12 +396,12 @@ def _topology(nodes: list[Node]) -> Topology:
 
 def _describe(folder: Path, outside: Outside, machine: Machine | None) -> None:
     """Write cluster.json and the unit. A folder that is run in this place keeps its processes and their options."""
-    found = LocalCluster.load(folder) if (folder / "cluster.json").exists() else LocalCluster(folder, [])
-    if (found.outside, found.machine) != (outside, machine):
-        with found.locked(wait=True) if found.records else nullcontext():
-            found.outside, found.machine = outside, machine
-            found.save()
-    refresh_unit(found)
+    cluster = LocalCluster.load(folder) if (folder / "cluster.json").exists() else LocalCluster(folder, [])
+    if (cluster.outside, cluster.machine) != (outside, machine):
+        with cluster.locked(wait=True) if cluster.records else nullcontext():
+            cluster.outside, cluster.machine = outside, machine
+            cluster.save()
+    refresh_unit(cluster)
 
 
 def _encode(value: msgspec.Struct) -> bytes:

@@ -59,7 +59,7 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         "problems": [],
         "warnings": [],
     }
-    is_whole = found.outside is not None or all(record.state == "running" for record in found.records)
+    is_whole = found.outside is not None or all(record.is_running for record in found.records)
     left = set[str]() if is_whole else departed(found)
     members = [record for record in found.records if record.name not in left]
     if found.outside is not None:
@@ -81,7 +81,7 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
             stores={record.id: record.address for record in members if record.role == "store"},
             meta_roots={record.id: record.address for record in members if record.role == "meta-root"},
             target=target,
-            stopped={record.id for record in found.role("store") if record.state != "running"},
+            stopped={record.id for record in found.role("store") if not record.is_running},
         )
         payload = {**payload, **overview}
     if found.role("etcd"):

@@ -55,7 +55,7 @@ class Supervisor:
         self._on_restart = on_restart
         self._say = say
         self._lock = threading.Lock()  # guards the cluster's records, _held and restarts
-        self._held: set[str] = set()
+        self._held: set[str] = set()  # the processes that `kill` keeps down
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="supervisor", daemon=True)
         self._failure: BaseException | None = None
@@ -120,6 +120,7 @@ class Supervisor:
 
     def sleep(self, seconds: float) -> None:
         """Sleep, on behalf of a `Waiter`. Raise `Disturbed` if a process was restarted since the operation began."""
+        # Outside `watching`, nothing is restarted.
         if not self._thread.is_alive() and self._failure is None:
             time.sleep(seconds)
             return

@@ -15,7 +15,6 @@ field is an error.
 from __future__ import annotations
 
 import base64
-import binascii
 import difflib
 import itertools
 import json
@@ -103,6 +102,7 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "$.regions[]": RegionSection,
     "$.regions[].peers[]": RegionPeer,
 }
+"""The type of each object, by its path in msgspec's errors without the list indexes."""
 
 
 def parse_region_key(text: str) -> bytes:
@@ -111,10 +111,10 @@ def parse_region_key(text: str) -> bytes:
         if text in ("", "-"):
             return b""
         if text.startswith("hex:"):
-            return bytes.fromhex(text[4:])
+            return bytes.fromhex(text.removeprefix("hex:"))
         if text.startswith("base64:"):
-            return base64.b64decode(text[7:], validate=True)
-    except (ValueError, binascii.Error) as error:
+            return base64.b64decode(text.removeprefix("base64:"), validate=True)
+    except ValueError as error:
         raise UsageError(f"region key {text!r}: {error}") from None
     return text.encode()
 
@@ -130,7 +130,7 @@ def load_topology(path: str) -> Topology:
         document = json.loads(text, object_pairs_hook=_object)
         if isinstance(document, dict):
             document = _object([("coordinator" if name == "pd" else name, value) for name, value in document.items()])
-        found = msgspec.convert(document, Topology)
+        topology = msgspec.convert(document, Topology)
     except json.JSONDecodeError as error:
         hint = _json_hint(text, error.pos)
         raise UsageError(f"{path}:{error.lineno}: {error.msg} at column {error.colno}", hint=hint) from None
@@ -138,94 +138,97 @@ def load_topology(path: str) -> Topology:
         raise UsageError(f"{path}: too many brackets") from None
     except msgspec.ValidationError as error:
         raise UsageError(f"{path}: {error}", hint=_did_you_mean(str(error))) from None
-    _check(found, path)
-    return found
+    _check(topology, path)
+    return topology
 
 
 def _json_hint(text: str, position: int) -> str:
     """Return a hint for a common JSON mistake at `position`, or an empty string."""
     if not text.strip():
         return "the file is empty: start from raft_config.example.json"
-    rest = text[position:]
-    if rest.startswith(("“", "”", "„", "‘", "’", "'")):
+    following = text[position:]
+    if following.startswith(("“", "”", "„", "‘", "’", "'")):
         return 'JSON takes straight double quotes only: "'
-    if rest.startswith(("//", "#", "/*")):
+    if following.startswith(("//", "#", "/*")):
         return "JSON has no comments"
-    if text[:position].rstrip().endswith(",") or rest.startswith(","):
+    if text[:position].rstrip().endswith(",") or following.startswith(","):
         return "the last entry of a list or an object has no comma after it"
     return ""
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
+    """Return the fields of a JSON object. `json` would silently keep the last of two with the same name."""
+    fields = dict(pairs)
+    if len(fields) != len(pairs):
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
         raise UsageError(f"the topology file names `{twice}` twice in one object", hint="keep one of them")
-    return found
+    return fields
 
 
-def check_processes(found: Topology, path: str) -> None:
+def check_processes(topology: Topology, path: str) -> None:
     """Check that all processes of the file can run together. Raise UsageError for bad or duplicate addresses and paths.
 
     A server that only looks up its own entry does not call this, so a mistake in another entry does not stop it.
     """
     named: list[tuple[str, RootPeer | CoordinatorSection | StoreSection]] = [
-        *((f"meta-root {peer.node_id}", peer) for peer in found.meta_root.peers),
-        ("the coordinator", found.coordinator),
-        *((f"coordinator {n}", CoordinatorSection(addr)) for n, addr in enumerate(found.coordinator.standbys, 2)),
-        *((f"store {store.store_id}", store) for store in found.stores),
+        *((f"meta-root {peer.node_id}", peer) for peer in topology.meta_root.peers),
+        ("the coordinator", topology.coordinator),
+        *((f"coordinator {n}", CoordinatorSection(addr)) for n, addr in enumerate(topology.coordinator.standbys, 2)),
+        *((f"store {store.store_id}", store) for store in topology.stores),
     ]
     wrong: list[str] = []
     for address_field, directory_field in (("addr", "work_dir"), ("docker_addr", "docker_work_dir")):
+        # These map a host with a port, and a host with a directory, to the first process that uses it.
         listening: dict[tuple[str, int], str] = {}
-        keeping: dict[tuple[str, str], str] = {}  # two machines may use the same path
-        for who, section in named:
+        keeping: dict[tuple[str, str], str] = {}
+        for name, section in named:
             address, directory = getattr(section, address_field), getattr(section, directory_field)
             if not address and address_field == "docker_addr":
                 continue
             try:
-                host, port = split_address(address, f"{address_field} of {who}")
+                host, port = split_address(address, f"{address_field} of {name}")
             except UsageError as error:
                 wrong.append(str(error))
                 host, port = address, 0
             host = "127.0.0.1" if host == "localhost" else host
-            if port and (other := listening.setdefault((host, port), who)) != who:
-                wrong.append(f"{other} and {who} have the same {address_field} {address}")
+            if port and (other := listening.setdefault((host, port), name)) != name:
+                wrong.append(f"{other} and {name} have the same {address_field} {address}")
             location = (host, os.path.normpath(directory))
-            if directory and (other := keeping.setdefault(location, who)) != who:
-                wrong.append(f"{other} and {who} have the same {directory_field} {directory}")
+            if directory and (other := keeping.setdefault(location, name)) != name:
+                wrong.append(f"{other} and {name} have the same {directory_field} {directory}")
     if wrong:
         raise UsageError(f"{path}: {'; '.join(wrong)}", hint="give each process an address and a directory of its own")
 
 
 def _did_you_mean(message: str) -> str:
     """Return a hint for a msgspec error such as "Object contains unknown field `adr` - at `$.stores[0]`"."""
-    parts = message.split("`")
-    if "unknown field" in message and len(parts) > 1:
-        section = SECTIONS.get(re.sub(r"\[[^]]*\]", "[]", parts[3]) if len(parts) > 3 else "$", Topology)
-        known = section.__struct_fields__
-        near = difflib.get_close_matches(parts[1], known, n=1)
+    quoted = message.split("`")[1::2]
+    if "unknown field" in message and quoted:
+        field, *paths = quoted  # The error has no path for a field of the outermost object.
+        path = re.sub(r"\[[^]]*\]", "[]", paths[0]) if paths else "$"
+        known = SECTIONS.get(path, Topology).__struct_fields__
+        near = difflib.get_close_matches(field, known, n=1)
         return f"did you mean `{near[0]}`?" if near else f"known here: {', '.join(known)}"
     return "compare it with raft_config.example.json"
 
 
-def _check(found: Topology, path: str) -> None:
+def _check(topology: Topology, path: str) -> None:
     """Check that ids are unique, that peers refer to listed stores, and that regions do not overlap."""
     for what, ids in (
-        ("store_id", [store.store_id for store in found.stores]),
-        ("node_id", [peer.node_id for peer in found.meta_root.peers]),
-        ("region id", [region.id for region in found.regions]),
-        ("peer_id", [peer.peer_id for region in found.regions for peer in region.peers]),
+        ("store_id", [store.store_id for store in topology.stores]),
+        ("node_id", [peer.node_id for peer in topology.meta_root.peers]),
+        ("region id", [region.id for region in topology.regions]),
+        ("peer_id", [peer.peer_id for region in topology.regions for peer in region.peers]),
     ):
-        twice = sorted({x for x in ids if ids.count(x) > 1})
+        twice = sorted({number for number in ids if ids.count(number) > 1})
         if twice:
             raise UsageError(f"{path}: {what} {twice[0]} appears twice")
-        if any(x <= 0 for x in ids):
+        if any(number <= 0 for number in ids):
             raise UsageError(f"{path}: {what}s start at 1")
-    stores = {store.store_id for store in found.stores}
+    stores = {store.store_id for store in topology.stores}
     ranges = []
-    for region in found.regions:
+    for region in topology.regions:
         for peer in region.peers:
             if peer.store_id not in stores:
                 raise UsageError(f"{path}: region {region.id} names store {peer.store_id}, which is not listed")
@@ -243,11 +246,11 @@ def load_scoped(path: str, scope: str, only: type | None = None) -> Topology:
     """Load a topology file, with each `addr` and `work_dir` set to the value for `scope` ("host" or "docker").
 
     With `only`, sections of another class stay as they are, and need no `docker_addr`."""
-    found = load_topology(path)
+    topology = load_topology(path)
     sections: list[tuple[str, RootPeer | CoordinatorSection | StoreSection]] = [
-        *((f"meta_root.peers node {peer.node_id}", peer) for peer in found.meta_root.peers),
-        ("coordinator", found.coordinator),
-        *((f"store {store.store_id}", store) for store in found.stores),
+        *((f"meta_root.peers node {peer.node_id}", peer) for peer in topology.meta_root.peers),
+        ("coordinator", topology.coordinator),
+        *((f"store {store.store_id}", store) for store in topology.stores),
     ]
     for what, section in sections:
         if only is not None and not isinstance(section, only):
@@ -257,16 +260,16 @@ def load_scoped(path: str, scope: str, only: type | None = None) -> Topology:
                 raise UsageError(f"{path}: {what} has no docker_addr", hint="give it one, or use --scope host")
             section.addr, section.work_dir = section.docker_addr, section.docker_work_dir
         section.work_dir = expand_home(section.work_dir)
-    return found
+    return topology
 
 
-def root_peer(found: Topology, node_id: int) -> RootPeer:
+def root_peer(topology: Topology, node_id: int) -> RootPeer:
     """Return the entry of a meta-root. Raise NotFound, listing the known ids, if there is none."""
-    return _by_id(found.meta_root.peers, "node_id", node_id, "meta-root")
+    return _by_id(topology.meta_root.peers, "node_id", node_id, "meta-root")
 
 
-def store_section(found: Topology, store_id: int) -> StoreSection:
-    return _by_id(found.stores, "store_id", store_id, "store")
+def store_section(topology: Topology, store_id: int) -> StoreSection:
+    return _by_id(topology.stores, "store_id", store_id, "store")
 
 
 def _by_id(sections: list[_S], name: str, number: int, what: str) -> _S:
@@ -277,24 +280,24 @@ def _by_id(sections: list[_S], name: str, number: int, what: str) -> _S:
     raise NotFound(f"the topology file lists no {what} {number}", hint=f"it lists {known}")
 
 
-def process_specs(found: Topology) -> list[ProcessSpec]:
+def process_specs(topology: Topology) -> list[ProcessSpec]:
     """Return the file's processes with their host addresses, as the plan of a local cluster."""
-    if not found.meta_root.peers:
+    if not topology.meta_root.peers:
         raise UsageError("the topology file names no meta_root.peers")
-    check_processes(found, "the topology file")
-    plan = [ProcessSpec("meta-root", peer.node_id, peer.addr, peer.work_dir) for peer in found.meta_root.peers]
-    plan.append(ProcessSpec("coordinator", 1, found.coordinator.addr, found.coordinator.work_dir))
-    plan += [ProcessSpec("coordinator", *standby) for standby in enumerate(found.coordinator.standbys, 2)]
-    return plan + [ProcessSpec("store", store.store_id, store.addr, store.work_dir) for store in found.stores]
+    check_processes(topology, "the topology file")
+    plan = [ProcessSpec("meta-root", peer.node_id, peer.addr, peer.work_dir) for peer in topology.meta_root.peers]
+    plan.append(ProcessSpec("coordinator", 1, topology.coordinator.addr, topology.coordinator.work_dir))
+    plan += [ProcessSpec("coordinator", *standby) for standby in enumerate(topology.coordinator.standbys, 2)]
+    return plan + [ProcessSpec("store", store.store_id, store.addr, store.work_dir) for store in topology.stores]
 
 
-def first_region(found: Topology) -> list[RegionPeer]:
+def first_region(topology: Topology) -> list[RegionPeer]:
     """Return the peers of the file's only region. The first is the seed, and the region is expanded to the others."""
-    if not found.regions:
+    if not topology.regions:
         return []
-    region = found.regions[0]
+    region = topology.regions[0]
     whole = parse_region_key(region.start_key) == parse_region_key(region.end_key) == b""
-    if len(found.regions) > 1 or region.id != 1 or not whole:
+    if len(topology.regions) > 1 or region.id != 1 or not whole:
         raise NotSupported(
             "a cluster begins as region 1 over the whole key space",
             hint="list one region without start_key and end_key",

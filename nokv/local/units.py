@@ -81,39 +81,41 @@ WantedBy=multi-user.target
 """
 
 
-def refresh_unit(found: LocalCluster) -> Path | None:
+def refresh_unit(cluster: LocalCluster) -> Path | None:
     """Write the unit, unless the user has taken it over, and return its path. Only a folder of `init` has one."""
-    if found.machine is None or not found.machine.number:
+    if cluster.machine is None or not cluster.machine.number:
         return None
-    path = found.directory / f"nokv-node-{found.machine.number}.service"
-    wanted = _unit(found, path, os.geteuid())
+    path = cluster.directory / f"nokv-node-{cluster.machine.number}.service"
+    wanted = _unit(cluster, path, os.geteuid())
     if not path.exists() or path.read_bytes() != wanted:
         replace_file(str(path), wanted, OsFiles())
     return path
 
 
-def install_unit(found: LocalCluster, say: Callable[[str], None]) -> Path:
+def install_unit(cluster: LocalCluster, say: Callable[[str], None]) -> Path:
     """Make systemd run the folder as its owner, now and at boot. Return the path of the unit.
 
     The caller is usually root, and so writes nothing into the folder.
     """
-    if found.machine is None or not found.machine.number:
-        raise UsageError(f"{found.directory} is no machine's folder", hint="name a node-N of `nokv cluster init`")
+    if cluster.machine is None or not cluster.machine.number:
+        raise UsageError(f"{cluster.directory} is no machine's folder", hint="name a node-N of `nokv cluster init`")
     if shutil.which("systemctl") is None:
-        hint = Hint("cluster up --db {} --machine", found.directory, needs=Needs.NOTHING, note="run this at boot")
+        hint = Hint("cluster up --db {} --machine", cluster.directory, needs=Needs.NOTHING, note="run this at boot")
         raise NotSupported("this machine has no systemd", hint=hint)
     if not os.access(UNITS_FOLDER, os.W_OK):
-        again = Hint("cluster install --db {}", found.directory, needs=Needs.NOTHING, note="as root")
+        again = Hint("cluster install --db {}", cluster.directory, needs=Needs.NOTHING, note="as root")
         raise PreconditionFailed(f"this user may not write to {UNITS_FOLDER}", hint=again)
-    owner, path = found.directory.stat(), UNITS_FOLDER / f"nokv-node-{found.machine.number}.service"
-    wanted = _unit(found, found.directory / path.name, owner.st_uid)
+    owner = cluster.directory.stat()
+    path = UNITS_FOLDER / f"nokv-node-{cluster.machine.number}.service"
+    wanted = _unit(cluster, cluster.directory / path.name, owner.st_uid)
+    # `is-active` has the exit code 0 for a unit that runs.
     if not path.exists() or path.read_bytes() != wanted or _systemctl("is-active", path.name, check=False):
         replace_file(str(path), wanted, OsFiles())
         _systemctl("daemon-reload")
-        if any(record.state == "running" for record in found.records):
+        if any(record.is_running for record in cluster.records):
             say("stopping the servers, so that systemd takes them over")
             user, group = (None, None) if owner.st_uid == os.geteuid() else (owner.st_uid, owner.st_gid)
-            _run(_command("down", found), user=user, group=group)
+            _run(_command("down", cluster), user=user, group=group)
         _systemctl("restart", path.name)
     _systemctl("enable", path.name)
     say(f"{path.stem} runs as the user {_user(owner.st_uid)}, and starts at boot")
@@ -130,16 +132,16 @@ def is_run_by_unit(directory: str) -> bool:
     return False
 
 
-def _unit(found: LocalCluster, own_copy: Path, uid: int) -> bytes:
+def _unit(cluster: LocalCluster, own_copy: Path, uid: int) -> bytes:
     """Return the unit for the user `uid`. That is the folder's `own_copy` if the user has taken it over."""
-    assert found.machine is not None
+    assert cluster.machine is not None
     if own_copy.exists() and not (present := own_copy.read_bytes()).startswith(HEADER.encode()):
         return present
-    folder = Path(os.path.abspath(found.directory))
-    workdirs = [Path(record.workdir).resolve() for record in found.records]
+    folder = Path(os.path.abspath(cluster.directory))
+    workdirs = [Path(record.workdir).resolve() for record in cluster.records]
     writable = [folder.resolve(), *(path for path in workdirs if not path.is_relative_to(folder.resolve()))]
     programs = [Path(sys.executable), Path(sys.executable).resolve(), Path(next(iter(nokv.__path__)))]
-    needed = [folder, *writable, *programs, Path(found.client_tls_dir or folder)]
+    needed = [folder, *writable, *programs, Path(cluster.client_tls_dir or folder)]
 
     # The folder and Python may be anywhere, so a protection that would hide one of them gives way.
     protection = PROTECTION
@@ -147,13 +149,14 @@ def _unit(found: LocalCluster, own_copy: Path, uid: int) -> bytes:
         protection = protection.replace("ProtectHome=yes", "ProtectHome=read-only")
     if any(path.is_relative_to(temporary) for path in needed for temporary in TEMPORARY):
         protection = protection.replace("PrivateTmp=yes", "PrivateTmp=no")
-    if uid == 0 and any(one.exists() and one.stat().st_uid for path in needed for one in (path, *path.parents)):
+    # Without its capabilities, root could not enter the folders of other users.
+    if uid == 0 and any(part.exists() and part.stat().st_uid for path in needed for part in (path, *path.parents)):
         protection = protection.replace("CapabilityBoundingSet=", "CapabilityBoundingSet=CAP_DAC_OVERRIDE")
 
     text = UNIT.format(
-        number=found.machine.number,
+        number=cluster.machine.number,
         user=_user(uid),
-        command=" ".join(map(_argument, [*_command("up", found), "--machine"])),
+        command=" ".join(map(_argument, [*_command("up", cluster), "--machine"])),
         mounts=" ".join(_path(path) for path in dict.fromkeys([folder, *writable])),
         writable=" ".join(map(_path, writable)),
         protection=protection,
@@ -161,8 +164,8 @@ def _unit(found: LocalCluster, own_copy: Path, uid: int) -> bytes:
     return os.fsencode(HEADER + text)
 
 
-def _command(name: str, found: LocalCluster) -> list[str]:
-    return [sys.executable, "-P", "-m", "nokv.cli", "cluster", name, "--db", os.path.abspath(found.directory)]
+def _command(name: str, cluster: LocalCluster) -> list[str]:
+    return [sys.executable, "-P", "-m", "nokv.cli", "cluster", name, "--db", os.path.abspath(cluster.directory)]
 
 
 def _systemctl(*words: str, check: bool = True) -> int:
@@ -191,7 +194,7 @@ def _user(uid: int) -> str:
 def _argument(word: str) -> str:
     """Return a word of a command line as systemd.service(5) reads it."""
     data = os.fsencode(word).replace(b"%", b"%%").replace(b"$", b"$$")
-    text = re.sub(rb'[^ -~]|["\\]', lambda found: b"\\x%02x" % found[0][0], data).decode()
+    text = re.sub(rb'[^ -~]|["\\]', lambda match: b"\\x%02x" % match[0][0], data).decode()
     return text if re.fullmatch(r"[\w./-]+", text) else f'"{text}"'
 
 

@@ -59,6 +59,7 @@ class ControlPlane:
         """
         state = self.state()
         if _places_replicas(state):
+            # Every region has one replica, so this request changes nothing, but it displaces the automatic placement.
             self.call(state, lambda calls: calls.request_repair(1, 0))
         if timestamp and self.call(state, lambda calls: calls.renew_hold(timestamp, HOLD_MS)):
             return timestamp
@@ -92,5 +93,5 @@ class ControlPlane:
 
 def _places_replicas(state: ClusterState) -> bool:
     """Return True if the coordinator could move replicas by itself. The repair of a leaving store is not disturbed."""
-    stores = [view for view in state.stores.values() if view.liveness != "tombstone"]
+    stores = state.members().values()
     return state.status.replicas > 0 and not any(view.drains or view.liveness == "offline" for view in stores)

@@ -10,6 +10,7 @@ Once the writer has started, any process that is killed from outside is restarte
 from __future__ import annotations
 
 import hashlib
+import itertools
 import shlex
 import shutil
 import threading
@@ -37,6 +38,8 @@ LOAD_BATCH = 200
 MISSING = b""  # the ledger's fingerprint of a deleted key
 MARK = ".nokv-demo"  # this file shows that a demo has made the folders beside it
 WRITER_TIMEOUT_S = 10.0
+STAGE_WRITES = 20  # the writes that must be acknowledged between two stages
+STAGE_WRITES_S = 60.0  # the time that they may take
 
 
 def fingerprint(value: bytes) -> bytes:
@@ -51,10 +54,12 @@ class Ledger:
         self.unknown: dict[bytes, set[bytes]] = {}
 
     def acknowledged(self, key: bytes, value: bytes | None) -> None:
+        """Record a write that has certainly happened. A value of None is a delete."""
         self.expected[key] = MISSING if value is None else fingerprint(value)
         self.unknown.pop(key, None)
 
     def unresolved(self, key: bytes, value: bytes | None) -> None:
+        """Record a write that may or may not have happened."""
         options = self.unknown.setdefault(key, {self.expected.get(key, MISSING)})
         options.add(MISSING if value is None else fingerprint(value))
 
@@ -110,30 +115,29 @@ class Writer:
 
     def _run(self) -> None:
         try:
-            client = nokv.connect(self.coordinators, timeout_s=WRITER_TIMEOUT_S, tls_dir=self.tls_dir)
-            try:
-                for number, (key, value) in enumerate(self._writes()):
+            with nokv.connect(self.coordinators, timeout_s=WRITER_TIMEOUT_S, tls_dir=self.tls_dir) as client:
+                for key, value in self._writes():
                     if self._stop.is_set():
                         return
-                    self._one(client, key, value, number)
-            finally:
-                client.close()
+                    self._write(client, key, value)
         except BaseException as error:
             with self._progress:
                 self.crash = error
                 self._progress.notify_all()
 
     def _writes(self) -> Iterator[tuple[bytes, bytes | None]]:
-        number = 0
-        while True:
+        """Yield new keys with values of varying size, forever. A value of None is a delete.
+
+        Every 10th step also overwrites a promoted key, and every 50th deletes one. The factors scatter these keys.
+        """
+        for number in itertools.count():
             yield b"demo-writer/%08d" % number, b"value %d " % number * (1 + number % 40)
             if number % 10 == 5 and self.promoted:
                 yield self.promoted[number * 7 % len(self.promoted)], b"overwritten by write %d" % number
             if number % 50 == 25 and self.promoted:
                 yield self.promoted[number * 13 % len(self.promoted)], None
-            number += 1
 
-    def _one(self, client: Any, key: bytes, value: bytes | None, number: int) -> None:
+    def _write(self, client: Any, key: bytes, value: bytes | None) -> None:
         begin = time.monotonic()
         try:
             if value is None:
@@ -219,11 +223,11 @@ def _beside_a_writer(job: MigrationRun, ledger: Ledger) -> None:
     try:
         writer.start()
         with job.supervised() as supervisor:
-            writer.wait_for(20, 60.0)
+            writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
             job.expand()
-            writer.wait_for(20, 60.0)
-            job.transfer(2)
-            writer.wait_for(20, 60.0)
+            writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
+            job.transfer(store_id=2)
+            writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
             with summary.stage("kill", "kill -9 the store that leads, bring it back, while writing goes on") as details:
                 _kill_and_restart(job, supervisor, writer, details)
             with summary.stage("write", "stop the writer") as details:
@@ -250,24 +254,21 @@ def _kill_and_restart(job: MigrationRun, supervisor: Supervisor, writer: Writer,
     details["killed"] = name = job.retrying(leading_store)
     supervisor.kill(name)
     job.summary.detail(f"{name} is gone; waiting for the others to elect and carry on")
-    writer.wait_for(20, 60.0)
+    writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
     job.summary.detail("writes go on; starting it again")
     supervisor.start(name)
-    writer.wait_for(20, 60.0)
+    writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
 
 
 def _verify_client(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
     """Check each entry that the client reads against the ledger, and their number and size against the replicas."""
     seen = ContentDigest()
-    client = nokv.connect(job.running.coordinator_addresses, timeout_s=30.0)
-    try:
+    with nokv.connect(job.running.coordinator_addresses, timeout_s=30.0) as client:
         keys, size = verify_entries(ledger, seen.through(client.scan()))
-    finally:
-        client.close()
     job.summary.facts["client_digest"] = seen.digest
-    for name, found in job.summary.facts["digests"].items():
-        if (found["keys"], found["bytes"]) != (keys, size):
-            raise PreconditionFailed(f"{name} holds {found['keys']} keys, the client reads {keys}: they differ")
+    for name, replica in job.summary.facts["digests"].items():
+        if (replica["keys"], replica["bytes"]) != (keys, size):
+            raise PreconditionFailed(f"{name} holds {replica['keys']} keys, the client reads {keys}: they differ")
     details.update(keys=keys, bytes=size, unresolved=len(ledger.unknown))
 
 
@@ -302,13 +303,13 @@ def swap_across(client: Any, border: bytes, ledger: Ledger) -> None:
 def clear(base: Path) -> None:
     """Remove an earlier demo from `base`. Refuse if its cluster is running or if `base` holds other files."""
     directory = base / "cluster"
-    if (directory / "cluster.json").exists() and any(
-        r.state == "running" for r in LocalCluster.load(directory).records
-    ):
+    records = LocalCluster.load(directory).records if (directory / "cluster.json").exists() else []
+    if any(record.is_running for record in records):
         hint = f"nokv cluster down --db {shlex.quote(str(directory))}"
         raise PreconditionFailed(f"the demo's cluster in {base} still runs", hint=hint)
     names = {entry.name for entry in base.iterdir()} if base.exists() else set()
-    others = names - {"data", "cluster", MARK} if read_part(OsFiles(), str(base / MARK), 0, 1) == b"" else names
+    has_mark = read_part(OsFiles(), str(base / MARK), 0, 1) == b""  # The mark is an empty file.
+    others = names - {"data", "cluster", MARK} if has_mark else names
     if others:
         raise PreconditionFailed(
             f"{base} holds something else: {', '.join(sorted(others))}", hint="choose another --dir"

@@ -2,9 +2,15 @@
 
     check -> plan -> init -> control -> serve -> stores -> expand -> transfer-leader -> verify -> leave
 
-Each stage compares what exists with what was asked for, so a repeated run resumes. The directory's mode, the processes
-and the members of the regions show what exists. The little that they cannot show is the `Promotion` in cluster.json.
-A running cluster needs no `control` and `stores`, and only it has `check` and `leave`.
+`check` and `plan` only read: they ask whether the destination can take the directory, and whether the directory can be
+promoted. `init` makes it a seed. `control`, `serve` and `stores` start the meta-roots and the coordinator, the
+directory's own store, and the other stores. Programs may connect from `serve` on, while `expand` copies the data and
+`verify` compares every replica with the original. `leave` removes the directory's store again. A running cluster needs
+no `control` and `stores`, and only it has `check` and `leave`.
+
+The command may be killed at any point. Each stage therefore compares what exists with what was asked for, so a repeated
+run resumes. The directory's mode, the processes and the members of the regions show what exists. The little that they
+cannot show is the `Promotion` in cluster.json.
 """
 
 from __future__ import annotations
@@ -107,11 +113,12 @@ class MigrationRun:
         """A caller that has made the plan sets this, so that the data is not read again."""
         self.cluster: LocalCluster | None = None
         self.was_running = False
+        """True if some processes ran before this run began. An error then stops none."""
         self.is_disposable = False
         """True for the demo, whose cluster is stopped after any error, and is never resumed."""
         self._is_loaded = False
         self._supervisor: Supervisor | None = None
-        self._pin = ExitStack()
+        self._pin = ExitStack()  # keeps the promoted versions from garbage collection, from `serve` until `verify`
         summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
 
     def run(self) -> None:
@@ -122,10 +129,10 @@ class MigrationRun:
             return
         with self.serving():
             with self.supervised():
-                if not self._promotion.leaves:
+                if not self._promotion.leaves:  # An earlier run that has begun to leave has done all of this.
                     self.expand()
                     if self.goal.moves_leader and self._promotion.replicas > 1:
-                        self.transfer(2)
+                        self.transfer(store_id=2)
                     self.verify()
                 if self.goal.leave or self._promotion.leaves:
                     self._leave()
@@ -137,6 +144,7 @@ class MigrationRun:
         done = self.cluster.promotion if self.cluster is not None and self.summary.is_repeated else None
         if done is None or not done.finished or done.report is None:
             return False
+        # This run may ask for more than the finished one did.
         if not done.leaves and (self.goal.leave or self.goal.replicas > done.replicas):
             return False
         if done.leaves:
@@ -171,17 +179,17 @@ class MigrationRun:
         """Restart processes that die while the body runs, record that in the summary, and resume the operation."""
         restarted = self.summary.facts.setdefault("restarted", [])
 
-        def told(name: str) -> None:
+        def record_restart(name: str) -> None:
             restarted.append({"name": name, "stage": self.summary.stages[-1]["name"] if self.summary.stages else ""})
 
-        plain = self.waiter
-        with Supervisor(self.running, told, self.summary.detail).watching() as supervisor:
+        unsupervised = self.waiter
+        with Supervisor(self.running, record_restart, self.summary.detail).watching() as supervisor:
             self._supervisor = supervisor
-            self.waiter = replace(plain, sleep=supervisor.sleep)
+            self.waiter = replace(unsupervised, sleep=supervisor.sleep)
             try:
                 yield supervisor
             finally:
-                self._supervisor, self.waiter = None, plain
+                self._supervisor, self.waiter = None, unsupervised
 
     def retrying(self, operation: Callable[[], _T]) -> _T:
         """Run a repeatable operation until it succeeds, or until the stage has not advanced for the time to wait."""
@@ -207,7 +215,7 @@ class MigrationRun:
         try:
             yield
         except Unavailable as error:
-            mode = status(str(self.workdir)).mode
+            mode = self._mode()
             if mode == CLUSTER and not self.is_disposable:
                 error.add_note(f"if the cluster is lost: `{way_back(self.running, str(self.workdir))}`")
             elif mode in (PREPARING, SEEDED) and not self.is_disposable:
@@ -219,7 +227,7 @@ class MigrationRun:
         """Find out what an earlier run has done, and check that this one may continue it."""
         if self._is_loaded:
             return
-        self.summary.is_repeated = status(str(self.workdir)).mode == CLUSTER
+        self.summary.is_repeated = self._mode() == CLUSTER
         self.cluster = begun_cluster(str(self.workdir), str(self.directory), self.goal, self.command)
         self.was_running = bool(self.running_names())
         is_outside = self.cluster is not None and self.cluster.outside is not None
@@ -233,13 +241,14 @@ class MigrationRun:
     def _check_cluster_id(self, joined: str) -> None:
         """Raise PreconditionFailed unless --to names the cluster that has accepted the directory."""
         assert self.goal.destination is not None
-        if not (found := self.control.state().status.cluster_id):
+        if not (cluster_id := self.control.state().status.cluster_id):
             raise Unavailable("the cluster has no id yet")
-        if found != joined:
+        if cluster_id != joined:
             given = self.goal.destination.coordinators
             raise other_cluster(self.running, str(self.workdir), given, leave=self.goal.leave)
 
     def _check_replicas(self, cluster: LocalCluster) -> None:
+        """Warn of a --replicas that is lower than before. Refuse a higher one if the source has left already."""
         asked, before = self.goal.replicas, replicas_of(cluster)
         if 0 < asked < before:
             self.summary.say(f"warning: --replicas {asked} removes none of the up to {before} replicas that exist")
@@ -265,10 +274,9 @@ class MigrationRun:
         """True if the directory is not a store of the described cluster yet, or no longer after a rollback."""
         if self.cluster is None:
             return True
-        mode = status(str(self.workdir)).mode
-        return mode in (STANDALONE, PREPARING) or (
-            mode == SEEDED and self.cluster.outside is not None and not self.was_running
-        )
+        if self._mode() == SEEDED:  # A seed has never served, so its move to other machines may be planned again.
+            return self.cluster.outside is not None and not self.was_running
+        return self._mode() in (STANDALONE, PREPARING)
 
     def check_destination(self) -> Source:
         goal = self.goal
@@ -286,14 +294,15 @@ class MigrationRun:
         """Make the directory a seed. Return its place in the destination, unless that was chosen before."""
         if not self.begins:
             return None
-        goal, workdir, source = self.goal, str(self.workdir), None
+        goal = self.goal
+        source = None
         LocalCluster.resized([], {"meta-root": self._meta_roots, "coordinator": 1})  # This refuses a wrong number.
         if goal.destination is not None:
             with self._stage("check", "can the cluster take the directory? (read-only)") as details:
                 with self._naming_the_way_back():
                     source = self.check_destination()
                 details.update(store=source.store_id, address=source.advertised, replicas=source.replicas)
-        mode = status(workdir).mode
+        mode = self._mode()
         if mode == STANDALONE:
             self._check_plan()
         if self.cluster is None:
@@ -304,7 +313,7 @@ class MigrationRun:
         if mode in (STANDALONE, PREPARING):
             with self._stage("init", "promote it in place: no data is rewritten") as details:
                 result = init(
-                    workdir,
+                    str(self.workdir),
                     store_id=None if source is None else source.store_id,
                     leave_behind=goal.leave_behind,
                     planned=self.plan,
@@ -316,17 +325,18 @@ class MigrationRun:
 
     def _check_plan(self) -> None:
         with self._stage("plan", "may the directory be promoted? (read-only)") as details:
-            found = self.plan = self.plan or plan(str(self.workdir), leave_behind=self.goal.leave_behind)
-            details.update(mode=found.mode, eligible=found.eligible, blockers=[b.name for b in found.blockers])
-            for warning in found.warnings:
+            planned = self.plan = self.plan or plan(str(self.workdir), leave_behind=self.goal.leave_behind)
+            details.update(mode=planned.mode, eligible=planned.eligible, blockers=[b.name for b in planned.blockers])
+            for warning in planned.warnings:
                 self.summary.detail(f"warning: {warning}")
-            if not found.eligible:
-                first = found.blockers[0]
+            if not planned.eligible:
+                first = planned.blockers[0]
                 error = PreconditionFailed(f"{self.workdir}: {first.name}: {first.detail}", hint=first.hint)
                 error.add_note(f"the directory is kept; once it can be promoted, resume with: {self.command}")
                 raise error
 
     def _describe(self, source: Source | None) -> LocalCluster:
+        """Write cluster.json, unless that of an earlier run still holds, and return the cluster."""
         if source is not None:
             if self.cluster is not None:  # It describes a store that has never served, or was rolled back.
                 with _alone_in(self.cluster):
@@ -354,9 +364,8 @@ class MigrationRun:
             replicas = self.goal.replicas or promotion.replicas
             cluster.promotion = replace(promotion, replicas=replicas, finished=False)
             cluster.save()
-            if (
-                0 < placed_replicas(cluster) < self.goal.replicas
-            ):  # Its coordinator would remove the new replicas again.
+            if 0 < placed_replicas(cluster) < self.goal.replicas:
+                # Its coordinator would remove the new replicas again.
                 replan_cluster(cluster, {"replicas": replicas})
             while cluster.outside is None and len(cluster.role("store")) < replicas:
                 cluster.add_store()
@@ -366,9 +375,11 @@ class MigrationRun:
             self.summary.recall(promotion.report, continues=True)
 
     def _start(self) -> None:
+        """Run the stages `control`, `serve` and `stores`."""
         cluster = self.running
         if self._promotion.leaves:
-            if self._source is not None and self._regions_on_source(self.retrying(self.control.state)):
+            # A store that is leaving is needed only to give its last replicas away.
+            if self._source is not None and self.retrying(self.control.state).regions_on(self._source_id):
                 self._start_processes([self._source])
             return
         if cluster.outside is None:
@@ -377,7 +388,7 @@ class MigrationRun:
                     self._start_processes(cluster.role(role))
                     details[role] = len(cluster.role(role))
                 details["coordinator_address"] = cluster.coordinator_addresses[0]
-        is_new = status(str(self.workdir)).mode == SEEDED
+        is_new = self._mode() == SEEDED
         with self._stage("serve", f"store-{self._source_id} serves the promoted directory") as details:
             details.update(self._serve(is_new=is_new))
         if others := [record for record in cluster.role("store") if record.id != self._source_id]:
@@ -386,9 +397,11 @@ class MigrationRun:
                 details["started"] = ", ".join(record.name for record in others)
 
     def _serve(self, *, is_new: bool) -> dict[str, object]:
+        """Start the directory's store, and return the stage's details once a client can read. A seed `is_new`."""
         cluster, source = self.running, self._source
         assert source is not None
-        if is_new and source.state != "running":
+        # The store will change the directory, so the data and the timestamp for `verify` are secured before it starts.
+        if is_new and not source.is_running:
             keep_original(str(self.workdir))
         pinned_ts = self.retrying(lambda: self.control.pin(self._promotion.pinned_ts))
         self._pin.enter_context(self.control.pinned(pinned_ts))
@@ -400,7 +413,7 @@ class MigrationRun:
         self.retrying(self._read_as_client)
         tls = ", tls_dir=..." if cluster.client_tls_dir else ""
         has_folders = self.goal.destination is not None and self.goal.destination.machine is not None
-        folder = ', or nokv.connect("app")' * has_folders
+        folder = ', or nokv.connect("app")' if has_folders else ""
         self.summary.announce(
             f'programs may connect now: nokv.connect("{",".join(cluster.coordinator_addresses)}"{tls}){folder}'
         )
@@ -412,7 +425,7 @@ class MigrationRun:
         names = [record.name for record in records if not cluster.is_run_by_others(record)]
         with cluster.locked(wait=True):
             for name in names:
-                if cluster.get(name).state != "running":
+                if not cluster.get(name).is_running:
                     cluster.start(name, wait=False)
         cluster.wait_ready(names, max(self.waiter.wait_s, WAIT_S))
         for record in records if is_new else ():
@@ -445,6 +458,7 @@ class MigrationRun:
             return False
         leader, region = self.control.leader(state, lacking[0])
         if self._missing_voters(region) <= 0:
+            # The leader is ahead of the coordinator. The caller retries.
             raise Unavailable(f"the new members of region {region.region_id} are not in the rooted log yet")
         result = expand(
             leader.address,
@@ -470,9 +484,11 @@ class MigrationRun:
         """Return the stores that are to get a vote in the region. Those that have a learner come first."""
         voting = region.voter_stores()
         if self.running.outside is None:
-            targets = [Target(one.id, one.id * 100 + 1, one.address) for one in self.running.role("store")]
+            # A local cluster numbers its peers 101, 201, 301 and so on.
+            targets = [Target(store.id, store.id * 100 + 1, store.address) for store in self.running.role("store")]
         else:
-            count = self._promotion.replicas - (self._source_id in voting and not self.goal.leave)
+            source_stays = self._source_id in voting and not self.goal.leave
+            count = self._promotion.replicas - (1 if source_stays else 0)
             first_id = self.control.call(state, lambda calls: calls.alloc_id(count))
             targets = [
                 Target(store_id, peer_id, state.store(store_id).store.address)
@@ -511,21 +527,21 @@ class MigrationRun:
         facts = self.summary.facts
         with self._stage("verify", "compare every key on every replica") as details:
             with self._original() as original:
-                found = Verification(self.control, original, self.waiter.left(), self.summary.progress)
-                self.retrying(found.run)
-            details.update(keys=found.compared.keys, bytes=found.compared.size, regions=found.regions)
-            details.update(regions_without_original=found.regions_without_original, cut_off_ms=found.cut_off_ms)
+                check = Verification(self.control, original, self.waiter.left(), self.summary.progress)
+                self.retrying(check.run)
+            details.update(keys=check.compared.keys, bytes=check.compared.size, regions=check.regions)
+            details.update(regions_without_original=check.regions_without_original, cut_off_ms=check.cut_off_ms)
             facts["digests"] = {
                 f"store-{store_id}": {
-                    "digest": f"sum64:{one.visible.value:016x}",
-                    "keys": one.visible.keys,
-                    "bytes": one.visible.size,
-                    "applied_index": one.applied_index,
+                    "digest": f"sum64:{replica.visible.value:016x}",
+                    "keys": replica.visible.keys,
+                    "bytes": replica.visible.size,
+                    "applied_index": replica.applied_index,
                 }
-                for store_id, one in sorted(found.stores.items())
+                for store_id, replica in sorted(check.stores.items())
             }
-            self.summary.announce(f"every replica has the same {found.compared.keys:,} keys")
-            if found.shows_original:
+            self.summary.announce(f"every replica has the same {check.compared.keys:,} keys")
+            if check.shows_original:
                 facts["client_digest"] = facts["digest_before"]
                 self.summary.announce("a client reads exactly what the directory held")
             self.retrying(lambda: also(details))
@@ -556,6 +572,7 @@ class MigrationRun:
         self.summary.facts["digest_before"] = digest.digest
 
     def _leave(self) -> None:
+        """Move the replicas off the directory's store, stop it, and remove it from the cluster."""
         control, store_id = self.control, self._source_id
 
         def drain() -> None:
@@ -598,11 +615,12 @@ class MigrationRun:
                 details["killed"] = ", ".join(self.cluster.stop_all()) or "none"
 
     def _after(self, error: BaseException) -> None:
+        """Clean up after an error, and add notes to it that say what still runs and how to resume."""
         if self.is_disposable:
             self.stop()
             return
         cluster = self.running
-        serves = status(str(self.workdir)).mode == CLUSTER
+        serves = self._mode() == CLUSTER
         is_cancelled = isinstance(error, KeyboardInterrupt) and cluster.outside is None
         if not self.was_running and (is_cancelled or not serves):
             self.stop()
@@ -619,7 +637,7 @@ class MigrationRun:
 
     @cached_property
     def control(self) -> ControlPlane:
-        """The recorded coordinators are asked only if --to names one of them, and so means the same cluster."""
+        """The client of the coordinators. The recorded ones are added only if --to names one of them too."""
         recorded = self.running.coordinator_addresses
         given = recorded if self.goal.destination is None else self.goal.destination.coordinators
         addresses = given if set(given).isdisjoint(recorded) else list(dict.fromkeys([*given, *recorded]))
@@ -644,6 +662,10 @@ class MigrationRun:
             self.running.promotion = promotion
             self.running.save()
 
+    def _mode(self) -> str:
+        """Read the directory's mode, which `init` and the store's first start change."""
+        return status(str(self.workdir)).mode
+
     @cached_property
     def _source_id(self) -> int:
         return status(str(self.workdir)).store_id
@@ -651,9 +673,6 @@ class MigrationRun:
     @property
     def _source(self) -> ProcessRecord | None:
         return next((record for record in self.running.role("store") if record.id == self._source_id), None)
-
-    def _regions_on_source(self, state: ClusterState) -> list[Region]:
-        return [route.region for route in state.routes if route.region.peer_on(self._source_id) is not None]
 
     def _first_region(self) -> tuple[RegionStatus, Region]:
         state = self.control.state()
@@ -663,7 +682,7 @@ class MigrationRun:
 
     def running_names(self) -> list[str]:
         records = () if self.cluster is None else self.cluster.records
-        return [record.name for record in records if record.state == "running"]
+        return [record.name for record in records if record.is_running]
 
 
 def _alone_in(cluster: LocalCluster) -> AbstractContextManager[None]:
