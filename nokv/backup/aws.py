@@ -70,6 +70,7 @@ def s3_settings(options: Mapping[str, str], environ: Mapping[str, str]) -> Setti
     if bundle := setting("ca_bundle", "AWS_CA_BUNDLE"):
         settings.client["root_certificate"] = _read_bundle(bundle)
     if "access_key_id" not in config and "skip_signature" not in config:
+        # A profile in the URL wins over the keys in the environment.
         settings.credentials = _credentials(profile, named, {} if chosen else environ, environ)
     return settings
 
@@ -82,18 +83,19 @@ def _credentials(
     key, secret, token = (variables.get(name.upper()) for name in names)
     if key or secret:
         return _keys("the environment", key, secret, token or variables.get("AWS_TOKEN")).copy
-    if not named and any(map(environ.get, _OTHER_SOURCES)):
+    has_other_source = any(map(environ.get, _OTHER_SOURCES))  # obstore reads these itself
+    if not named and has_other_source:
         return None
     if "role_arn" not in profile:
         if profile.keys() & set(names):
             return _keys(f"the profile {named or 'default'}", *map(profile.get, names)).copy
         if "credential_process" in profile:
             return partial(_ask_process, profile["credential_process"])
-    if named and (not any(map(environ.get, _OTHER_SOURCES)) or "role_arn" in profile):
+    if named and (not has_other_source or "role_arn" in profile):
         command = f"aws configure export-credentials --profile {named}"
         hint = f"for a role or single sign-on, use another profile with: credential_process = {command}"
         raise UsageError(f"the profile {named} has neither its own keys nor a credential_process", hint=hint)
-    if environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true" and not any(map(environ.get, _OTHER_SOURCES)):
+    if environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true" and not has_other_source:
         raise UsageError(
             "there are no credentials", hint="set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
         )

@@ -34,7 +34,10 @@ def check_free(workdir: str, files: Files) -> None:
     A directory with CURRENT is refused, because it is a database that a program may have used since."""
     workdir = directory_name(workdir)
     names = set(files.listdir(workdir)) - {"lost+found"} if files.exists(workdir) else set()
-    if names and ((moved := _moved(f"{workdir}/{STAGE}")) is None or CURRENT in names or names - {STAGE, *moved}):
+    if not names:
+        return
+    moved = _moved(f"{workdir}/{STAGE}")
+    if moved is None or CURRENT in names or names - {STAGE, *moved}:
         raise PreconditionFailed(f"{workdir} is not empty", hint="name an empty directory, or a new one")
 
 
@@ -119,6 +122,7 @@ def _moved(stage: str) -> list[str] | None:
 
 
 def _move_up(stage: str, target: str, workdir: str, files: Files) -> None:
+    """Move the database into the existing `workdir`. CURRENT goes last, because it makes the files a database."""
     check_free(workdir, files)
     names = [name for name in files.listdir(target) if name != CURRENT]
     with open(f"{stage}/{STAGE_MARK}", "a", encoding="utf-8") as mark:

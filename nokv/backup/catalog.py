@@ -1,4 +1,12 @@
-"""Finds the backups in a repository and their states, and chooses one to restore (docs/internals/formats/backup.md)."""
+"""Finds the backups in a repository and their states, and chooses one to restore (docs/internals/formats/backup.md).
+
+A repository has no index and no lock, because it may be a bucket that several machines write to, or a copy that is
+still arriving. Each backup has a folder, and the marker files in that folder give its state. One listing therefore
+shows the state of all backups. A backup's *list* names its files, some of which belong to earlier backups.
+
+A restore must never silently fall back to older data. If a backup that cannot be read might be the newest one, `choose`
+refuses, and the user has to name the backup to restore.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +52,7 @@ PRUNED = "PRUNED"  # the backup is removed, but its files stay as long as other 
 MARKERS = frozenset({STARTED, COMMITTED, RUNNING, ABANDONED, PRUNED})
 FOLLOWED = "FOLLOWED-"  # a chain follows this backup. The name ends with the seconds that its follower keeps, or 0
 _FOLLOWED = re.compile(rf"{FOLLOWED}([0-9]{{1,12}})", re.ASCII)
+_TAG_DIGITS = _RANDOM_DIGITS = 4  # the hexadecimal digits that follow the time in an id
 CHAINS_WATCHED = 3  # the newest chains of a source, among which `freshness` looks for the one that reaches furthest
 
 
@@ -51,10 +60,11 @@ CHAINS_WATCHED = 3  # the newest chains of a source, among which `freshness` loo
 class Catalog:
     """The contents of a repository.
 
-    `backups` are complete: every file that they need is there. The one with the oldest data is first. The next three
-    map an id to the reason why it is not complete. `damaged` were committed, but a file is invalid or missing, even
-    if only because a copy has not received it yet. `unfinished` were not committed, and `archived` have a list that
-    cannot be read now.
+    `backups` are complete: every file that they need is there. The one with the oldest data is first.
+
+    `damaged`, `unfinished` and `archived` map an id to the reason why that backup is not complete. A damaged one was
+    committed, but a file is invalid or missing, even if only because a copy has not received it yet. An unfinished one
+    was not committed, and an archived one has a list that cannot be read now.
     """
 
     backups: list[Backup] = field(default_factory=list)
@@ -62,7 +72,7 @@ class Catalog:
     unfinished: dict[str, str] = field(default_factory=dict)
     archived: dict[str, str] = field(default_factory=dict)
     pruned: set[str] = field(default_factory=set)
-    folders: dict[str, dict[str, Stored]] = field(default_factory=dict)
+    folders: dict[str, dict[str, Stored]] = field(default_factory=dict)  # the files by backup id and name
     known: dict[str, Backup] = field(default_factory=dict)  # all whose files are known, even if some are missing
     lists: dict[str, BackupFile] = field(default_factory=dict)  # the list of each known one
 
@@ -72,6 +82,7 @@ class Catalog:
         return set(self.unfinished)
 
     def not_whole(self) -> dict[str, str]:
+        """Return the reason for each backup that is not complete."""
         return self.damaged | self.unfinished | self.archived
 
     def committed(self) -> list[Backup]:
@@ -85,6 +96,7 @@ class Catalog:
         return next((int(match[1]) for match in matches if match), None)
 
     def followed(self, backups: Iterable[Backup]) -> list[Backup]:
+        """Return those of the backups that are the bases of a follower."""
         return [backup for backup in backups if self.keep_s(backup.id) is not None]
 
     def chain(self, backup: Backup) -> list[Backup]:
@@ -93,10 +105,10 @@ class Catalog:
 
     def sources(self, backups: Iterable[Backup] | None = None) -> dict[str, list[Backup]]:
         """Return the complete backups, or these, by the name of their source. Each list has the oldest data first."""
-        found: dict[str, list[Backup]] = {}
+        by_name: dict[str, list[Backup]] = {}
         for backup in sorted(self.backups if backups is None else backups, key=lambda backup: backup.order):
-            found.setdefault(backup.name or f"unknown {backup.source}", []).append(backup)
-        return found
+            by_name.setdefault(backup.name or f"unknown {backup.source}", []).append(backup)
+        return by_name
 
     def find_source(self, text: str) -> str:
         """Return the source with this name, this path or this last part of its path."""
@@ -119,11 +131,12 @@ def is_marker(name: str) -> bool:
 
 def source_tag(name: str) -> str:
     """Return the part of an id that identifies the source, even if the backup's list is lost."""
-    return hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest()[:4]
+    return hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest()[:_TAG_DIGITS]
 
 
 def _tag_of(backup_id: str) -> str:
-    return backup_id.partition("-")[2][:-4]
+    """Return the source's tag in an id, which is TIME-TAG and random digits. It is "" for release 0.2.0."""
+    return backup_id.partition("-")[2][:-_RANDOM_DIGITS]
 
 
 def next_id_ms(storage: Storage, name: str, now_ms: int) -> int:
@@ -150,10 +163,10 @@ def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
         try:
             try:
                 _add(catalog, storage, folder)
-            except Corruption:  # a listing is not atomic: a backup or a prune may have changed the folders meanwhile
-                missing = _missing(catalog, catalog.known[folder]) if folder in catalog.known else []
-                for other in [*{file.path.partition("/")[0] for file in missing} - {folder}, folder]:
-                    catalog.folders[other] = {s.path.partition("/")[2]: s for s in storage.list(other)}
+            except (
+                Corruption
+            ):  # A listing is not atomic, so a backup or a prune may have changed the folders meanwhile.
+                _list_again(catalog, storage, folder)
                 _add(catalog, storage, folder)
         except Archived as error:
             catalog.archived[folder] = str(error)
@@ -181,29 +194,31 @@ class Freshness(NamedTuple):
 
     def followers(self, now_s: float) -> dict[str, dict[str, Any]]:
         """Return the lag and the state of each source's follower. An idle one reports only with its heartbeat."""
-        found = {}
+        followers = {}
         for name, chain in self.chains.items():
             lag_s = max(int(now_s - physical_ms(chain.until) / 1000), 0)
             if chain.ending is not None and chain.ending is not Ending.CONTINUED:
-                found[name] = {"lag_s": lag_s, "state": "ended", "why": chain.ending.value}
+                followers[name] = {"lag_s": lag_s, "state": "ended", "why": chain.ending.value}
             elif lag_s > SILENCE_S_MAX:
-                found[name] = {"lag_s": lag_s, "state": "stalled", "why": "the follower has stalled or died"}
+                followers[name] = {"lag_s": lag_s, "state": "stalled", "why": "the follower has stalled or died"}
             else:
-                found[name] = {"lag_s": lag_s, "state": "following", "why": ""}
-        return found
+                followers[name] = {"lag_s": lag_s, "state": "following", "why": ""}
+        return followers
 
 
 def freshness(place: Repository) -> Freshness:
-    storage, found = open_storage(place), Freshness({}, {})
+    storage = open_storage(place)
     catalog = read_catalog(storage)
+    result = Freshness({}, {})
     for name, backups in catalog.sources().items():
-        found.newest_ms[name] = backups[-1].data_ms
+        result.newest_ms[name] = backups[-1].data_ms
         if chains := [read_chain(storage, base) for base in catalog.followed(backups)[-CHAINS_WATCHED:]]:
             # An older chain counts only while it is open, as that of a second follower is.
-            chain = max([chains[-1], *(one for one in chains if one.ending is None)], key=lambda one: one.until)
-            found.newest_ms[name] = max(found.newest_ms[name], physical_ms(chain.until))
-            found.chains[name] = chain
-    return found
+            open_chains = [chain for chain in chains if chain.ending is None]
+            furthest = max([chains[-1], *open_chains], key=lambda chain: chain.until)
+            result.newest_ms[name] = max(result.newest_ms[name], physical_ms(furthest.until))
+            result.chains[name] = furthest
+    return result
 
 
 class _Missing(Corruption):
@@ -215,7 +230,16 @@ def _has_runs(names: Iterable[str]) -> bool:
     return any(name in (STARTED, COMMITTED) or RUN_FILE.fullmatch(name) for name in names)
 
 
+def _list_again(catalog: Catalog, storage: Storage, folder: str) -> None:
+    """List a backup's folder again, after the other folders in which it has missed a file."""
+    missing = _missing(catalog, catalog.known[folder]) if folder in catalog.known else []
+    others = {file.path.partition("/")[0] for file in missing} - {folder}
+    for listed in [*others, folder]:
+        catalog.folders[listed] = {stored.path.partition("/")[2]: stored for stored in storage.list(listed)}
+
+
 def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
+    """Enter a folder as pruned, unfinished or complete. Raises Corruption if it is damaged, and Archived."""
     names = catalog.folders[folder]
     if PRUNED in names or not names:
         catalog.pruned.add(folder)
@@ -229,8 +253,11 @@ def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
     try:
         backup = None if _has_runs(names) and COMMITTED not in names else _load(catalog, storage, folder)
     except Corruption as error:
+        # Formats 1 and 2 have no COMMITTED, so its absence alone does not excuse a bad list. There must be a sign that
+        # the backup was never finished.
         lacks_parent = isinstance(error, _Missing) and BACKUP_FILE in names  # only a list of format 3 has a parent
-        if COMMITTED in names or not (RUNNING in names or lacks_parent or names.keys() == {ABANDONED}):
+        seems_unfinished = RUNNING in names or lacks_parent or names.keys() == {ABANDONED}
+        if COMMITTED in names or not seems_unfinished:
             raise
         backup = None
     if backup is None or (backup.format > 2 and COMMITTED not in names):
@@ -242,6 +269,8 @@ def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
 
 
 def _missing(catalog: Catalog, backup: Backup) -> list[BackupFile]:
+    """Return the files of the backup that the listing lacks, or has with another size."""
+
     def size(path: str) -> int:
         folder, _, name = path.partition("/")
         stored = catalog.folders.get(folder, {}).get(name)
@@ -284,6 +313,7 @@ def _read_list(storage: Storage, folder: str, path: str) -> bytes:
 
 
 def _is_at_most(backup: Backup, at: int | None) -> bool:
+    """Return True if the backup's data is not later than the timestamp `at`, or if there is no such limit."""
     return at is None or (backup.timestamp or compose(backup.created_ms)) <= at
 
 
@@ -296,8 +326,11 @@ def _may_be_newer(other: Backup | None, other_id: str, chosen: Backup, at: int |
 
 
 def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | None, at: int | None) -> Backup:
-    """Return the backup with this id, or the one with the newest data up to the timestamp `at`. Raises Corruption if
-    that might be a backup that is not complete, and UsageError if there are several sources to choose from."""
+    """Return the backup with this id, or the one with the newest data up to the timestamp `at`.
+
+    Raises Corruption if that might be a backup that is not complete, and UsageError if there are several sources to
+    choose from.
+    """
     listing = f"nokv backup list {shlex.quote(place)}"
     if backup_id is not None:
         if backup_id in catalog.known.keys() - catalog.pruned - catalog.unfinished.keys():
@@ -305,18 +338,29 @@ def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | No
         if why := catalog.not_whole().get(backup_id):
             raise Corruption(f"backup {backup_id} cannot be restored: {why}", path=f"{place}/{backup_id}")
         raise NotFound(f"{place} holds no backup {backup_id}", hint=listing)
+
+    # 1. Decide on the source. Backups of release 0.2.0 have no name, and count as those of any source of their kind.
     sources = catalog.sources()
     if source is not None and sources:
         sources = {name: sources[name] for name in [catalog.find_source(source)] if name in sources}
-    named = {found[0].name for found in sources.values()} - {""}
-    if len(named) > 1 or len({found[-1].source for found in sources.values()}) > 1:
+    named = {backups[0].name for backups in sources.values()} - {""}
+    if len(named) > 1 or len({backups[-1].source for backups in sources.values()}) > 1:
         raise UsageError(f"{place} holds backups of {', '.join(sources)}", hint="choose one with --source NAME")
-    fitting = [[backup for backup in found if _is_at_most(backup, at)] for found in sources.values()]
-    chosen = max((found[-1] for found in fitting if found), key=lambda backup: backup.id, default=None)
+
+    # 2. Take its newest complete backup.
+    fitting = [[backup for backup in backups if _is_at_most(backup, at)] for backups in sources.values()]
+    chosen = max((backups[-1] for backups in fitting if backups), key=lambda backup: backup.id, default=None)
+
+    # 3. Make sure that no unreadable backup is the better choice.
     tags = {"", *map(source_tag, named)}
     for other, why in sorted((catalog.damaged | catalog.archived).items(), reverse=True):
-        ours = _tag_of(other) in tags
-        if chosen is None or (_may_be_newer(catalog.known.get(other), other, chosen, at) if ours else source is None):
+        if chosen is None:
+            may_be_meant = True
+        elif _tag_of(other) in tags:
+            may_be_meant = _may_be_newer(catalog.known.get(other), other, chosen, at)
+        else:  # It is of another source, which the user may mean unless --source was given.
+            may_be_meant = source is None
+        if may_be_meant:
             older = f"--backup {chosen.id} restores the newest complete one" if chosen else f"see {listing}"
             hint = f"if the repository is still being copied, wait for that; otherwise {older}"
             raise Corruption(

@@ -157,17 +157,21 @@ class Chain:
 
     def spans(self) -> list[Span]:
         """Return the times that the chain was written to cover, even if an object is missing now."""
-        found, previous = [Span(self.since, self.since, "")], 0
+        spans = [Span(self.since, self.since, "")]
+        previous_number = 0
         for link in self.links:
-            if link.since <= found[-1].until or link.number != previous + 1:
-                found[-1] = Span(found[-1].since, max(link.until, found[-1].until), "")
+            last = spans[-1]
+            if link.since <= last.until or link.number != previous_number + 1:  # A missing object is no gap in time.
+                spans[-1] = Span(last.since, max(link.until, last.until), "")
             elif link.since <= link.until:
-                found[-1] = found[-1]._replace(why="the follower was too far behind to tell the times of the writes")
-                found.append(Span(link.since, link.until, ""))
-            previous = link.number
-        *found, last = (span for span in found if span.since <= max(self.until, self.since))
+                spans[-1] = last._replace(why="the follower was too far behind to tell the times of the writes")
+                spans.append(Span(link.since, link.until, ""))
+            previous_number = link.number
+
+        # The last object may have taken times back, so the spans are cut off at its end.
+        *earlier, last = (span for span in spans if span.since <= max(self.until, self.since))
         why = "the follower has stored nothing later" if self.ending is None else self.ending.value
-        return [*found, Span(last.since, max(min(last.until, self.until), last.since), why)]
+        return [*earlier, Span(last.since, max(min(last.until, self.until), last.since), why)]
 
 
 def read_chain(storage: Storage, base: Backup) -> Chain:
@@ -189,8 +193,10 @@ def _list_chain(storage: Storage, base: Backup) -> Chain:
         name = stored.path.rpartition("/")[2]
         chain.has_end |= name == END
         if match := _NAME.fullmatch(name):
-            ending = None if match[4] is None else Ending.__members__.get(match[4].upper(), Ending.FAILED)
-            chain.links.append(Link(int(match[1]), int(match[2]), int(match[3]), ending, stored.size))
+            number, since, until, reason = match.groups()
+            # A later release may know further reasons.
+            ending = None if reason is None else Ending.__members__.get(reason.upper(), Ending.FAILED)
+            chain.links.append(Link(int(number), int(since), int(until), ending, stored.size))
     chain.links.sort(key=lambda link: link.number)
     return chain
 
@@ -214,9 +220,9 @@ def encode_changes(path: str, before: int, after: int, entries: Sequence[Entry])
         kind, data = (_FAMILIES, json.dumps(content).encode()) if isinstance(content, dict) else (_BATCH, content)
         parts += [_ENTRY.pack(kind, timestamp, len(data)), data]
     body = b"".join(parts)
-    rest = _HEADER.pack(VERSION, before, after, len(body), len(path)) + path.encode()
-    rest += zstandard.ZstdCompressor(level=1).compress(body)
-    return _PREFIX.pack(_MAGIC, crc32c(rest)) + rest
+    checked = _HEADER.pack(VERSION, before, after, len(body), len(path)) + path.encode()
+    checked += zstandard.ZstdCompressor(level=1).compress(body)
+    return _PREFIX.pack(_MAGIC, crc32c(checked)) + checked
 
 
 def decode_changes(data: bytes, path: str, where: str) -> Changes:
@@ -239,6 +245,7 @@ def _decompress(data: memoryview, size: int) -> bytes:
     """Decompress in pieces, so that a wrong `size` allocates nothing. Raises ValueError."""
     import zstandard
 
+    # One byte more than expected is asked for, which reveals a body that is too long.
     pieces, left = [], min(size, BODY_BYTES_MAX) + 1
     try:
         with zstandard.ZstdDecompressor().stream_reader(data) as reader:

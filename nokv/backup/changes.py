@@ -86,6 +86,7 @@ def is_mostly_stale(parent: Backup, runs: list[RunKeys], source: Source) -> bool
     """Return True if fewer than half of the entries in the runs of `parent` are still rows of the source, unless these
     rows have most of the bytes. This looks up a sample of keys. A wrong answer costs time or space, and never data."""
     blocks = sum(1 for run in runs for _ in run.blocks())
+    # The sample is the middle block of each of SAMPLE_BLOCKS equal parts.
     chosen = {(2 * part + 1) * blocks // (2 * SAMPLE_BLOCKS) for part in range(SAMPLE_BLOCKS)}
     salt = bytes.fromhex(parent.salt)
     entries = live_entries = live_bytes = 0.0
@@ -97,11 +98,11 @@ def is_mostly_stale(parent: Backup, runs: list[RunKeys], source: Source) -> bool
         count = min(len(keys), source.lookups // len(chosen))
         weight = len(keys) / count * blocks / len(chosen)  # the number of entries for which each sampled one stands
         present = []
-        for at in _spread(len(keys), count, seed=number):
-            key = keys[at]
+        for index in _spread(len(keys), count, seed=number):
+            key = keys[index]
             row = source.row(key[0], key[1:]) if key else None
             present.append(row is not None)
-            if row is not None and changed_rows([row], {}, salt)[1] == [items[at]]:
+            if row is not None and changed_rows([row], {}, salt)[1] == [items[index]]:
                 live_entries += weight
                 live_bytes += weight * (len(key) + len(row[1]))
         # Deleted keys between remaining rows each need an entry in the new run, unlike consecutive ones.
@@ -135,18 +136,18 @@ def store_run(
     writer, digests = RunWriter(number, store), FrameWriter()
     difference = _Difference(runs, writer, bytes.fromhex(run.salt))
     in_gap = False  # the previous range was empty
-    for low, high, found, size, expected in _ranges(pages, earlier, run.keys):
-        digest = _digest(found)
+    for low, high, rows, size, expected in _ranges(pages, earlier, run.keys):
+        digest = _digest(rows)
         if digest != expected:
-            difference.compare(low, high, found)
-        elif found:
+            difference.compare(low, high, rows)
+        elif rows:
             difference.end_deletes()
         # Consecutive empty ranges become one, so that later backups skip the deleted keys by its digest.
-        if found and in_gap:
+        if rows and in_gap:
             digests.add(low, _digest([]))
-        if found or high == END:
+        if rows or high == END:
             digests.add(high, digest)
-        in_gap = not found
+        in_gap = not rows
         run.live_bytes += size
         progress(run.live_bytes)
     difference.end_deletes()
@@ -168,28 +169,33 @@ def _ranges(
     digest of the earlier backup if that had the same range. Count the rows of each family in `keys`."""
     bounds = chain(earlier, [(END, None)])
     low, (high, digest) = b"", next(bounds)
-    found: list[Row] = []
+    rows: list[Row] = []
     size = 0
     for family, page in pages:
         source = iter(page)
         while True:
-            before = len(found)
-            row, size = take_rows(family, source, found, high, size, RANGE_ROWS_MAX, RANGE_BYTES_MAX)
-            keys[family] += len(found) - before + (row is not None)
+            before = len(rows)
+            row, size = take_rows(family, source, rows, high, size, RANGE_ROWS_MAX, RANGE_BYTES_MAX)
+            keys[family] += len(rows) - before + (row is not None)
             if row is None:
                 break
             key = row[0]
+            # This row is beyond the current range, which is therefore complete. The ranges up to the row's own are
+            # empty.
             while key >= high:
-                yield low, high, found, size, digest
-                low, found, size, (high, digest) = high, [], 0, next(bounds)
-            while len(found) >= RANGE_ROWS_MAX or size >= RANGE_BYTES_MAX:
-                half, found = found[: (len(found) + 1) // 2], found[(len(found) + 1) // 2 :]
-                middle, half_size = _between(half[-1][0], found[0][0] if found else key), rows_size(half)
+                yield low, high, rows, size, digest
+                low, rows, size, (high, digest) = high, [], 0, next(bounds)
+            # A range that has grown too large is halved. The earlier backup has no digest for the halves.
+            while len(rows) >= RANGE_ROWS_MAX or size >= RANGE_BYTES_MAX:
+                count = (len(rows) + 1) // 2
+                half, rows = rows[:count], rows[count:]
+                middle, half_size = _between(half[-1][0], rows[0][0] if rows else key), rows_size(half)
                 yield low, middle, half, half_size, None
                 low, size, digest = middle, size - half_size, None
-            found.append(row)
+            rows.append(row)
             size += len(key) + len(row[1])
-    yield low, high, found, size, digest
+    yield low, high, rows, size, digest
+    # The earlier backup's ranges beyond the last row are empty now.
     while high < END:
         low, (high, digest) = high, next(bounds)
         if high <= low:

@@ -7,7 +7,7 @@ import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv.backup.bulk import directory_ids
 from nokv.client.hold import HOLD_MS
@@ -31,6 +31,15 @@ EARLIEST_MS = 1_577_836_800_000  # 2020: no cluster is older
 
 _Page = tuple[str, "Sequence[Row]"]
 """The name of a family, and some of its rows."""
+_PageQueue = asyncio.Queue["Sequence[Row] | Exception"]
+
+
+class _Scan(NamedTuple):
+    """The task that reads one region's part of a family, and the pages that it has read ahead."""
+
+    family: str
+    task: asyncio.Task[None]
+    queue: _PageQueue
 
 
 def name_of_cluster(client: Any) -> str:
@@ -146,29 +155,30 @@ class ClusterReader:
 
     async def _read(self) -> AsyncGenerator[_Page, None]:
         ranges = deque((name, *bounds) for name in self.families for bounds in self._divided(self.catalog.find(name)))
-        scans: deque[tuple[str, asyncio.Task[None], asyncio.Queue[Sequence[Row] | Exception]]] = deque()
+        scans: deque[_Scan] = deque()
         try:
             while ranges or scans:
                 while ranges and len(scans) < REGIONS_AT_ONCE:
-                    queue: asyncio.Queue[Sequence[Row] | Exception] = asyncio.Queue(PAGES_AHEAD_MAX)
-                    scans.append((ranges[0][0], asyncio.create_task(self._scan(*ranges.popleft(), queue)), queue))
-                page = await scans[0][2].get()
+                    name, low, high = ranges.popleft()
+                    queue: _PageQueue = asyncio.Queue(PAGES_AHEAD_MAX)
+                    scans.append(_Scan(name, asyncio.create_task(self._scan(name, low, high, queue)), queue))
+                page = await scans[0].queue.get()
                 if isinstance(page, Exception):
                     raise page
                 if page:
-                    yield scans[0][0], page
+                    yield scans[0].family, page
                 else:
                     scans.popleft()
         finally:
-            for _, task, _ in scans:
-                task.cancel()
+            for scan in scans:
+                scan.task.cancel()
 
     def _divided(self, space: Keyspace) -> list[tuple[bytes, bytes]]:
         """Cut a family's keys into one range for each region. An empty upper bound means no bound."""
         inside = (key for key in self._starts if (key.startswith(space.prefix) if space.id else not in_area(key)))
         return list(pairwise([*sorted({b"", *map(space.unwrap, inside)}), b""]))
 
-    async def _scan(self, name: str, low: bytes, high: bytes, queue: asyncio.Queue[Sequence[Row] | Exception]) -> None:
+    async def _scan(self, name: str, low: bytes, high: bytes, queue: _PageQueue) -> None:
         """Put the pages of one range into `queue`. An empty page marks its end."""
         try:
             family = await self._store.family(name)

@@ -28,6 +28,8 @@ SAY_EVERY_S = 2.0
 SLACK_MS = 10_000
 """The expiry times of equal values may differ by this much, because etcd counts whole seconds and clocks differ."""
 
+_KEY, _VALUE, _EXPIRY = range(3)  # the fields of a `Row`, which is an ordinary tuple for the sake of speed
+
 Match = tuple["Row | None", "Row | None"]
 """The rows of the source and of the target for one key."""
 
@@ -51,13 +53,13 @@ class Changes:
             if _about_to_expire(target):
                 return False
             self.deleted += 1
-        elif source[1] != target[1] or (source[2] is None) != (target[2] is None):
+        elif source[_VALUE] != target[_VALUE] or (source[_EXPIRY] is None) != (target[_EXPIRY] is None):
             self.overwritten += 1
         else:
             self.unchanged += 1
-            return abs((source[2] or 0) - (target[2] or 0)) > SLACK_MS
+            return abs((source[_EXPIRY] or 0) - (target[_EXPIRY] or 0)) > SLACK_MS
         if self.first_loss is None:
-            self.first_loss = target[0]
+            self.first_loss = target[_KEY]
         return True
 
 
@@ -144,11 +146,11 @@ class _FamilyCopy:
                     f"another client has written {format_literal(changes.first_loss, limit=80)} in the target"
                 )
             target.put_many([row for row, _ in todo if row is not None])
-            target.delete_many([present[0] for row, present in todo if row is None and present is not None])
+            target.delete_many([present[_KEY] for row, present in todo if row is None and present is not None])
             rows = [row for row, _ in page if row is not None]
-            seen([row[:2] for row in rows])
-            lasting.add([row[:2] for row in rows if row[2] is None])
-            expiring = expiring or any(row[2] is not None for row in rows)
+            seen([row[:_EXPIRY] for row in rows])
+            lasting.add([row[:_EXPIRY] for row in rows if row[_EXPIRY] is None])
+            expiring = expiring or any(row[_EXPIRY] is not None for row in rows)
         target.sync()
         self._read_back(target, lasting, expiring=expiring)
 
@@ -158,15 +160,15 @@ class _FamilyCopy:
         Values that expire would change a digest, so they are compared one by one.
         """
         found = ContentDigest()
-        wanted = (row for row in self._rows() if row[2] is not None) if expiring else ()
+        wanted = (row for row in self._rows() if row[_EXPIRY] is not None) if expiring else ()
         for page in _pages(_matches(wanted, self._with_progress("read back", target.rows(prefix=self._prefix)))):
-            found.add([present[:2] for _, present in page if present is not None and present[2] is None])
+            found.add([present[:_EXPIRY] for _, present in page if present is not None and present[_EXPIRY] is None])
             for row, present in page:
                 either = row or present
-                if either is None or either[2] is None or _about_to_expire(either):
+                if either is None or either[_EXPIRY] is None or _about_to_expire(either):
                     continue
-                if row is None or present is None or row[1] != present[1]:
-                    raise _disturbed(f"the target differs from the source at {format_literal(either[0], limit=80)}")
+                if row is None or present is None or row[_VALUE] != present[_VALUE]:
+                    raise _disturbed(f"the target differs from the source at {format_literal(either[_KEY], limit=80)}")
         if found.digest != expected.digest:
             raise _disturbed(
                 f"the target differs from the source: it has {found.keys:,} keys with {found.digest}, "
@@ -193,24 +195,25 @@ class _Meter:
         size = 0
         for count, row in enumerate(rows, 1):
             yield row
-            size += len(row[0]) + len(row[1])
+            size += len(row[_KEY]) + len(row[_VALUE])
             if self._progress is not None:
                 self._progress(action, self._earlier[action] + size, self._total)
             elif (now := time.monotonic()) - said > SAY_EVERY_S:
                 said = now
-                rate, where = count / (now - began), format_literal(row[0], limit=40)
+                rate, where = count / (now - began), format_literal(row[_KEY], limit=40)
                 self._say(f"{action} {count:,} keys, {size / 2**20:,.1f} MiB, {rate:,.0f} keys a second, at {where}")
         self._earlier[action] += size
 
 
 def _matches(source: Iterable[Row], target: Iterable[Row], *, whole_source: bool = True) -> Iterator[Match]:
+    """Join two sorted sequences of rows by their keys. Without `whole_source`, stop at the target's last key."""
     rows = iter(source)
     row = next(rows, None)
     for present in target:
-        while row is not None and row[0] < present[0]:
+        while row is not None and row[_KEY] < present[_KEY]:
             yield row, None
             row = next(rows, None)
-        if row is not None and row[0] == present[0]:
+        if row is not None and row[_KEY] == present[_KEY]:
             yield row, present
             row = next(rows, None)
         else:
@@ -225,7 +228,7 @@ def _pages(matches: Iterable[Match]) -> Iterator[list[Match]]:
     size = 0
     for row, present in matches:
         page.append((row, present))
-        size += max(len(row[1]) if row else 0, len(present[1]) if present else 0)
+        size += max(len(row[_VALUE]) if row else 0, len(present[_VALUE]) if present else 0)
         if is_full(len(page), size):
             yield page
             page, size = [], 0
@@ -234,7 +237,7 @@ def _pages(matches: Iterable[Match]) -> Iterator[list[Match]]:
 
 
 def _about_to_expire(row: Row) -> bool:
-    return row[2] is not None and row[2] < time.time() * 1000 + SLACK_MS
+    return row[_EXPIRY] is not None and row[_EXPIRY] < time.time() * 1000 + SLACK_MS
 
 
 def _disturbed(message: str) -> PreconditionFailed:

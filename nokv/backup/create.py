@@ -69,9 +69,8 @@ def create_from_database(
     if _has_unlogged_writes(db):
         db.flush()
     name, private = source or name_of(db._absolute_path), is_private(db._absolute_path)
-    with Upload(
-        open_repository(place, must_exist=must_exist), name, private=private, full=full, say=say, progress=progress
-    ) as upload:
+    storage = open_repository(place, must_exist=must_exist)
+    with Upload(storage, name, private=private, full=full, say=say, progress=progress) as upload:
         return _upload_directory(upload, db.path, db._files, STANDALONE)
 
 
@@ -90,7 +89,8 @@ def create_from_open_directory(
 
     Only a directory of `nokv etcd` needs `scratch`, a local folder with room for two copies of it.
     """
-    storage, files, workdir = open_repository(place, must_exist=must_exist), OsFiles(), directory_name(workdir)
+    storage = open_repository(place, must_exist=must_exist)
+    files, workdir = OsFiles(), directory_name(workdir)
     require_directory(files, workdir)
     record = read_mode(workdir, files)
     if record.mode == PREPARING:
@@ -98,7 +98,8 @@ def create_from_open_directory(
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
     if record.role != "etcd" and record.mode not in (STANDALONE, SEEDED):
         hint = f"back up its cluster: nokv backup create {shlex.quote(storage.name)} --db HOST:PORT"
-        hint += f". If that is lost: {collapse_command(workdir)}" * (record.role == "store")
+        if record.role == "store":
+            hint += f". If that is lost: {collapse_command(workdir)}"
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
     name, private = source or name_of(workdir), is_private(workdir)
     with Upload(storage, name, private=private, full=full, say=say, progress=progress) as upload:
@@ -219,6 +220,7 @@ def open_repository(place: Repository, *, must_exist: bool) -> Storage:
 
 
 def name_of(path: str) -> str:
+    """Return the default name of a directory as a source. Unprintable characters are escaped."""
     name = f"{socket.gethostname()}:{os.path.realpath(path)}"
     return name if name.isprintable() else ascii(name)[1:-1]
 

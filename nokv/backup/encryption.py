@@ -31,9 +31,10 @@ _HEADER_BYTES, _CHUNK_BYTES, _TAG_BYTES = 56, 16 << 10, 16  # the layout of a Co
 _KEY_LINE = re.compile(r"^nokv-backup-key-1 ([0-9a-f]{64}) ([0-9a-f]{8})\s*$", re.ASCII | re.MULTILINE)
 _KEY_FILE_BYTES_MAX = 4096
 _MAGIC = b"NoKVKEY\0"
-_KEY_OBJECT = struct.Struct(f"<8sB{_HEADER_BYTES + KEY_BYTES + _TAG_BYTES}s")  # a CRC-32C follows
+_KEY_OBJECT = struct.Struct(f"<8sB{_HEADER_BYTES + KEY_BYTES + _TAG_BYTES}s")  # magic, version, encrypted key
+_CHECKSUM = struct.Struct("<I")  # ends a key object
 _KEY_CONTEXT, _FILE_CONTEXT = b"nokv backup key 1", b"nokv backup file 1\0"
-_GUARD = "00000000T000000000Z-00000000"
+_GUARD = "00000000T000000000Z-00000000"  # the id of a false backup, which makes earlier releases fail (`_key_for`)
 _NO_DATA = ("STARTED", "RUNNING", "ABANDONED")  # the markers of a backup that has failed at its start
 _GUARD_TEXT = b"This repository is encrypted. It needs a release of NoKV after 0.8.0, and --key-file.\n"
 
@@ -64,19 +65,22 @@ def read_key_file(path: str | os.PathLike[str]) -> bytes:
 
 # -- the repository's key ---------------------------------------------------------------------------------------------
 def wrap_key(user_key: bytes, key: bytes) -> bytes:
+    """Return a key object, which holds the repository's `key` encrypted with the user's."""
     fields = _KEY_OBJECT.pack(_MAGIC, VERSION, _encrypt(user_key, _KEY_CONTEXT, key))
-    return fields + crc32c(fields).to_bytes(4, "little")
+    return fields + _CHECKSUM.pack(crc32c(fields))
 
 
 def unwrap_key(user_key: bytes, data: bytes, path: str) -> bytes | None:
     """Return the repository's key, or None if the user's key is wrong. The checksum tells that from Corruption."""
-    if not data.startswith(_MAGIC) or crc32c(data[:-4]).to_bytes(4, "little") != data[-4:]:
+    fields, checksum = data[: -_CHECKSUM.size], data[-_CHECKSUM.size :]
+    if not data.startswith(_MAGIC) or checksum != _CHECKSUM.pack(crc32c(fields)):
         hint = "restore it from a copy of the repository. If no backup was made yet, remove it"
         raise Corruption("the key object of the repository is damaged", path=path, hint=hint)
-    if len(data) != _KEY_OBJECT.size + 4 or data[len(_MAGIC)] != VERSION:
+    if len(fields) != _KEY_OBJECT.size or data[len(_MAGIC)] != VERSION:
         raise Corruption("unknown format of a key object", path=path, hint="upgrade nokv")
+    _, _, encrypted = _KEY_OBJECT.unpack(fields)
     try:
-        return b"".join(_decrypt(user_key, _KEY_CONTEXT, [_KEY_OBJECT.unpack_from(data)[2]], path))
+        return b"".join(_decrypt(user_key, _KEY_CONTEXT, [encrypted], path))
     except Corruption:
         return None
 
@@ -99,13 +103,13 @@ class EncryptedStorage:
         self._cache: dict[str, bytes] = {}  # the most recently used one is last
 
     def list(self, folder: str = "") -> Iterator[Stored]:
-        found = [*self._inner.list(folder and _stored_path(folder))]
+        listing = [*self._inner.list(folder and _stored_path(folder))]
         if not folder:
-            self._unlock(found)
-        for path, size, modified_ms in found:
-            first, _, rest = path.partition("/")
+            self._unlock(listing)
+        for path, size, modified_ms in listing:
+            first, _, name = path.partition("/")
             if first == CHANGES or first.endswith(ENCRYPTED):
-                yield Stored(f"{first.removesuffix(ENCRYPTED)}/{rest}", _plain_size(size), modified_ms)
+                yield Stored(f"{first.removesuffix(ENCRYPTED)}/{name}", _plain_size(size), modified_ms)
 
     def read(self, path: str) -> Iterator[Buffer]:
         if (key := self._key or self._unlock(self._inner.list())) is None:
@@ -133,23 +137,23 @@ class EncryptedStorage:
 
     def change_key(self, new_user_key: bytes) -> None:
         """Make another key unlock the repository. If this is interrupted, the old key or both keys work."""
-        found = [*self._inner.list()]
-        if (key := self._unlock(found)) is None:
+        listing = [*self._inner.list()]
+        if (key := self._unlock(listing)) is None:
             raise NotFound(f"{self.name} holds no backup", hint="check the path; is it mounted?")
         self._store_key(new_user_key, key)
-        for old in _key_objects(found):
+        for old in _key_objects(listing):
             self._inner.delete(old)
 
     def _unlock(self, listing: Iterable[Stored]) -> bytes | None:
         """Return the repository's key, or None if the repository is empty."""
-        found = [*listing]
-        folders = {stored.path.partition("/")[0] for stored in found}
+        files = [*listing]
+        folders = {stored.path.partition("/")[0] for stored in files}
         # An interrupted backup exposes its rows too. One that the guard has stopped has stored only markers.
-        paths = (stored.path.partition("/") for stored in found)
+        paths = (stored.path.partition("/") for stored in files)
         self.plain_backups = {
             folder for folder, _, name in paths if ID.fullmatch(folder) and folder != _GUARD and name not in _NO_DATA
         }
-        if names := _key_objects(found):
+        if names := _key_objects(files):
             # A follower keeps its key when the user's key is changed, but not when the repository is replaced.
             is_same = any(name.endswith(ENCRYPTED) or name in names for name in folders & self._folders)
             if self._key is None or not is_same:
@@ -165,6 +169,7 @@ class EncryptedStorage:
         return self._key
 
     def _open_any(self, names: Iterable[str]) -> bytes:
+        """Return the repository's key from any of these key objects. A wrong key is reported before any damage."""
         errors: list[NotAllowed | Corruption] = []
         for name in names:
             try:
@@ -212,8 +217,8 @@ def _key_objects(listing: Iterable[Stored]) -> list[str]:
 
 def _stored_path(path: str) -> str:
     """Return the path in the repository. Earlier releases do not take such a folder for a backup, or prune it."""
-    first, slash, rest = path.partition("/")
-    return path if first == CHANGES else f"{first}{ENCRYPTED}{slash}{rest}"
+    first, slash, name = path.partition("/")
+    return path if first == CHANGES else f"{first}{ENCRYPTED}{slash}{name}"
 
 
 # -- Cobblestone ------------------------------------------------------------------------------------------------------
@@ -228,8 +233,8 @@ def _cobblestone() -> Any:
 
 def _plain_size(size: int) -> int:
     """Return the size of a message's plain text. Its last chunk is never full, and may be empty."""
-    chunks, rest = divmod(max(size - _HEADER_BYTES - _TAG_BYTES, 0), _CHUNK_BYTES + _TAG_BYTES)
-    return chunks * _CHUNK_BYTES + rest
+    chunks, last_bytes = divmod(max(size - _HEADER_BYTES - _TAG_BYTES, 0), _CHUNK_BYTES + _TAG_BYTES)
+    return chunks * _CHUNK_BYTES + last_bytes
 
 
 def _encrypt(key: bytes, context: bytes, data: Buffer) -> bytes:

@@ -103,9 +103,10 @@ class Follower:
         self._pruning: Future[None] | None = None
         self._failure: BaseException | None = None  # of the last attempt to make a base
         self._is_stopping = False
-        self._began_s = self._stored_s = self._attempt_s = time.monotonic()
-        self._began_ms = time.time() * 1000
-        self._pause_s = 0.0
+        self._began_s, self._began_ms = time.monotonic(), time.time() * 1000  # the same instant by both clocks
+        self._stored_s = self._began_s  # every write from before this time is in the repository
+        self._attempt_s = self._began_s  # the next attempt to make a base waits for `_pause_s` from this time
+        self._pause_s = 0.0  # the backoff between attempts
         self._reported_s: float | None = None  # the time of the last report of a stall that still lasts
 
     @property
@@ -141,8 +142,10 @@ class Follower:
         newest = self._recordings[-1] if self._recordings else None
         if newest is not None and newest.base is not None and newest is not self._announced:
             self._take_over(newest)
-        if self._opening is None and self._needs_base(newest) and time.monotonic() >= self._attempt_s + self._pause_s:
-            is_calm = time.monotonic() > self._attempt_s + self._pause_s + CALM_S and self._failure is None
+        due_s = self._attempt_s + self._pause_s
+        if self._opening is None and self._needs_base(newest) and time.monotonic() >= due_s:
+            # A source that breaks every chain at once must not cause one base after the other, so the pause doubles.
+            is_calm = time.monotonic() > due_s + CALM_S and self._failure is None
             self._pause_s = 0 if is_calm else min(max(2 * self._pause_s, PAUSE_S_MIN), PAUSE_S_MAX)
             self._attempt_s = time.monotonic()
             self._opening = in_background(self._open)  # a silent bucket must not keep this thread from reporting it
@@ -171,6 +174,7 @@ class Follower:
             else:
                 self._failed(error)
         for recording in list(self._recordings):
+            # This is read first, so that the final `stored_s` of a finished recording is not missed.
             is_done = recording.finished.done()
             self._stored_s = max(self._stored_s, recording.stored_s or 0)
             if is_done:
@@ -178,7 +182,7 @@ class Follower:
                 if (error := recording.finished.exception()) is not None:
                     self._failed(error)
                 elif recording.base is not None and recording.began_s > self._announced_s():
-                    self._take_over(recording)
+                    self._take_over(recording)  # It has committed its base and ended between two steps.
         if self._pruning is not None and self._pruning.done():
             pruning, self._pruning = self._pruning, None
             pruning.result()
@@ -189,16 +193,17 @@ class Follower:
     def _failed(self, error: BaseException) -> None:
         """Raise an error that needs the user, and remember any other for the next attempt."""
         is_passing = isinstance(error, Unavailable | RetryError | Locked) and not isinstance(error, NotTrusted)
-        is_final = isinstance(error, UsageError | ModeError | NotSupported) or not isinstance(
-            error, NoKVError | OSError
-        )
+        is_bug = not isinstance(error, NoKVError | OSError)
+        is_final = is_bug or isinstance(error, UsageError | ModeError | NotSupported)
+        # Before the first base, any other error is probably a mistake in the setup. Later it is worth another attempt.
         if is_final or not (is_passing or self.bases):
             raise error
         if str(error) != str(self._failure):
             self._say(f"waiting to make a base: {_explained(error)}")
         self._failure = error
         # An attempt that has failed late has cost much, so it is followed by a pause of the same length.
-        self._attempt_s = time.monotonic() + min(time.monotonic() - self._attempt_s, REMIND_S) * (not is_passing)
+        cost_s = 0 if is_passing else min(time.monotonic() - self._attempt_s, REMIND_S)
+        self._attempt_s = time.monotonic() + cost_s
 
     def _needs_base(self, newest: Recording | None) -> bool:
         if newest is None:
@@ -206,14 +211,14 @@ class Follower:
         if newest.base is None or newest.chain is None or len(self._recordings) >= RECORDINGS_MAX:
             return False
         chain = newest.chain
-        is_long = chain.objects >= CHAIN_OBJECTS_MAX or chain.total_bytes >= max(
-            CHAIN_BYTES_MIN, newest.base.live_bytes
-        )
+        bytes_max = max(CHAIN_BYTES_MIN, newest.base.live_bytes)
+        is_long = chain.objects >= CHAIN_OBJECTS_MAX or chain.total_bytes >= bytes_max
         # Only whole chains are pruned, so a chain must be short in comparison with the period.
         is_old = chain.total_bytes > 0 and 0 < self._keep_s / 2 <= time.monotonic() - newest.began_s
         return not newest.is_reading or is_long or is_old
 
     def _take_over(self, recording: Recording) -> None:
+        """Announce a recording whose base has been committed, and end the older ones, which it makes unnecessary."""
         assert recording.base is not None
         self._announced, self._failure = recording, None
         self.bases += 1
@@ -234,6 +239,7 @@ class Follower:
             self._say(f"could not prune, and will try again after the next base: {_explained(error)}")
 
     def _report(self) -> None:
+        """Tell the user when a stall begins, lasts and ends."""
         now_s = time.monotonic()
         if self.lag_s < STALL_S:
             if self._reported_s is not None:
@@ -252,6 +258,7 @@ class Follower:
         return "the repository or the source is slow, or does not answer"
 
     def _finish(self) -> None:
+        """Store every write from before this call. Raises Unavailable if that is not possible within STOP_S."""
         stopped_s = time.monotonic()
         deadline_s = stopped_s + STOP_S
         self._end_recordings(deadline_s)
@@ -269,6 +276,7 @@ class Follower:
             has_ended(self._pruning, deadline_s - time.monotonic())
 
     def _end_recordings(self, deadline_s: float) -> None:
+        # A base that is still being made is given up if an older recording has the last changes.
         is_covered = any(recording.base and recording.is_reading for recording in self._recordings)
         for recording in self._recordings:
             if is_covered and recording.base is None:

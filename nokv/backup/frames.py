@@ -27,8 +27,8 @@ _BODY_AT = _CHECKSUM.size + _HEADER.size
 
 def encode_frame(keys: list[bytes], items: list[bytes]) -> bytes:
     body = zlib.compress(join_parts(keys + items), 1)
-    rest = _HEADER.pack(VERSION, len(keys), len(body)) + body
-    return _CHECKSUM.pack(crc32c(rest)) + rest
+    checked = _HEADER.pack(VERSION, len(keys), len(body)) + body
+    return _CHECKSUM.pack(crc32c(checked)) + checked
 
 
 def decode_frame(data: bytes, offset: int, path: str) -> tuple[list[bytes], list[bytes], int]:

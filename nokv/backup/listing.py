@@ -74,8 +74,11 @@ class BackupFile:
 
 @dataclass(slots=True, frozen=True)
 class Backup:
-    """A list on disk names only the backup's own files, and the list of its parent. In a backup that a catalog or a
-    function returns, `files` also has the runs of all its ancestors."""
+    """Describes one backup.
+
+    A list on disk names only the backup's own files, and the list of its parent. In a backup that a catalog or a
+    function returns, `files` also has the runs of all its ancestors.
+    """
 
     id: str
     created_ms: int

@@ -31,7 +31,7 @@ PAUSES_S = (1.0, 2.0, 4.0, 8.0)  # between the attempts after other failures
 QUICK_RETRIES = 2  # obstore's own, within one of our attempts
 START_TIMEOUT_S = 2 * TIMEOUTS_S[0]  # obstore is stuck if the first request of a process has not ended by then
 PAGE_OBJECTS = 1000  # in one answer to a listing
-LARGE_BYTES = 1 << 20
+LARGE_BYTES = 1 << 20  # a larger request begins with the timeout that the last such request has needed
 CHUNK_BYTES = 64 << 10
 TIMEOUT_BYTES = 32 << 20  # a larger request gets a multiple of the timeout
 _ENDPOINT = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[\w./~-]*)?", re.ASCII)
@@ -104,10 +104,10 @@ class ObjectStorage:
             previous, is_sorted = "", True
             for page in store.list(folder or None, chunk_size=PAGE_OBJECTS):
                 _runtime_works.set()
-                for one in page:
-                    if folder or not one["path"].startswith(f"{CHANGES}/"):
-                        yield Stored(one["path"], one["size"], int(one["last_modified"].timestamp() * 1000))
-                    previous, is_sorted = one["path"], is_sorted and previous <= one["path"]
+                for meta in page:
+                    if folder or not meta["path"].startswith(f"{CHANGES}/"):
+                        yield Stored(meta["path"], meta["size"], int(meta["last_modified"].timestamp() * 1000))
+                    previous, is_sorted = meta["path"], is_sorted and previous <= meta["path"]
                 # A follower's objects come last, unless the bucket lists in no order, as S3's directory buckets do.
                 if not folder and is_sorted and previous.startswith(f"{CHANGES}/") and len(page) == PAGE_OBJECTS:
                     return
@@ -173,7 +173,8 @@ class ObjectStorage:
     def _store(self, timeout_s: float) -> Any:
         """Return the client whose requests have this timeout."""
         global _runtime_pid
-        if (_runtime_pid := _runtime_pid or os.getpid()) != os.getpid():
+        _runtime_pid = _runtime_pid or os.getpid()
+        if _runtime_pid != os.getpid():
             raise Forked(
                 f"{self.name} cannot be used here, because the parent process has used a bucket", hint=_FORK_HINT
             )
@@ -235,9 +236,9 @@ def _translate(error: BaseException, where: str, login_hint: str = "") -> BaseEx
         return error
     if kind == "PanicException":
         return UsageError(f"{where}: no request can be made of these settings: {_reason(text)}")
-    status = int(match[1]) if (match := re.search(r"status code: ([0-9]{3})", text)) else 0
-    code = match[1] if (match := re.search(r"<Code>(\w+)</Code>", text)) else ""
-    message = match[1] if (match := re.search(r"<Message>([^<]{1,300})</Message>", text)) else ""
+    status = int(_captured(r"status code: ([0-9]{3})", text) or 0)
+    code = _captured(r"<Code>(\w+)</Code>", text)
+    message = _captured(r"<Message>([^<]{1,300})</Message>", text)
     said = f"{where}: " + (f"{code}: {message}".rstrip(": ") if code else _reason(text))
     if login_hint and re.search(r"token request|TokenRequest|oauth2", text):
         return NotAllowed(said, hint=login_hint)
@@ -259,10 +260,17 @@ def _translate(error: BaseException, where: str, login_hint: str = "") -> BaseEx
     hint = "check the endpoint and the network, then run the same command again"
     if 300 <= status < 500 and status not in (408, 429) and code != "RequestTimeout":
         return Unavailable(said, hint="check the endpoint, the bucket and its settings")
+
+    # Anything else is worth another attempt. A timeout while connecting is not cured by a longer one.
     causes = re.findall(r'(?:message|error): "([^"]{1,200})"', text) if not status else []
     failure = _Transient(f"{said}: {causes[-1]}" if causes else said, hint=hint)
     failure.timed_out = not status and bool(re.search(r"kind: Timeout|TimedOut", text)) and "Connect" not in text
     return failure
+
+
+def _captured(pattern: str, text: str) -> str:
+    match = re.search(pattern, text)
+    return match[1] if match else ""
 
 
 def _reason(text: str) -> str:

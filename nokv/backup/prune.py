@@ -1,4 +1,10 @@
-"""Remove old backups and the files that only they used. docs/internals/formats/backup.md says why each step is safe."""
+"""Removes old backups and the files that only they used.
+
+Backups share files, and a new backup may begin at any time, on another machine and without a lock. A prune therefore
+has two phases. It first marks backups as PRUNED, so that no later backup builds on them. `_sweep` then deletes the
+files that no other backup names, but only if no backup is running that could have seen them unmarked.
+docs/internals/formats/backup.md says why each step is safe.
+"""
 
 from __future__ import annotations
 
@@ -50,12 +56,15 @@ class Pruned:
 
 
 def retained(backups: Sequence[Backup], *, last: int, daily: int, weekly: int, monthly: int = 0) -> set[str]:
-    """Return the ids to keep of one source's backups, which are given oldest first. Days, ISO weeks and months are
-    local, and count only if they have a backup."""
+    """Return the ids to keep of one source's backups, which are given oldest first.
+
+    Days, ISO weeks and months are local, and count only if they have a backup.
+    """
     kept: set[str] = set()
     for count, pattern in ((last, ""), (daily, "%Y-%m-%d"), (weekly, "%G-%V"), (monthly, "%Y-%m")):
         newest: dict[str, str] = {}
         for backup in reversed(backups):
+            # For `last`, each backup is a period of its own.
             period = datetime.fromtimestamp(backup.data_ms / 1000).strftime(pattern) or backup.id
             newest.setdefault(period, backup.id)
         kept.update(list(newest.values())[:count])
@@ -73,9 +82,11 @@ def prune(
     source: str | None = None,
     dry_run: bool = False,
 ) -> Pruned:
-    """Remove the backups in `remove`, those that no rule keeps, and those whose process has died. The rules apply to
-    each source separately, and never to what a follower keeps. Raises Corruption, and changes nothing, if a list or the
-    newest kept backup is damaged."""
+    """Remove the backups in `remove`, those that no rule keeps, and those whose process has died.
+
+    The rules apply to each source separately, and never to what a follower keeps. Raises Corruption, and changes
+    nothing, if a list or the newest kept backup is damaged.
+    """
     policy = (keep_last, keep_daily, keep_weekly, keep_monthly)
     if min(policy) < 0 or not (any(policy) or remove):
         hint = "--keep-last N, --keep-daily N, --keep-weekly N or --keep-monthly N"
@@ -98,8 +109,10 @@ def prune(
             # A backup that lacks a file, or that another prune may be removing, never takes the place of a good one.
             good = [b for b in backups if b.id in complete and ABANDONED not in catalog.folders[b.id]]
             surplus = {backup.id for backup in backups} - keep(backups) - keep(good)
-            if surplus := surplus - _kept_by_followers(storage, catalog, good, surplus, int(time.time() * 1000)):
-                _check_intact(storage, backups[-1] if backups[-1].id in catalog.damaged or not good else good[-1])
+            surplus -= _kept_by_followers(storage, catalog, good, surplus, int(time.time() * 1000))
+            if surplus:  # Older backups may go only if the newest one can be restored.
+                newest = backups[-1] if backups[-1].id in catalog.damaged or not good else good[-1]
+                _check_intact(storage, newest)
             removed |= surplus
     return _remove(storage, catalog, removed, dry_run=dry_run)
 
@@ -135,19 +148,21 @@ def _kept_by_followers(
         for period_s, base in newest_by_period.items()
         if base is followed[-1] or may_run(read_chain(storage, base))
     )
-    horizon_ms = now_ms - keep_s * 1000
-    first = max((at for at, backup in enumerate(backups) if backup.data_ms <= horizon_ms), default=0)
+    cutoff_ms = now_ms - keep_s * 1000
+    first = max((index for index, backup in enumerate(backups) if backup.data_ms <= cutoff_ms), default=0)
     kept = {base.id for base in catalog.followed(backups[first:] if keep_s else ())}
     newest_ms = physical_ms(read_chain(storage, backups[-1]).until)
     for chain in (read_chain(storage, base) for base in followed if base.id in ids - kept):
-        if may_run(chain) or physical_ms(chain.until) > min(horizon_ms, newest_ms):
+        if may_run(chain) or physical_ms(chain.until) > min(cutoff_ms, newest_ms):
             kept.add(chain.base.id)
     return kept
 
 
 def _remove(storage: Storage, catalog: Catalog, removed: set[str], *, dry_run: bool = False) -> Pruned:
     dead = {folder for folder in catalog.unfinished if _is_dead(storage, catalog, folder)} - removed
-    dead, removed = dead | (removed & catalog.running), removed - catalog.running
+    # An unfinished backup that the user has named may still commit, so it is treated like one that seems dead.
+    dead |= removed & catalog.running
+    removed = removed - catalog.running
     kept_ids = [backup.id for backup in catalog.backups if backup.id not in removed]
     if dry_run:
         gone = catalog.pruned | removed | dead
@@ -157,7 +172,8 @@ def _remove(storage: Storage, catalog: Catalog, removed: set[str], *, dry_run: b
     removed |= _abandon(storage, catalog, dead)
     for folder in sorted(removed):
         _mark(storage, folder, PRUNED)
-    return Pruned(kept_ids, sorted(removed), *(_sweep(storage, catalog) if removed or catalog.pruned else (0, False)))
+    freed_bytes, deferred = _sweep(storage, catalog) if removed or catalog.pruned else (0, False)
+    return Pruned(kept_ids, sorted(removed), freed_bytes, deferred)
 
 
 def _listed(catalog: Catalog, without: set[str]) -> list[Backup]:
@@ -217,7 +233,10 @@ def _read_owner(storage: Storage, folder: str, marker: str) -> dict[str, Any]:
 
 
 def _abandon(storage: Storage, catalog: Catalog, folders: set[str]) -> set[str]:
-    """Return the backups that can no longer succeed. Each looks for our marker after it has committed."""
+    """Mark unfinished backups as abandoned, and return those that can no longer succeed.
+
+    Each backup looks for that marker after it has committed. One that has committed before is left as it was.
+    """
     for folder in sorted(folders):
         _mark(storage, folder, ABANDONED)
     failed = folders & read_catalog(storage, catalog).unfinished.keys() if folders else set()
@@ -238,10 +257,12 @@ def _is_busy(catalog: Catalog, pruned: set[str]) -> bool:
 
 
 def _is_ours(name: str) -> bool:
+    """Return True for a name that a backup of some release gives to a file. No other file is ever deleted."""
     return is_marker(name) or name == BACKUP_FILE or bool(RUN_FILE.fullmatch(name) or _DATABASE_FILE.fullmatch(name))
 
 
 def _garbage(catalog: Catalog, pruned: set[str]) -> dict[str, int]:
+    """Return the size of each file in the `pruned` folders that no other backup needs, by its path."""
     used = {file.path for backup in _listed(catalog, pruned) for file in backup.files}
     # A backup whose list is archived may use the files of those that began before it, and any stored before its end.
     archived = catalog.archived.keys() - pruned

@@ -40,16 +40,22 @@ CHECK_S = 10.0  # a busy sender checks this often that its base is still there, 
 
 
 class ChainWriter:
-    """Cuts readings into objects. It uses neither a clock nor a repository."""
+    """Cuts readings into objects. It uses neither a clock nor a repository.
+
+    `add` collects entries, and `cut` turns them into the next object. An object holds the changes between two positions
+    of the source, and restores a span of time. Normally both begin where those of the previous object have ended. After
+    a blurred reading, the span begins only at the next time that is known exactly, which leaves a gap.
+    """
 
     def __init__(self, base_id: str, start: Start) -> None:
         self.objects = self.total_bytes = self.pending_bytes = 0
         self.base_id = base_id
-        self._before = self._position = start.position
+        self._before = self._position = start.position  # the positions at which the next object begins and ends
         self._families = start.families
         self._entries = [Entry(0, start.families)]
+        # The next object's span. It has no beginning while the times of the last writes are unknown.
+        self._since: int | None = start.timestamp
         self._until = start.timestamp
-        self._since: int | None = start.timestamp  # None while the times of the last writes are unknown
         self._newest = self._covered = start.timestamp  # the time of the last entry, and the end of the last object
 
     @property
@@ -74,17 +80,25 @@ class ChainWriter:
         if reading.is_blurred:
             self._since = None
         if reading.until is not None:
-            self._until, self._since = reading.until, self._since or reading.until
+            self._until = reading.until
+            self._since = self._since or reading.until
 
     def cut(self, ending: Ending | None = None, until: int | None = None) -> tuple[str, bytes]:
         """Return the path and the bytes of the next object. The last one has an `ending`, and may lower `until`."""
         self.objects += 1
-        link = Link(self.objects, self._since or self._until + 1, until or self._until, ending)
+        since = self._since or self._until + 1  # A span that begins after its end restores no time.
+        link = Link(self.objects, since, until or self._until, ending)
         path = link.path(self.base_id)
         data = encode_changes(path, self._before, self._position, self._entries)
-        self._before, self._since = self._position, self._since and self._until
-        self._entries, self._covered = [Entry(0, self._families)], self._until
-        self.total_bytes, self.pending_bytes = self.total_bytes + self.pending_bytes, 0
+
+        # The next object begins where this one ends, and first repeats the families.
+        self._before = self._position
+        self._covered = self._until
+        if self._since:
+            self._since = self._until
+        self._entries = [Entry(0, self._families)]
+        self.total_bytes += self.pending_bytes
+        self.pending_bytes = 0
         return path, data
 
 
@@ -118,7 +132,7 @@ class Recording:
         self._changed = threading.Condition()  # guards the outbox, and announces changes of it and of the two below
         self._ending: Ending | None = None
         self._is_cancelled = False
-        self._read_s = self._stored_s = self.began_s
+        self._read_s = self._stored_s = self.began_s  # every earlier write has been read, and has been stored
         self.finished = in_background(lambda: self._run(keep_s))
 
     @property
@@ -194,20 +208,28 @@ class Recording:
                 self._changed.wait_for(lambda: self._outbox_bytes < OUTBOX_BYTES_MAX or self._is_cancelled)
                 if self._is_cancelled:
                     return
-            began_s, is_last = time.monotonic(), self._ending is not None
+
+            # 1. Read. Only a read that has begun after `end` is sure to have the last writes.
+            began_s = time.monotonic()
+            is_last = self._ending is not None
             reading = self._read_once()
             if reading is not None:
                 if chain.must_cut_before(reading):
                     self._enqueue(*chain.cut())
                 chain.add(reading)
-                self._read_s = began_s if reading.is_current else self._read_s
-            # While the sender is busy, changes gather. A slow bucket therefore gets fewer and larger objects.
+                if reading.is_current:
+                    self._read_s = began_s
+
+            # 2. Cut an object. While the sender is busy, changes gather, so a slow bucket gets fewer and larger ones.
+            # No heartbeat is stored while the source is unavailable, because it would cover no further time.
             is_due = began_s - cut_s >= (OBJECT_S if chain.has_news else HEARTBEAT_S) and not self._outbox
             if (is_due and (chain.pending_bytes or reading is not None)) or chain.pending_bytes >= OBJECT_BYTES:
                 self._enqueue(*chain.cut())
                 cut_s = began_s
             elif not chain.has_news and not self._outbox:
-                self._stored_s = self._read_s
+                self._stored_s = self._read_s  # The source is idle, so the repository is current without an object.
+
+            # 3. Wait for the next poll, unless the source has more changes already.
             if reading is not None and not reading.is_current:
                 continue
             if is_last:
@@ -238,6 +260,7 @@ class Recording:
 
     # -- the sender ---------------------------------------------------------------------------------------------------
     def _send(self) -> None:
+        """Store the objects of the outbox in order. Raises PreconditionFailed if the base disappears."""
         checked_s = time.monotonic()
         while True:
             with self._changed:
@@ -261,6 +284,8 @@ class Recording:
                 self._stored_s = current_s
                 self._outbox_bytes -= len(self._outbox.popleft().data)
                 self._changed.notify_all()
+
+        # The base is gone, so its chain is useless, and no prune would find the objects that were stored since.
         self.cancel()
         delete_chain(self._storage, self.base.id)
         raise PreconditionFailed(f"the base {self.base.id} has been removed from {self._storage.name}")

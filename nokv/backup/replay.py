@@ -1,4 +1,13 @@
-"""Finds the base and the changes that give the state at a time, and applies these changes to the restored base."""
+"""Finds the base and the changes that give the state at a time, and applies these changes to the restored base.
+
+This is point-in-time recovery, as PostgreSQL does it with a base backup and its archived log. A follower stores a
+*base*, which is an ordinary backup, and then a *chain* of objects with the later changes (chain.py). A chain restores
+one or more *spans* of time. Chains may overlap, and there may be gaps between them.
+
+`locate` chooses a `Point`, mostly from the names of the objects. It refuses a time in a gap, because an older state
+would lack writes without the user noticing. `replay` then checks that each object continues the previous one, and
+writes its changes.
+"""
 
 from __future__ import annotations
 
@@ -44,10 +53,10 @@ class Point:
 
 
 class Summary(NamedTuple):
-    """What a chain can restore. A week of chains has too many objects to keep all their names in memory."""
+    """The times that a chain can restore. A week of chains has too many objects to keep all their names in memory."""
 
     chain: Chain
-    """It has only its last link."""
+    """The chain with only its last link."""
     spans: list[Span]
     intact_until: int | None
     """Set if an object is missing: the later times cannot be restored."""
@@ -65,12 +74,13 @@ def summarise(storage: Storage, bases: list[Backup]) -> list[Summary]:
 def joined_spans(summaries: list[Summary]) -> list[Span]:
     """Return the times that these chains of one source can restore, in order and without overlaps."""
     spans = []
-    for _, own, intact_until in summaries:
-        for span in own:
+    for _, chain_spans, intact_until in summaries:
+        for span in chain_spans:
             if intact_until is None or span.until < intact_until:
                 spans.append(span)
             elif span.since <= intact_until:
                 spans.append(Span(span.since, intact_until, "an object of changes is missing"))
+
     joined: list[Span] = []
     for span in sorted(spans):
         if not joined or span.since > joined[-1].until:
@@ -82,11 +92,15 @@ def joined_spans(summaries: list[Summary]) -> list[Span]:
 
 # -- choosing ---------------------------------------------------------------------------------------------------------
 def locate(storage: Storage, catalog: Catalog, backup_id: str | None, source: str | None, at: int | None) -> Point:
-    """Return the state at the timestamp `at`, or the newest one. Raises the errors of `choose`, and NotFound for a time
-    in a gap. Where no follower has run, the state is that of the newest backup up to `at`."""
+    """Return the state at the timestamp `at`, or the newest one.
+
+    Where no follower has run, that is the state of the newest backup up to `at`. Raises the errors of `choose`, and
+    NotFound for a time in a gap.
+    """
     try:
         chosen = choose(catalog, storage.name, backup_id, source, at)
     except NotFound:
+        # No backup is old enough. If the source has a follower, the error can name the times that work.
         sources = catalog.sources()
         backups = sources.get(catalog.find_source(source), []) if source and sources else catalog.backups
         if at is None or backup_id is not None or not catalog.followed(backups):
@@ -96,7 +110,7 @@ def locate(storage: Storage, catalog: Catalog, backup_id: str | None, source: st
         _check_unfollowed(storage, chosen)
     backups = catalog.sources().get(chosen.name, []) if backup_id is None else [chosen]
     bases = catalog.followed(backups)
-    if not bases or (backup_id is not None and at is None):
+    if not bases or (backup_id is not None and at is None):  # An id without a time means the base alone.
         point = Point(chosen)
     elif at is None:
         point = _newest(storage, chosen, bases)
@@ -118,6 +132,7 @@ def _newest(storage: Storage, chosen: Backup, bases: list[Backup]) -> Point:
     if best.base not in bases:
         return Point(chosen)
     chain = read_chain(storage, best.base)
+    # An open chain only grows, so one that has become shorter is being deleted.
     if chain.ending is None and chain.until < best.until:
         raise NotFound(f"backup {chain.base.id} has just been pruned", hint="run the command again")
     _check_complete(storage, chain)
@@ -128,7 +143,11 @@ def _newest(storage: Storage, chosen: Backup, bases: list[Backup]) -> Point:
 
 
 def _last_position(storage: Storage, chain: Chain) -> int:
-    return _load(storage, chain.base, chain.links[-1]).after if chain.links else _first_position(chain.base)
+    """Return the sequence or the timestamp up to which the chain has the source's writes."""
+    if not chain.links:
+        return _first_position(chain.base)
+    last = chain.links[-1]
+    return _decode(storage, chain.base, last, _download(storage, chain.base, last)).after
 
 
 def _first_position(base: Backup) -> int:
@@ -136,28 +155,36 @@ def _first_position(base: Backup) -> int:
 
 
 def _at(storage: Storage, chosen: Backup, bases: list[Backup], backups: list[Backup], at: int) -> Point:
-    """Return the state at `at`. `backups` are the source's, `bases` those of them that a follower has made, and
-    `chosen` is the newest one up to `at`."""
+    """Return the state at the timestamp `at`.
+
+    `backups` are the source's, `bases` those of them that a follower has made, and `chosen` is the newest one up to
+    `at`.
+    """
     summaries = summarise(storage, bases)
-    covering = [one for one in summaries if any(span.covers(at) for span in one.spans)]
+    covering = [summary.chain for summary in summaries if any(span.covers(at) for span in summary.spans)]
     if not covering:
+        chains = [summary.chain for summary in summaries]
         if chosen not in bases and chosen.data_ms == physical_ms(at):
             return Point(chosen)
-        is_between_chains = summaries[0].chain.since < at < summaries[-1].chain.since
-        is_outdated = any(chosen.data_ms < physical_ms(one.chain.until) and one.chain.since <= at for one in summaries)
+        is_between_chains = chains[0].since < at < chains[-1].since
+        # A chain that began before `at` proves that `chosen` lacks later writes.
+        is_outdated = any(chosen.data_ms < physical_ms(chain.until) and chain.since <= at for chain in chains)
         if chosen in bases or is_between_chains or is_outdated:
             raise _gap(at, summaries, backups)
         # Before the first follower and after the last one, --at selects a backup as in any other repository. The user
         # may not know that the follower has died, so this is pointed out.
         wanted, found = format_time(physical_ms(at)), format_time(chosen.data_ms)
         return Point(chosen, notes=[f"no follower has stored the state at {wanted}, so this is the backup of {found}"])
-    chain = read_chain(storage, covering[-1].chain.base)
+
+    chain = read_chain(storage, covering[-1].base)
     if not any(span.covers(at) for span in chain.spans()):  # it has just been pruned, or has taken this time back
         raise _gap(at, summarise(storage, bases), backups)
     at = min(at, chain.until)
-    count = 0 if at <= chain.since else next(n for n, link in enumerate(chain.links, 1) if link.until >= at)
+    # The objects are needed up to the first one that reaches `at`.
+    reaching = (number for number, link in enumerate(chain.links, 1) if link.until >= at)
+    count = 0 if at <= chain.since else next(reaching)
     point = Point(chain.base, chain.links[:count], at)
-    for other in (one.chain for one in covering[:-1] if one.chain.ending is Ending.CLOCK):
+    for other in (earlier for earlier in covering[:-1] if earlier.ending is Ending.CLOCK):
         point.notes.append(f"the clock has shown this time twice; add --backup {other.base.id} for the earlier one")
     return point
 
@@ -166,7 +193,7 @@ def _gap(at: int, summaries: list[Summary], backups: list[Backup]) -> NotFound:
     """Return the error for a time that cannot be restored. A backup of `create` may be nearer to it than any span."""
     spans, at_ms = joined_spans(summaries), physical_ms(at)
     earlier = [span for span in spans if span.until < at]
-    bases = {one.chain.base.id for one in summaries}
+    bases = {summary.chain.base.id for summary in summaries}
     singles_ms = [backup.data_ms for backup in backups if backup.id not in bases]
     before_ms = [span.until_ms for span in earlier] + [ms for ms in singles_ms if ms < at_ms]
     after_ms = [span.since_ms for span in spans if span.since > at] + [ms for ms in singles_ms if ms > at_ms]
@@ -184,10 +211,6 @@ def _gap(at: int, summaries: list[Summary], backups: list[Backup]) -> NotFound:
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------
-def _load(storage: Storage, base: Backup, link: Link) -> Changes:
-    return _decode(storage, base, link, _download(storage, base, link))
-
-
 def _download(storage: Storage, base: Backup, link: Link) -> bytes:
     try:
         return b"".join(storage.read(link.path(base.id)))
@@ -201,7 +224,8 @@ def _decode(storage: Storage, base: Backup, link: Link, data: bytes) -> Changes:
 
 def _read(storage: Storage, base: Backup, links: list[Link]) -> Iterator[Changes]:
     """Yield the content of the first objects of a chain. Raises Corruption unless each continues the previous one."""
-    position, intact = _first_position(base), Chain(base, [])
+    position = _first_position(base)
+    intact = Chain(base, [])
     downloads = in_parallel(partial(_download, storage, base), links, lambda link: link.size)
     for number, link in enumerate(links, 1):
         try:
@@ -237,11 +261,13 @@ def _check_unfollowed(storage: Storage, backup: Backup) -> None:
 
 def _check_complete(storage: Storage, chain: Chain) -> None:
     if (number := chain.first_missing) is not None:
-        path, intact = f"{storage.name}/{CHANGES}/{chain.base.id}", Chain(chain.base, chain.links[: number - 1])
+        path = f"{storage.name}/{CHANGES}/{chain.base.id}"
+        intact = Chain(chain.base, chain.links[: number - 1])
         raise Corruption(f"object {number} of the changes is missing", path=path, hint=_last_intact(intact))
 
 
 def _last_intact(chain: Chain) -> str:
+    """Return the hint that restores the end of `chain`, which is the undamaged beginning of a longer one."""
     return f"--backup {chain.base.id} --at {format_time(chain.spans()[-1].until_ms)} restores the last intact state"
 
 
@@ -279,7 +305,8 @@ class _Writer:
             self._change_families(content)
             return
         batch, own_ids = self._batch, self._own_ids
-        for kind, family, key, value in decode_batch(content)[1]:
+        _, operations = decode_batch(content)
+        for kind, family, key, value in operations:
             if (own := own_ids.get(family)) is None:
                 continue  # the family was dropped before the follower could learn its name
             if value is None:
@@ -289,7 +316,9 @@ class _Writer:
             elif kind == _EXPIRING_PUT:
                 expires_at_ms = int.from_bytes(value[:_EXPIRY_BYTES], "little")
                 batch.put(key, value[_EXPIRY_BYTES:], own, expires_at_ms=expires_at_ms)
-            else:  # a range that is open above ends beyond the keys of its family
+            else:
+                # A range deletion. Its value is the end: the id of a family in one byte, and a key. A range that is
+                # open above ends in a later family, or at a key that is longer than any real one.
                 is_open = value[0] != family or len(value) > 1 + KEY_BYTES_LIMIT
                 batch.delete_range(key, None if is_open else value[1:], own)
         if batch.size_bytes >= BATCH_BYTES:
@@ -300,6 +329,7 @@ class _Writer:
         self._batch = WriteBatch()
 
     def _change_families(self, families: dict[str, int]) -> None:
+        """Drop and create families to match the source's. One that has a new id there was dropped and created again."""
         self.write()
         for name, number in self._families.items():
             if families.get(name) != number and self._own_ids[number] >= FIRST_FREE_FAMILY:

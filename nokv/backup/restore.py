@@ -201,19 +201,20 @@ def restore_point(
         say(f"{file.name}, {file.size:,} bytes")
 
     with building(os.fspath(workdir), files, private=backup.private) as target:
-        first = f"{target}.unchanged" if bump_revision else target
-        os.makedirs(f"{first}/{WAL_DIRECTORY}")
+        # Raising the revision makes a second directory from the restored one.
+        assembled = f"{target}.unchanged" if bump_revision else target
+        os.makedirs(f"{assembled}/{WAL_DIRECTORY}")
         if not any(file.name.startswith(f"{WAL_DIRECTORY}/") for file in backup.files):  # only format 1 has a log
-            new_log(files, f"{first}/{WAL_DIRECTORY}")
+            new_log(files, f"{assembled}/{WAL_DIRECTORY}")
         if backup.format >= 3:
-            _merge_runs(storage, point, first, download, stages)
+            _merge_runs(storage, point, assembled, download, stages)
         for file in backup.files:
             if file.run is None:
-                download(file, f"{first}/{file.name}")
+                download(file, f"{assembled}/{file.name}")
         if bump_revision:
             from nokv.backup.etcd import bump
 
-            bump(first, target, bump_revision)
+            bump(assembled, target, bump_revision)
         elif backup.format < 3 and not files.exists(f"{target}/{MODE_FILE}"):
             _forget_seed(target)
         write_origin(files, target, time.time_ns() // 1000)

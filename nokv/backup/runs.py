@@ -146,7 +146,7 @@ class RunKeys:
     def __init__(self, storage: Storage, files: Mapping[str, BackupFile], run: int) -> None:
         self._storage, self._files, self._run = storage, files, run
         self._index = self.blocks()
-        self._ahead: deque[tuple[bytes, bytes]] = deque()  # the next entries of the index
+        self._ahead: deque[tuple[bytes, bytes]] = deque()  # the first key and the location of the next blocks
         self._location = b""  # of the current block, or empty before the first one
         self._block: tuple[list[bytes], list[bytes]] | None = None
         self._window: tuple[str, int, bytes] = ("", 0, b"")  # the last download: its path, offset and bytes
@@ -167,10 +167,11 @@ class RunKeys:
         while True:
             if self._location:
                 self._block = self._block or self.read_block(self._location)
-                start = max(bisect_left(self._block[0], low) - 1, 0)  # a delete below `low` may reach into the range
-                stop = bisect_left(self._block[0], high)
-                keys += self._block[0][start:stop]
-                items += self._block[1][start:stop]
+                block_keys, block_items = self._block
+                start = max(bisect_left(block_keys, low) - 1, 0)  # a delete below `low` may reach into the range
+                stop = bisect_left(block_keys, high)
+                keys += block_keys[start:stop]
+                items += block_items[start:stop]
             if not self._ahead or self._ahead[0][0] >= high:
                 break
             self._advance()
@@ -195,10 +196,12 @@ class RunKeys:
     def read_block(self, location: bytes, *, read_ahead: bool = True) -> tuple[list[bytes], list[bytes]]:
         """Return the keys and the items of a block."""
         number, offset, size = _LOCATION.unpack(location)
-        file, (path, start, data) = self._file(run_file(self._run, "keys", number)), self._window
+        file = self._file(run_file(self._run, "keys", number))
+        path, start, data = self._window
         if not size or offset + size > file.size:
             raise Corruption("a block lies outside its file", path=file.path, offset=offset)
         if path != file.path or not start <= offset <= start + len(data) - size:
+            # The last download lacks the block. While the blocks are read in sequence, each download is twice as large.
             sequential = read_ahead and path == file.path and 0 <= offset - start < len(data) + READ_GAP_BYTES
             ahead = min(2 * len(data), READ_AHEAD_BYTES_MAX // (8 if self._run else 1), file.size - offset)
             wanted = max(size, ahead if sequential else 0)

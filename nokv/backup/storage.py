@@ -92,9 +92,8 @@ def list_backups(storage: Storage) -> Iterator[Stored]:
     Every command begins with this listing, so none can change such a repository."""
     for stored in storage.list():
         folder, _, name = stored.path.partition("/")
-        if KEY_OBJECT.fullmatch(stored.path) or (
-            folder.endswith(ENCRYPTED) and ID.fullmatch(folder[: -len(ENCRYPTED)])
-        ):
+        is_encrypted = folder.endswith(ENCRYPTED) and ID.fullmatch(folder.removesuffix(ENCRYPTED))
+        if is_encrypted or KEY_OBJECT.fullmatch(stored.path):
             hint = "give its key with --key-file FILE, or in NOKV_BACKUP_KEY_FILE"
             raise NotAllowed(f"{storage.name} is encrypted", hint=hint)
         if name and ID.fullmatch(folder):
@@ -154,7 +153,8 @@ class FolderStorage:
                 with contextlib.suppress(FileNotFoundError):  # a prune was faster
                     about = entry.stat()
                     yield Stored(path, about.st_size, about.st_mtime_ns // 1_000_000)
-            elif entry.name == "wal" if folder else entry.name[0].isdigit():  # not lost+found, for example
+            # A backup's id begins with a digit, unlike lost+found for example. Only format 1 has a folder within it.
+            elif (folder and entry.name == "wal") or (not folder and entry.name[0].isdigit()):
                 yield from self.list(path)
 
     def read(self, path: str) -> Iterator[Buffer]:
@@ -171,10 +171,13 @@ class FolderStorage:
         return None
 
     def write(self, path: str, data: Buffer, *, private: bool) -> None:
-        target, is_change = f"{self._root}/{path}", path.startswith(f"{CHANGES}/")
-        # An object that went into the empty mount point would be missing from its chain when the disk is back.
-        if is_change and not any(os.path.isdir(f"{self._root}/{path.split('/')[1]}{end}") for end in ("", ENCRYPTED)):
-            raise NotFound(f"{self.name} has lost the base of {path}", hint="is it mounted?")
+        target = f"{self._root}/{path}"
+        is_change = path.startswith(f"{CHANGES}/")
+        if is_change:
+            # An object that went into the empty mount point would be missing from its chain when the disk is back.
+            base = f"{self._root}/{path.split('/')[1]}"
+            if not (os.path.isdir(base) or os.path.isdir(base + ENCRYPTED)):
+                raise NotFound(f"{self.name} has lost the base of {path}", hint="is it mounted?")
         _make_folder(self._root, 0o777)
         _make_folder(os.path.dirname(target), 0o700 if private else 0o777)
         if not (is_change and _write_whole(target, data, private=private)):
@@ -202,8 +205,11 @@ def _make_folder(path: str, mode: int) -> None:
 
 
 def _write_whole(path: str, data: Buffer, *, private: bool) -> bool:
-    """Write a file under another name first. Return False for a mounted bucket that cannot rename, which needs no such
-    step because it stores a file when that is closed."""
+    """Write a file under another name, and then rename it.
+
+    Return False for a mounted bucket that cannot rename. It needs no such step, because it stores a file only when that
+    is closed.
+    """
     unfinished = path + UNFINISHED_SUFFIX
     with contextlib.suppress(FileNotFoundError):  # an attempt on a full disk may have left it
         os.remove(unfinished)

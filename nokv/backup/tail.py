@@ -1,4 +1,4 @@
-"""What a follower reads: a snapshot of its source and every change after it. This file also has a directory's tail."""
+"""Defines a tail, from which a follower reads a snapshot and every later change, and implements that of a directory."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ READ_BYTES = 4 << 20  # the changes that one read returns, unless a single batch
 POLL_S = 0.025  # a program may create a segment and remove it again within little more than this
 BLUR_MS_MAX = 1000  # writes whose time is known less precisely than this leave a gap
 CLOCK_BACK_MS_MAX = 1000  # after a smaller step back, the time stands still until the clock has caught up
-_BATCH_HEADER = struct.Struct("<QI")
+_BATCH_HEADER = struct.Struct("<QI")  # the first sequence of a write batch, and the number of its operations
 
 
 class Broken(NoKVError):
@@ -130,6 +130,7 @@ class DirectoryTail:
         self._log.start(snapshot.stats()["reader"]["segment"], snapshot.sequence)
         self._versions = snapshot._versions
         self._families = dict(self._versions.families)
+        # These are the times of the last read, of the last read that was current, and of the last one with entries.
         self._latest = self._until = self._written = end_of_ms(self._created_ms)
         return Start(self._until, snapshot.sequence, self._families)
 
@@ -138,7 +139,9 @@ class DirectoryTail:
             return upload_snapshot(upload, self._snapshot, self._created_ms)
 
     def read(self) -> Reading:
-        began_s, first, earlier = time.monotonic(), self._log.sequence + 1, self._versions
+        began_s = time.monotonic()
+        first_sequence = self._log.sequence + 1
+        earlier = self._versions
         try:
             operations, stop = self._log.read(READ_BYTES)
             self._versions = self._manifest.read()  # after the log, so that it names every family that the log uses
@@ -148,14 +151,18 @@ class DirectoryTail:
         is_current = stop is Stop.END and self._versions is earlier
         if stop is Stop.REWRITTEN or self._versions.last_sequence < earlier.last_sequence:
             raise Broken(Ending.REPLACED)
+        # A manifest that is ahead of the whole log reveals writes that have gone straight to the tables.
         if stop is Stop.HOLE or (is_current and earlier.last_sequence > self._log.sequence):
             raise self._explain_hole()
-        now, entries = self._tick(), []
+
+        now = self._tick()
+        entries = []
         if self._versions.families != self._families:
             self._families = dict(self._versions.families)
             entries.append(Entry(now, self._families))
         if operations:
-            entries.append(Entry(now, _BATCH_HEADER.pack(first, self._log.sequence - first + 1) + operations))
+            header = _BATCH_HEADER.pack(first_sequence, self._log.sequence - first_sequence + 1)
+            entries.append(Entry(now, header + operations))
         is_blurred = bool(entries) and physical_ms(now - self._until) > BLUR_MS_MAX
         self._written = now if entries else self._written
         # If this process was held up, writes may have come between the read and the look at the clock.

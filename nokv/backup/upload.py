@@ -72,13 +72,13 @@ class Upload:
         self.id = f"{id_time(self._id_ms)}-{source_tag(name)}{secrets.token_hex(2)}"
         self._storage, self._name, self._private, self._full = storage, name, private, full
         self._say, self._progress = say, progress
-        self._pending: deque[tuple[Future[BackupFile], int]] = deque()
-        self._inherited: list[BackupFile] = []
-        self._files: list[BackupFile] = []
-        self._written: list[str] = []
-        self._known: dict[str, BackupFile] = {}
+        self._pending: deque[tuple[Future[BackupFile], int]] = deque()  # the uploads under way, with their sizes
+        self._inherited: list[BackupFile] = []  # the runs of earlier backups, and last the list of the parent
+        self._files: list[BackupFile] = []  # the files of this backup, stored or shared
+        self._written: list[str] = []  # the names in this backup's folder
+        self._known: dict[str, BackupFile] = {}  # the files that may be shared, by their SHA-256
         self._catalog = Catalog()
-        self._about: dict[str, Any] = {}
+        self._about: dict[str, Any] = {}  # the fields of the list that `add_rows` has determined
         self._committing = False
 
     def __enter__(self) -> Self:
@@ -156,7 +156,9 @@ class Upload:
             return max(self._id_ms, earlier[-1].epoch + 1 if earlier else 0)
         if not earlier:
             return 0
-        return earlier[-1].epoch + (earlier[-1].source != kind or earlier[-1].timestamp > cluster_now)
+        previous = earlier[-1]
+        is_replaced = previous.source != kind or previous.timestamp > cluster_now
+        return previous.epoch + 1 if is_replaced else previous.epoch
 
     # -- building on an earlier backup --------------------------------------------------------------------------------
     def _may_share(self, backup: Backup) -> bool:
@@ -176,6 +178,7 @@ class Upload:
         return chain[:usable], runs[:usable]
 
     def _usable_runs(self, parent: Backup) -> int:
+        """Return the number of the parent's runs, counted from the oldest, whose files are all intact."""
         files = [file for file in parent.files if file.run is not None]
         for start in range(0, len(files), PROBES_MAX):
             batch = files[start : start + PROBES_MAX]
@@ -207,6 +210,7 @@ class Upload:
 
     # -- files --------------------------------------------------------------------------------------------------------
     def _check_folder(self) -> None:
+        """Raise PreconditionFailed if a prune has taken this backup for dead."""
         written = set(self._written)
         names = {stored.path.partition("/")[2] for stored in self._storage.list(self.id)}
         if names == {COMMITTED}:  # a prune has deleted all else, and this alone would pass for a damaged backup
