@@ -49,11 +49,13 @@ _T = TypeVar("_T")
 
 
 class Watcher:
+    """Keeps `responses` current while `run` runs."""
+
     def __init__(self, responses: Responses, tls: Tls | None, now_ms: Callable[[], int]) -> None:
         self._responses = responses
         self._now_ms = now_ms
         self._tls = tls
-        self._revision = 0
+        self._revision = 0  # of the last event that was read from the rooted log
         self._family_names: dict[int, str] = {}
         self._family_prefixes: set[bytes] = set()  # of the families in which a region begins
 
@@ -71,8 +73,11 @@ class Watcher:
             group.create_task(self._probe())
             group.create_task(self._read_family_names())
             while True:
-                for key in [key for key in tasks if tasks[key][0] is not self._responses.processes.get(key)]:
-                    tasks.pop(key)[1].cancel()
+                # Each known process has one task. It ends when the process is forgotten.
+                for key, (process, task) in list(tasks.items()):
+                    if process is not self._responses.processes.get(key):
+                        task.cancel()
+                        del tasks[key]
                 for key, process in self._responses.processes.items():
                     if key not in tasks:
                         tasks[key] = process, group.create_task(self._watch(process))
@@ -105,6 +110,8 @@ class Watcher:
         if process.answer is None or answer.view.served != process.answer.view.served:
             process.view_ms = self._now_ms()
         coordinators = self._responses.of("coordinator")
+        # The lease holder is added if it is not in the list. That is known only once all listed ones have been asked
+        # for their names.
         all_asked = all(one is process or one.state != "unknown" for one in coordinators)
         if all_asked and answer.lease.address and answer.lease.holder not in {one.name for one in coordinators}:
             self.expect("coordinator", 0, answer.lease.address, answer.lease.holder)

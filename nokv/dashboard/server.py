@@ -121,7 +121,7 @@ class DashboardServer:
         if cluster is not None and any(one.error for one in responses.processes.values()):
             with contextlib.suppress(NoKVError, OSError):  # without its description, no restart is suggested
                 records = LocalCluster.load(cluster.directory).records
-                responses.stopped = frozenset(record.name for record in records if record.state != "running")
+                responses.stopped = frozenset(record.name for record in records if not record.is_running)
 
     async def _watch_backups(self, repository: str) -> None:
         while True:

@@ -137,8 +137,9 @@ class DashboardService:
 
     async def stream(self, _request: Request, token: Token) -> Response:
         """Stream JSON Lines: first the caller's identity, then one frame after each update of the model."""
-        allowed = token.role.includes(Role.ADMIN)
-        drills = "off" if self._drills is None else "allowed" if allowed else "forbidden"
+        drills = "off"
+        if self._drills is not None:
+            drills = "allowed" if token.role.includes(Role.ADMIN) else "forbidden"
 
         async def lines() -> AsyncIterator[bytes]:
             yield _encode({"session": {"name": token.name, "role": token.role, "drills": drills}}) + b"\n"

@@ -180,8 +180,9 @@ def _check_same_machine(cluster: LocalCluster, machine: Machine, specs: list[Pro
         and any(map(_has_files, (Path(record.workdir), cluster.directory / record.name)))
     }
     if had and had.isdisjoint(names):
+        owners = " and ".join(sorted(had))
         raise UsageError(
-            f"{cluster.directory} has the data of {' and '.join(sorted(had))}, and the topology gives this host neither",
+            f"{cluster.directory} has the data of {owners}, and the topology gives this host neither",
             hint="check --host and --config, or name a new directory with --db",
         )
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from typing import Literal
 
 from nokv.control_clients.blocking import AdminClient
 from nokv.control_clients.store import RegionDigest
@@ -62,25 +63,26 @@ def check_regions(
     regions = [region for region in facts.regions if region_id in (0, region.region_id)]
     if not regions:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
-    found: list[RegionCheck] = []
+    results: list[RegionCheck] = []
     done, total = 0, sum(facts.sizes.get(region.region_id, (0, 0))[0] for region in regions)
     end, pending = regions[-1].end_key, deque(regions)
     while pending:
         show("checked", min(done, total), total)
         region = pending.popleft()
         result = _check(facts, region, tls)
-        if (
-            _has_other_range(facts, region, result, tls)
-            and region not in (facts := gather(coordinators, tls=tls)).regions
-        ):
-            rest = Region(0, region.start_key, end)  # The digests may not have covered all keys of the region.
-            pending = deque(one for one in facts.regions if one.overlaps(rest))
+        has_changed = _has_other_range(facts, region, result, tls)
+        if has_changed:
+            facts = gather(coordinators, tls=tls)
+        if has_changed and region not in facts.regions:
+            # The digests may not have covered all keys of the region, so go on with the regions that have them now.
+            remainder = Region(0, region.start_key, end)
+            pending = deque(one for one in facts.regions if one.overlaps(remainder))
             again = {one.region_id for one in pending}
-            found = [one for one in found if one["state"] != "equal" or one["id"] not in again]
+            results = [one for one in results if one["state"] != "equal" or one["id"] not in again]
         else:
-            found.append(result)
+            results.append(result)
             done += facts.sizes.get(region.region_id, (0, 0))[0]
-    return {"ok": all(one["state"] == "equal" for one in found), "regions": found}
+    return {"ok": all(one["state"] == "equal" for one in results), "regions": results}
 
 
 def _has_other_range(facts: Facts, region: Region, result: RegionCheck, tls: Tls | None) -> bool:
@@ -116,9 +118,10 @@ def _check(facts: Facts, region: Region, tls: Tls | None) -> RegionCheck:
     odd = [] if missing else diverging_stores({store_id: digest.digest for store_id, digest in digests.items()})
     if odd and _equal_apart_from_expiry(stores, region, tls):
         odd = []
+    verdict: Literal["different", "equal"] = "different" if odd else "equal"
     return {
         "id": region.region_id,
-        "state": "not compared" if missing else "different" if odd else "equal",
+        "state": "not compared" if missing else verdict,
         "applied_index": None if missing else next(iter(digests.values())).applied_index,
         "differs": odd,
         "replicas": [
@@ -161,6 +164,7 @@ def _ask(stores: Mapping[int, str], region_id: int, ahead: int, tls: Tls | None)
 
 
 def _while_alive(call: Future[RegionDigest], address: str, region_id: int, tls: Tls | None) -> RegionDigest:
+    """Wait for a digest. Raises if its store stops answering other calls meanwhile."""
     while not wait([call], PROBE_EVERY_S).done:
         with AdminClient(address, timeout_s=PROBE_S, tls=tls) as store:
             store.region_status(region_id)
@@ -168,6 +172,8 @@ def _while_alive(call: Future[RegionDigest], address: str, region_id: int, tls: 
 
 
 def _equal_apart_from_expiry(stores: Mapping[int, str], region: Region, tls: Tls | None) -> bool:
+    """Return True if the replicas have the same checksum once the values that expire by one common time are left out."""
+
     def newest_timestamp(address: str) -> int:
         with AdminClient(address, tls=tls) as store:
             return store.execution_status().newest_timestamp

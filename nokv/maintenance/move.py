@@ -50,6 +50,7 @@ def move_region(
     facts = gather_led(coordinators, {region_id}, waiter, tls)
     region = whole = led_region(facts, region_id)
     address = facts.leaders[region_id].address
+    # `whole` gets the range from before the copy, so that the parts of an interrupted call are merged too.
     for part in dropwhile(lambda one: one.start_key <= region.start_key, facts.regions):
         if part.boundary is not Boundary.AUTOMATIC or stores not in (part.voter_stores(), set(part.destination)):
             break
@@ -75,6 +76,7 @@ def move_region(
             return str(error)
 
     def finish_parts(leader: AdminClient) -> str:
+        """Merge the parts into the region once they have all moved. Return what is still missing, or ""."""
         nonlocal region
         parts = [region]
         while parts[-1].end_key and whole.contains(parts[-1].end_key):
@@ -113,7 +115,8 @@ def take_next_step(
     """
     region = status.region
     assert region is not None
-    region_id, inactive = region.region_id, {one.peer_id for one in status.progress if not one.active}
+    region_id = region.region_id
+    inactive = {member.peer_id for member in status.progress if not member.active}
     if keeps_learners:
         considered = stores | region.voter_stores()
         region = replace(region, peers=tuple(peer for peer in region.peers if peer.store_id in considered))
@@ -187,7 +190,8 @@ def _check_stores(facts: Facts, region: Region, stores: Set[int], tls: Tls | Non
         raise NotFound(f"the cluster has no store {min(unknown)}", hint="nokv stores")
     voters = sum(peer.role is PeerRole.VOTER for peer in region.peers)
     # A move without a swap may stop at an even number of voters, and one voter fewer tolerates as many failures.
-    if len(stores) < voters - (voters > 2 and voters % 2 == 0):
+    stores_min = voters - 1 if voters > 2 and voters % 2 == 0 else voters
+    if len(stores) < stores_min:
         raise UsageError(
             f"region {region.region_id} has {voters} replicas, and would be left with {len(stores)}",
             hint="name all stores that are to have one; nokv migrate remove-peer takes a replica away",

@@ -51,18 +51,18 @@ def cluster(
     commands. `stopped` has the ids of the stores whose processes are known to have ended.
     """
     target = target or Target(",".join(coordinators), str(tls.directory or "") if tls else "")
-    found = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True, stopped=stopped), target)
+    health = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True, stopped=stopped), target)
     return {
-        "healthy": found["healthy"],
-        "problems": found["problems"],
-        "warnings": found["warnings"],
-        "next": found["next"],
-        "root_leader": found["root_leader"],
-        "lease_holder": found["lease_holder"],
-        "meta_roots": found["meta_roots"],
-        "stores": found["stores"],
-        "regions": [_named(region) for region in found["regions"]],
-        "operations": found["operations"],
+        "healthy": health["healthy"],
+        "problems": health["problems"],
+        "warnings": health["warnings"],
+        "next": health["next"],
+        "root_leader": health["root_leader"],
+        "lease_holder": health["lease_holder"],
+        "meta_roots": health["meta_roots"],
+        "stores": health["stores"],
+        "regions": [_named(region) for region in health["regions"]],
+        "operations": health["operations"],
     }
 
 
@@ -86,13 +86,13 @@ def _facts(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str
 
 def regions(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None = None) -> Regions:
     """Return the range, epoch, peers and leader of every region."""
-    found = judge(_facts(coordinators, tls, known_stores))
+    health = judge(_facts(coordinators, tls, known_stores))
     return {
-        "source": found["source"],
-        "degraded": found["degraded"],
-        "problems": found["problems"],
-        "regions": found["regions"],
-        "operations": found["operations"],
+        "source": health["source"],
+        "degraded": health["degraded"],
+        "problems": health["problems"],
+        "regions": health["regions"],
+        "operations": health["operations"],
     }
 
 
@@ -109,26 +109,26 @@ def hosted_regions(db: DB) -> list[RegionRow]:
 
 def stores(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None = None) -> Stores:
     """Return the address, state (up, silent or offline), region counts and size of every store."""
-    found = judge(_facts(coordinators, tls, known_stores))
-    return {"problems": found["problems"], "stores": found["stores"], "operations": found["operations"]}
+    health = judge(_facts(coordinators, tls, known_stores))
+    return {"problems": health["problems"], "stores": health["stores"], "operations": health["operations"]}
 
 
 def leases(coordinators: list[str], tls: Tls | None) -> Leases:
     """Return each coordinator's lease, view and counters. Raises an error if none answers."""
-    found: list[CoordinatorStatus] = []
+    rows: list[CoordinatorStatus] = []
     last: NoKVError | None = None
     for address in coordinators:
         try:
             with CoordinatorAdmin(address, tls=tls) as coordinator:
                 answer = coordinator.status()
                 row = {"address": address, "lease_holder": answer.lease_holder, **message_values(answer)}
-                found.append(cast(CoordinatorStatus, row))
+                rows.append(cast(CoordinatorStatus, row))
         except NoKVError as error:
             last = error
-            found.append({"address": address, "error": str(error)})
-    if last is not None and all("error" in one for one in found):
+            rows.append({"address": address, "error": str(error)})
+    if last is not None and all("error" in status for status in rows):
         raise last
-    return {"problems": judge(gather(coordinators, tls=tls, probe=True))["problems"], "coordinators": found}
+    return {"problems": judge(gather(coordinators, tls=tls, probe=True))["problems"], "coordinators": rows}
 
 
 def execution(

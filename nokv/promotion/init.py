@@ -121,16 +121,19 @@ def init(
 
 
 def _ids(workdir: str, found: ModeRecord, store: int | None, region: int | None, peer: int | None) -> ModeRecord:
+    """Return the mode record for the promotion. Raises PreconditionFailed if an earlier run has used other ids."""
     before = DEFAULT_IDS if found.mode == STANDALONE else (found.store_id, found.region_id, found.peer_id)
-    given = (store, region, peer)
-    wanted = [new if new is not None else old for new, old in zip(given, before, strict=True)]
-    if found.mode != STANDALONE and tuple(wanted) != before:
+    store_id, region_id, peer_id = wanted = tuple(
+        old if new is None else new for new, old in zip((store, region, peer), before, strict=True)
+    )
+    if found.mode != STANDALONE and wanted != before:
+        options = f"--store {found.store_id} --region {found.region_id} --peer {found.peer_id}"
         raise PreconditionFailed(
-            f"{workdir} was promoted as store {before[0]}, region {before[1]}, peer {before[2]}, not as "
-            f"{wanted[0]}, {wanted[1]}, {wanted[2]}",
-            hint=f"nokv migrate init --db {quote(workdir)} --store {before[0]} --region {before[1]} --peer {before[2]}",
+            f"{workdir} was promoted as store {found.store_id}, region {found.region_id}, peer {found.peer_id}, "
+            f"not as {store_id}, {region_id}, {peer_id}",
+            hint=f"nokv migrate init --db {quote(workdir)} {options}",
         )
-    return ModeRecord(PREPARING, wanted[0], wanted[1], wanted[2])
+    return ModeRecord(PREPARING, store_id, region_id, peer_id)
 
 
 def _refuse_blockers(workdir: str, files: Files, leave_behind: Sequence[str], planned: Plan | None) -> None:
@@ -169,6 +172,7 @@ def _promote(
     failpoints: Failpoints,
     say: Callable[[str], None],
 ) -> None:
+    """Take the steps whose milestones the checkpoint lacks. `mode` is the directory's before this run."""
     if mode == STANDALONE:
         remove_checkpoint(workdir, files)  # left by a rollback that was interrupted just before its end
     checkpoint = load_checkpoint(workdir, files)
@@ -205,9 +209,10 @@ def _promote(
         ("seeded-finalized", "all parts agree: the directory can be served", write_seeded),
     )
     for milestone, result, step in steps:
-        if checkpoint.reached(milestone) and not (
-            milestone == "seed-snapshot-exported" and not _intact(workdir, files)
-        ):
+        is_done = checkpoint.reached(milestone)
+        if is_done and milestone == "seed-snapshot-exported":
+            is_done = _intact(workdir, files)
+        if is_done:
             say(f"{result} (done before)")
             continue
         failpoints.hit(f"before-{milestone}")
@@ -215,7 +220,7 @@ def _promote(
         checkpoint = replace(checkpoint, milestone=milestone)
         save_checkpoint(workdir, checkpoint, files)
         say(result)
-        if milestone != "seeded-finalized":
+        if milestone != "seeded-finalized":  # `init` hits this one after it has closed the directory.
             failpoints.hit(milestone)
 
 

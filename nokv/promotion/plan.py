@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING
 
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.holder import is_shared
-from nokv.engine.directory.mode import read_mode
+from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
-from nokv.errors import Busy, Corruption, Locked, ModeError, NoKVError, NotFound, UsageError
+from nokv.errors import Busy, Locked, ModeError, NoKVError, NotFound, UsageError
 from nokv.keyspace import FIRST_PROMOTED_ID
 from nokv.promotion.checkpoint import check_checkpoint_name
 from nokv.promotion.inspect import open_for_reading
@@ -39,6 +39,11 @@ __all__ = ["Blocker", "Plan", "families_to_promote", "family_in_use", "named_fam
 CLUSTER_FAMILIES = ("lock", "write", "default")
 LOCAL_FAMILY = "local"
 ORDER_FAMILY = "plyvel.order"
+_BLOCKING_MODES = {
+    PREPARING: "a promotion of this directory was interrupted",
+    SEEDED: "this directory is already promoted",
+    CLUSTER: "this directory already serves in a cluster",
+}
 
 
 @dataclass(slots=True, frozen=True)
@@ -82,20 +87,12 @@ def plan(
     require_directory(files, workdir)
     try:
         mode = read_mode(workdir, files).mode
-    except (Corruption, NoKVError) as error:
-        answer = Plan(workdir, "unknown")
-        answer.blockers.append(Blocker("incompatible-mode", str(error), error.hint))
-        return _finish(answer)
+    except NoKVError as error:
+        return _finish(Plan(workdir, "unknown", blockers=[Blocker("incompatible-mode", str(error), error.hint)]))
     answer = Plan(workdir, mode)
-    if mode == "preparing":
-        detail = "a promotion of this directory was interrupted"
-        answer.blockers.append(Blocker("mode-preparing", detail, f"nokv migrate status --db {shlex.quote(workdir)}"))
-    elif mode in ("seeded", "cluster"):
-        detail = (
-            "this directory is already promoted" if mode == "seeded" else "this directory already serves in a cluster"
-        )
-        answer.blockers.append(Blocker(f"mode-{mode}", detail, f"nokv migrate status --db {shlex.quote(workdir)}"))
-    if answer.blockers:
+    if mode in _BLOCKING_MODES:
+        hint = f"nokv migrate status --db {shlex.quote(workdir)}"
+        answer.blockers.append(Blocker(f"mode-{mode}", _BLOCKING_MODES[mode], hint))
         return _finish(answer)
     if not _lock_is_free(workdir, files):
         detail = "another process has the directory open"
@@ -134,9 +131,9 @@ def _lock_is_free(workdir: str, files: Files) -> bool:
 
 
 def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlier: Plan | None) -> None:
+    """Open the directory, and add its families, its sequence, and the blockers and warnings of its data to `answer`."""
     try:
         with open_for_reading(answer.workdir, answer.mode, files) as db:
-            stats = db.stats()
             answer.local_catalog_regions = store_regions(db)
             foreign = [name for name in CLUSTER_FAMILIES if family_in_use(db, name)]
             if not answer.local_catalog_regions and family_in_use(db, LOCAL_FAMILY):
@@ -173,8 +170,6 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
         hint = "store them elsewhere, or split them over several keys, and delete these"
         answer.blockers.append(Blocker("oversized", too_large, hint))
     answer.warnings += warnings
-    if not stats:
-        answer.warnings.append("the directory reports no statistics")
 
 
 def _rename_command(workdir: str, name: str, taken: Container[str]) -> str:
@@ -219,13 +214,14 @@ def store_regions(db: DB) -> list[int]:
 
 
 def _finish(answer: Plan) -> Plan:
+    """Fill in the verdict and the next command."""
     answer.eligible = not answer.blockers
     if answer.eligible:
         answer.next = f"nokv migrate init --db {shlex.quote(answer.workdir)} --store 1 --region 1 --peer 101"
         answer.next += "".join(f" --leave-behind {shlex.quote(name)}" for name in answer.families_left_behind)
-    elif answer.mode == "preparing":
+    elif answer.mode == PREPARING:
         answer.next = f"nokv migrate init --db {shlex.quote(answer.workdir)}"
-    elif answer.mode == "seeded":
+    elif answer.mode == SEEDED:
         answer.next = f"nokv serve --workdir {shlex.quote(answer.workdir)} --store-id ID --coordinator-addr HOST:PORT"
     else:
         answer.next = answer.blockers[0].hint or f"nokv migrate status --db {shlex.quote(answer.workdir)}"

@@ -71,12 +71,12 @@ function control(picture) {
 
 function execution(picture) {
   const { members, regions } = picture.execution;
-  const beats = members.map((store) => store.heartbeat_ms).filter(Boolean);
+  const heartbeats = members.map((store) => store.heartbeat_ms).filter(Boolean);
   const facts = [
     h("p.lead", {}, `${counted(regions, "region")} on ${counted(members.filter((store) => store.regions).length, "store")}`),
     h("div.shares", {}, members.map((store) => store.leads > 0 &&
       h("i", { key: store.id, "--share": store.leads / regions, "--colour": `var(${storeColour(store.id)})` }))),
-    beats.length > 0 && h("p.small", {}, `Oldest heartbeat in the view: ${duration(picture.now_ms - Math.min(...beats))}`),
+    heartbeats.length > 0 && h("p.small", {}, `Oldest heartbeat in the view: ${duration(picture.now_ms - Math.min(...heartbeats))}`),
   ];
   const cards = members.map((store) => card(picture, store, {
     chief: store.leads > 0,

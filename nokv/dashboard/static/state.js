@@ -72,10 +72,10 @@ export async function connect() {
 
 async function* frames(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
+  let unfinishedLine = "";
   for (let piece = await reader.read(); !piece.done; piece = await reader.read()) {
-    const lines = (rest + piece.value).split("\n");
-    rest = lines.pop();
+    const lines = (unfinishedLine + piece.value).split("\n");
+    unfinishedLine = lines.pop();
     yield* lines.map((line) => JSON.parse(line));
   }
 }

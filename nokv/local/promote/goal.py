@@ -113,6 +113,7 @@ def _can_begin_in(cluster: LocalCluster, now: Status, goal: MigrationGoal) -> bo
 
 
 def _check_local_options(cluster: LocalCluster, workdir: str, goal: MigrationGoal) -> None:
+    """Refuse options that the local cluster of an earlier run cannot follow."""
     directory = shlex.quote(str(cluster.directory))
     if goal.destination is not None:
         target = shlex.join([f"nokv://{','.join(goal.destination.coordinators)}", *goal.destination.tls_options()])
@@ -122,7 +123,8 @@ def _check_local_options(cluster: LocalCluster, workdir: str, goal: MigrationGoa
             hint=f"copy its keys instead: nokv cluster up --db {directory} --detach && "
             f"nokv migrate collapse --db {directory} --workdir {plain} && nokv copy {plain} {target}",
         )
-    if goal.meta_roots not in (None, count := len(cluster.role("meta-root"))):
+    count = len(cluster.role("meta-root"))
+    if goal.meta_roots not in (None, count):
         raise PreconditionFailed(
             f"the cluster in {cluster.directory} was created with --meta-roots {count}",
             hint="leave the option out. To change the members: nokv root member --help",
@@ -164,13 +166,15 @@ def other_cluster(cluster: LocalCluster, workdir: str, given: Sequence[str], *, 
 
 def _continuation(cluster: LocalCluster, workdir: str, *, leave: bool) -> str:
     words = ["nokv", "migrate", "run", "--db", workdir, "--dir", str(cluster.directory)]
-    return f"`{shlex.join([*words, '--to', ','.join(cluster.coordinator_addresses), *['--leave'] * leave])}`"
+    words += ["--to", ",".join(cluster.coordinator_addresses), *(["--leave"] if leave else [])]
+    return f"`{shlex.join(words)}`"
 
 
 def way_back(cluster: LocalCluster, workdir: str) -> str:
     """Return the commands that give the data of a served directory back without its cluster."""
-    runs = any(store.state == "running" for store in cluster.role("store"))
-    return f"{stop_command(cluster)} && " * runs + collapse_command(workdir)
+    if any(store.is_running for store in cluster.role("store")):
+        return f"{stop_command(cluster)} && {collapse_command(workdir)}"
+    return collapse_command(workdir)
 
 
 def stop_command(cluster: LocalCluster) -> str:

@@ -48,7 +48,7 @@ class Source:
         """Write the description of this store's process into `directory`."""
         destination = self.destination
         tls_dir = os.path.abspath(destination.tls_dir) if destination.tls_dir else ""
-        options = ["--insecure-listen"] * destination.insecure_listen
+        options = ["--insecure-listen"] if destination.insecure_listen else []
         if self.advertised != self.address:
             options += ["--addr", self.address, "--advertise-addr", self.advertised]
         return LocalCluster.describe_new(
@@ -95,13 +95,14 @@ def _choose_id(
     """Return the id of the directory's store. Raise PreconditionFailed if the cluster has no place for it."""
     now = status(workdir)
     begun = {store.id: store.address for store in ([] if earlier is None else earlier.role("store"))}
-    if (seed_id := _stopped_seed(state, destination)) is not None and (seed_id in begun or seed_id >= SOURCE_ID_MIN):
+    seed_id = _stopped_seed(state, destination)
+    if seed_id is not None and (seed_id in begun or seed_id >= SOURCE_ID_MIN):
         # Another directory may have writes that only it knows of, so the place is taken over only with evidence.
         if (now.store_id, now.region_id, now.peer_id) == (seed_id, *DEFAULT_IDS[1:]):
             return seed_id
         if seed_id in begun and not now.store_id:
             return seed_id
-        undo = f"{rollback_command(workdir)} && " * bool(now.store_id)
+        undo = f"{rollback_command(workdir)} && " if now.store_id else ""
         raise PreconditionFailed(
             f"a directory has begun to move into this cluster as store {seed_id}, which is stopped",
             hint=f"continue that move. If it was rolled back or given up, let {workdir} take its place: "

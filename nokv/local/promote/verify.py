@@ -51,19 +51,20 @@ class Reading:
 
 def difference(replicas: dict[int, Reading], original: Reading | None) -> str:
     """Describe how the readings of these stores differ from each other or from the original, or return ""."""
-    for store_id, one in replicas.items():
-        if original is None or one.promoted == original.promoted:
+    for store_id, replica in replicas.items():
+        if original is None or replica.promoted == original.promoted:
             continue
-        if not (one.collected_ts and one.promoted.keys < original.promoted.keys):
+        # Only a replica that has collected garbage may have fewer promoted records.
+        if not (replica.collected_ts and replica.promoted.keys < original.promoted.keys):
             return (
-                f"the {one.promoted.keys:,} promoted keys on store {store_id} differ from the directory's "
+                f"the {replica.promoted.keys:,} promoted keys on store {store_id} differ from the directory's "
                 f"{original.promoted.keys:,}"
             )
-    if len({one.visible for one in replicas.values()}) == 1:
+    if len({replica.visible for replica in replicas.values()}) == 1:
         return ""
     return "the replicas differ: " + ", ".join(
-        f"store {store_id} has {one.visible.keys:,} keys with the checksum {one.visible.value:016x}"
-        for store_id, one in replicas.items()
+        f"store {store_id} has {replica.visible.keys:,} keys with the checksum {replica.visible.value:016x}"
+        for store_id, replica in replicas.items()
     )
 
 
@@ -97,6 +98,7 @@ class Verification:
             self._next_key = self._verify_region(self._next_key).end_key or None
 
     def _verify_region(self, start: bytes) -> Region:
+        """Compare the keys from `start` to the end of their region, and return that region."""
         state = self._control.state()
         routes = [route for route in state.routes if not route.region.end_key or route.region.end_key > start]
         if not routes:
@@ -126,21 +128,22 @@ class Verification:
         while True:
             began, request.expired_ms = time.monotonic(), self.cut_off_ms
             replicas, original = self._read_all(addresses, request)
-            if not (found := difference(replicas, original)):
+            if not (mismatch := difference(replicas, original)):
                 return replicas, original
-            if any(one.collected_ts > request.read_ts for one in replicas.values()):
+            if any(replica.collected_ts > request.read_ts for replica in replicas.values()):
                 raise Busy(f"region {request.region_id} has dropped versions while they were compared")
-            latest_ms = max(physical_ms(request.read_ts), *(one.time_ms for one in replicas.values()))
+            latest_ms = max(physical_ms(request.read_ts), *(replica.time_ms for replica in replicas.values()))
             if latest_ms > self.cut_off_ms:
-                # Leave time for two more readings.
-                self.cut_off_ms = latest_ms + CUT_OFF_MARGIN_MS + round(3000 * (time.monotonic() - began))
+                # Values may have expired during the reading. The new cut-off leaves time for two more, and a reserve.
+                reading_ms = 1000 * (time.monotonic() - began)
+                self.cut_off_ms = latest_ms + CUT_OFF_MARGIN_MS + round(3 * reading_ms)
             elif replicas == before:
                 raise PreconditionFailed(
-                    f"region {request.region_id}: {found}",
+                    f"region {request.region_id}: {mismatch}",
                     hint="the source keeps its data; rebuild the store that differs: nokv store replace --help",
                 )
             before = replicas
-            request.at_least_applied_index = max(one.applied_index for one in replicas.values())
+            request.at_least_applied_index = max(replica.applied_index for replica in replicas.values())
 
     def _read_all(
         self, addresses: dict[int, str], request: RangeChecksumRequest
@@ -185,24 +188,25 @@ class Verification:
     def _await_index(self, store: AdminClient, region_id: int, index: int) -> None:
         """Wait until the replica has applied `index`. Raise Busy if it stops advancing."""
         seen, deadline = -1, 0.0
-        while (applied := (status := store.region_status(region_id)).applied_index) < index:
+        while (status := store.region_status(region_id)).applied_index < index:
             if status.merged_into:
                 raise EpochNotMatch(f"region {region_id} has just joined its neighbour")
-            if applied > seen:
-                seen, deadline = applied, time.monotonic() + self._wait_s
+            if status.applied_index > seen:
+                seen, deadline = status.applied_index, time.monotonic() + self._wait_s
             if time.monotonic() > deadline or self._cancelled.wait(CATCH_UP_POLL_S):
                 raise Busy(f"the store at {store.address} is behind in region {region_id}")
 
     def _count(self, replicas: dict[int, Reading], original: Reading | None) -> None:
+        """Add a region whose readings agree to the totals."""
         visible = next(iter(replicas.values())).visible
-        if original is not None and all(one.promoted == original.promoted for one in replicas.values()):
+        if original is not None and all(replica.promoted == original.promoted for replica in replicas.values()):
             self.compared += original.promoted
         else:
             self.compared += visible
             self.regions_without_original += 1
         self.shows_original &= original is not None and visible == original.visible
-        for store_id, one in replicas.items():
-            self.stores.setdefault(store_id, Reading(applied_index=one.applied_index)).visible += visible
+        for store_id, replica in replicas.items():
+            self.stores.setdefault(store_id, Reading(applied_index=replica.applied_index)).visible += visible
         self.regions += 1
         self._done_bytes += self._region_bytes
         self._show("verified", self._done_bytes, self._total_bytes)
