@@ -55,10 +55,9 @@ def _control(responses: Responses) -> Json:
             view = status.view
             members[-1] |= {"revision": view.served.revision, "behind": view.root_lag, "view": view.degraded}
             members[-1] |= {"view_ms": coordinator.view_ms}
-    leases = [
-        one.answer.lease for one in responses.of("coordinator") if one.answer is not None and one.answer.lease.holder
-    ]
-    lease = max(leases, key=lambda one: (one.era, one.lease_until_ms), default=None)
+    answers = [coordinator.answer for coordinator in responses.of("coordinator") if coordinator.answer is not None]
+    leases = [answer.lease for answer in answers if answer.lease.holder]
+    lease = max(leases, key=lambda entry: (entry.era, entry.lease_until_ms), default=None)
     return {
         "members": members,
         "holder": holder and holder.name,
@@ -111,32 +110,35 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], fact
     findings += cluster_findings(facts, regions.by_voters)
     findings += [Finding(Severity.WEAKENS, text, details) for text in slight]
     findings.sort(key=lambda one: one.severity)
-    level = "well" if not findings else "down" if findings[0].severity is Severity.STOPS else "weak"
+    level = "well"
+    if findings:
+        level = "down" if findings[0].severity is Severity.STOPS else "weak"
     silent = sorted(one.name for one in processes if one.error)
     starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in silent if name in responses.stopped]
-    problems, commands = [one.text for one in findings], aimed(starts, target) or next_commands(findings, target)
+    problems = [finding.text for finding in findings]
+    commands = aimed(starts, target) or next_commands(findings, target)
     return {"level": level, "problems": problems[:PROBLEMS_MAX], "next": commands[:PROBLEMS_MAX], **counts}
 
 
 def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
     """Return the facts that `nokv cluster status` would collect, except for those about single regions."""
     facts, leader = Facts(now_ms, probes=responses.probes, coverage=responses.coverage), responses.root_leader()
-    for one in responses.of("meta-root"):
-        root = RootFacts(one.id, one.address, one.error)
-        if one.state == "up":
-            root.update(one.answer)
-        root.leads = one is leader  # The responses have different ages, so two may claim to lead.
+    for process in responses.of("meta-root"):
+        root = RootFacts(process.id, process.address, process.error)
+        if process.state == "up":
+            root.update(process.answer)
+        root.leads = process is leader  # The responses have different ages, so two may claim to lead.
         facts.meta_roots.append(root)
     facts.coordinators = responses.coordinator_facts()
     facts.stores = {number: store_facts(view) for number, view in responses.store_views.items()}
-    for one in responses.of("store"):
-        store = facts.stores.setdefault(one.id, StoreFacts(one.id, one.address))
-        store.error, store.replica_count = one.error, regions.replicas[one.id]
-        store.still_beats, store.timed_out = responses.still_beats(one), one.timed_out
-        if one.state == "up":
-            store.update(one.answer)
-            figures = one.answer.figures
+    for process in responses.of("store"):
+        store = facts.stores.setdefault(process.id, StoreFacts(process.id, process.address))
+        store.error, store.replica_count = process.error, regions.replicas[process.id]
+        store.still_beats, store.timed_out = responses.still_beats(process), process.timed_out
+        if process.state == "up":
+            store.update(process.answer)
+            figures = process.answer.figures
             store.disk = Disk(figures.disk_free_bytes, figures.disk_size_bytes, store.used_bytes)
-    if roots_out_of_reach(facts) and not any(one.answer for one in responses.of("meta-root")):
+    if roots_out_of_reach(facts) and not any(process.answer for process in responses.of("meta-root")):
         facts.meta_roots = []
     return facts

@@ -34,9 +34,9 @@ class RegionTable:
         self.leaders: Counter[int] = Counter()
         self.spare: list[int] = []  # empty stores that could take a replica
         self.by_voters: dict[int, list[int]] = {}  # a number of voters -> the regions that have that many
-        self._inputs: object = None
+        self._inputs: object = None  # everything from which `rows` was computed
         self._unclaimed: dict[int, int] = {}  # region -> time since which no store has claimed it
-        self._doubts = False
+        self._doubts = False  # True while a region is within UNCLAIMED_MS, so that time alone may change its row
 
     def update(self, responses: Responses, now_ms: int) -> None:
         """Recompute the rows. This iterates over the regions only if a route, a leader or a store's state changed."""
@@ -48,14 +48,19 @@ class RegionTable:
         if inputs == self._inputs and not self._doubts:
             return
         self._inputs = inputs
-        up, before = {store.id for store in stores}, {row.route.id: row for row in self.rows}
+        up = {store.id for store in stores}
+        before = {row.route.id: row for row in self.rows}
+
         # During a leader change two stores may claim a region. The later response is right.
         leaders = {number: s.id for s in sorted(stores, key=lambda s: s.answered_ms) for number in s.leads}
+
+        # A region that no store has claimed for only a moment keeps its previous leader, or is left out if it is new.
         self._unclaimed = {r.id: self._unclaimed.get(r.id, now_ms) for r in responses.routes if r.id not in leaders}
         doubtful = {number for number, since in self._unclaimed.items() if 0 <= now_ms - since < UNCLAIMED_MS}
         self._doubts = bool(doubtful)
         leaders |= {number: before[number].leader for number in doubtful & before.keys() if before[number].leader in up}
         unconfirmed = doubtful - before.keys() if before else set()
+
         self.replicas = Counter(store for route in responses.routes for store in route.voters + route.learners)
         self.spare = [] if wants_one else sorted(up - self.replicas.keys() - draining)
         routes = (route for route in responses.routes if route.id not in unconfirmed)

@@ -19,12 +19,12 @@ from nokv.rpc.tls import load_tls
 __all__ = ["departed", "start_members"]
 
 
-def departed(found: LocalCluster) -> set[str]:
+def departed(cluster: LocalCluster) -> set[str]:
     """Return the names of the processes that have left the cluster, as far as its running meta-roots know."""
     states = []
-    for record in found.role("meta-root"):
+    for record in cluster.role("meta-root"):
         if record.is_running:
-            with suppress(NoKVError), RootAdmin(record.address, tls=load_tls(found.client_tls_dir)) as root:
+            with suppress(NoKVError), RootAdmin(record.address, tls=load_tls(cluster.client_tls_dir)) as root:
                 states.append(state_from_pb(root.snapshot(linearizable=False).state))
     if not states:
         return set()
@@ -33,20 +33,20 @@ def departed(found: LocalCluster) -> set[str]:
     return roots | {f"store-{number}" for number, store in state.stores.items() if store.state is StoreState.TOMBSTONE}
 
 
-def start_members(found: LocalCluster, say: Callable[[str], None]) -> None:
+def start_members(cluster: LocalCluster, say: Callable[[str], None]) -> None:
     """Start the stopped processes of a locked cluster. A process that exits because it was removed is skipped."""
     left: set[str] = set()
     while True:
         try:
-            return found.start_all(without=left)
+            return cluster.start_all(without=left)
         except Unavailable:
-            for record in found.role("meta-root"):  # The one that has failed may have been faster than the others.
-                if record.is_running and any(one.state == "dead" for one in found.role("meta-root")):
+            for record in cluster.role("meta-root"):  # The one that has failed may have been faster than the others.
+                if record.is_running and any(one.state == "dead" for one in cluster.role("meta-root")):
                     with suppress(Unavailable):
-                        found.wait_ready([record.name])
-            if not (more := (departed(found) & {record.name for record in found.records}) - left):
+                        cluster.wait_ready([record.name])
+            if not (more := (departed(cluster) & {record.name for record in cluster.records}) - left):
                 raise
         left |= more
         for name in sorted(more):
             say(f"{name} has been removed from the cluster, and stays stopped")
-            found.stop(name)
+            cluster.stop(name)

@@ -102,7 +102,10 @@ class Drill:
             if step.state == "waiting":
                 step.state = "skipped"
         states = {step.state for _, step in self._steps}
-        self.state = "failed" if self.error or "missed" in states else "stopped" if "skipped" in states else "passed"
+        if self.error or "missed" in states:
+            self.state = "failed"
+        else:
+            self.state = "stopped" if "skipped" in states else "passed"
         self._log()
 
     def _log(self) -> None:
@@ -114,6 +117,7 @@ class Drill:
 
 
 def _await(expectation: Expectation, step: DrillStep, began: float, ending: threading.Event) -> DrillStep:
+    """Check the expectation until it holds, STEP_S_MAX have passed or the drill ends. Record that in `step`."""
     deadline = time.monotonic() + STEP_S_MAX
     while not ending.is_set():
         try:

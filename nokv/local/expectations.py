@@ -16,7 +16,7 @@ from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.readiness import probe
 from nokv.maintenance.facts import Facts, gather
 from nokv.maintenance.health import judge
-from nokv.region import PeerRole, Region
+from nokv.region import Region
 from nokv.rpc.tls import load_tls
 
 __all__ = ["Expectation", "Observer"]
@@ -52,9 +52,8 @@ class Observer:
 
     def during(self) -> list[Expectation]:
         """Return the effects that are expected while the process is unavailable."""
-        return {"meta-root": self._of_root, "coordinator": self._of_coordinator, "store": self._of_store}[
-            self._victim.role
-        ]()
+        by_role = {"meta-root": self._of_root, "coordinator": self._of_coordinator, "store": self._of_store}
+        return by_role[self._victim.role]()
 
     def after(self) -> Expectation:
         return Expectation(f"{self._victim.name} comes back and takes part again", self._recovered)
@@ -152,6 +151,8 @@ class Observer:
 
 
 def _fails(ask: Callable[[float], str]) -> Callable[[], str]:
+    """Return a check that succeeds when `ask` fails."""
+
     def check() -> str:
         try:
             seen = ask(REFUSED_S)
@@ -163,7 +164,7 @@ def _fails(ask: Callable[[float], str]) -> Callable[[], str]:
 
 
 def _has_majority(region: Region, stores: set[int]) -> bool:
-    voters = [peer.store_id for peer in region.peers if peer.role is PeerRole.VOTER]
+    voters = region.voter_stores()
     return 2 * len(stores.intersection(voters)) > len(voters)
 
 

@@ -90,6 +90,8 @@ def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterSt
         payload["etcd"], problems = etcd_status(found.role("etcd"), load_tls(found.client_tls_dir))
         payload["problems"] += problems
         payload["healthy"] = payload.get("healthy", True) and not problems
+
+    # Starting or stopping this folder's processes comes before any advice of the cluster.
     states = {record.name: record.state for record in members}
     if found.machine is not None and read_members(found.directory).standing is Standing.LEFT:
         down = Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")

@@ -172,7 +172,7 @@ def _while_alive(call: Future[RegionDigest], address: str, region_id: int, tls: 
 
 
 def _equal_apart_from_expiry(stores: Mapping[int, str], region: Region, tls: Tls | None) -> bool:
-    """Return True if the replicas have the same checksum once the values that expire by one common time are left out."""
+    """Return True if the replicas have the same checksum without the values that expire by one common time."""
 
     def newest_timestamp(address: str) -> int:
         with AdminClient(address, tls=tls) as store:

@@ -8,7 +8,8 @@ const WIDTH = 300;
 const HEIGHT = 64;
 const GAP_MS = 5000; // samples further apart are not joined
 const SPANS = { "1 min": 60e3, "10 min": 600e3, "1 h": 3600e3 };
-const logarithmic = (us) => Math.log1p(us / 200);
+const LINEAR_US = 200; // the logarithmic scale is nearly linear below this latency, so that it can show 0
+const logarithmic = (us) => Math.log1p(us / LINEAR_US);
 const CHARTS = [
   { id: "operations", title: "Operations per second", format: short, series: { reads: "reads", writes: "writes" } },
   { id: "latency", title: "Latency in the stores, log scale", format: latency, scale: logarithmic, series: { p50_us: "p50", p99_us: "p99" } },
@@ -60,7 +61,8 @@ function chart({ id, title, format, series, scale = Number }, samples, sample, x
   const top = roundUp(Math.max(peak, 2), format);
   const height = (value) => scale(value) / scale(top); // from 0 to 1
   const y = (value) => (HEIGHT * (1 - height(value))).toFixed(1);
-  const ticks = peak ? [0, scale === Number ? top / 2 : roundUp(200 * Math.expm1(scale(top) / 2), format), top] : [0];
+  const middle = scale === Number ? top / 2 : roundUp(LINEAR_US * Math.expm1(scale(top) / 2), format);
+  const ticks = peak ? [0, middle, top] : [0];
   const spaced = ticks.filter((value, index) => index !== 1 || height(value) < 0.78); // labels must not overlap
   const grid = h("path.grid", { d: spaced.map((value) => `M0 ${y(value)}H${WIDTH}`).join("") });
   const lines = names.map((name, index) => runs(samples, name).map((run) => {

@@ -80,7 +80,7 @@ function replica({ members }, region, store) {
 
 const range = (region) => `${region.start || "−∞"} … ${region.end || "+∞"}`;
 
-/** Returns the largest tile size at which all regions fit. */
+/** Returns the largest tile size at which all regions fit, in pixels. Large tiles are stretched to fill the width. */
 function layout(count, width) {
   const side = Math.max(2, Math.min(36, Math.floor(Math.sqrt((width * MAP_HEIGHT_MAX) / count))));
   const columns = Math.max(1, Math.min(count, Math.floor(width / side)));
@@ -117,7 +117,7 @@ const paint = remembered((canvas, regions, width, scale) => {
   regions.forEach((region, index) => {
     const tile = [(index % columns) * across, Math.floor(index / columns) * down, across - gap, down - gap];
     pen.fillStyle = colour(region.leader ? storeColour(region.leader) : "--bad");
-    if (down < 30) return pen.fillRect(...tile);
+    if (down < 30) return pen.fillRect(...tile); // too small for a label
     pen.beginPath();
     pen.roundRect(...tile, 5);
     pen.fill();
@@ -126,6 +126,7 @@ const paint = remembered((canvas, regions, width, scale) => {
   });
 });
 
+/** Paints the map if it has changed. The theme is passed only so that a new one counts as a change. */
 export function drawMap(regions) {
   const canvas = document.getElementById("map");
   if (canvas) paint(canvas, regions, canvas.clientWidth, devicePixelRatio, document.documentElement.dataset.theme);
