@@ -57,7 +57,7 @@ def _control(responses: Responses) -> Json:
             members[-1] |= {"view_ms": coordinator.view_ms}
     answers = [coordinator.answer for coordinator in responses.of("coordinator") if coordinator.answer is not None]
     leases = [answer.lease for answer in answers if answer.lease.holder]
-    lease = max(leases, key=lambda entry: (entry.era, entry.lease_until_ms), default=None)
+    lease = max(leases, key=lambda known: (known.era, known.lease_until_ms), default=None)
     return {
         "members": members,
         "holder": holder and holder.name,

@@ -259,11 +259,7 @@ async def collect(
     # if its host has a removed store and no member.
     retired = {host_of(store.address) for store in facts.stores.values() if store.is_removed}
     retired -= {host_of(member.address) for members in (living, facts.meta_roots) for member in members}
-    facts.coordinators = [
-        coordinator
-        for coordinator in facts.coordinators
-        if not (coordinator.error and host_of(coordinator.address) in retired)
-    ]
+    facts.coordinators = [c for c in facts.coordinators if not (c.error and host_of(c.address) in retired)]
 
     # 2. Ask each store and meta-root about itself.
     asked = [_ask_store(connections, store) for store in living]
@@ -271,10 +267,9 @@ async def collect(
     await connections.each(asked)
     errors = [process.error for role in (facts.coordinators, living, facts.meta_roots) for process in role]
     if stores is None and all(errors):
-        if wrong := next(
-            (coordinator.wrong_cluster for coordinator in facts.coordinators if coordinator.wrong_cluster), None
-        ):
-            raise wrong
+        for coordinator in facts.coordinators:
+            if coordinator.wrong_cluster:
+                raise coordinator.wrong_cluster
         hint = "start a coordinator; `nokv execution HOST:PORT` asks a store without one"
         raise Unavailable(errors[0] if errors else "no address to ask", hint=hint)
     if meta_roots is None and roots_out_of_reach(facts):
@@ -570,11 +565,9 @@ async def _ask_coordinator(
     return coordinator_facts(address, status), _View(meta_roots, stores, routes)
 
 
-def _operation(under_way: OperationUnderWay) -> OperationFacts:
-    step = under_way.operation
-    return OperationFacts(
-        step.operation_id, step.kind, step.region_id, step.target_store_id, step.reason, under_way.since_ms
-    )
+def _operation(running: OperationUnderWay) -> OperationFacts:
+    op = running.operation
+    return OperationFacts(op.operation_id, op.kind, op.region_id, op.target_store_id, op.reason, running.since_ms)
 
 
 async def root_status(client: RootCalls, node_id: int) -> RootStatusResponse:
