@@ -22,7 +22,7 @@ from nokv.errors import DeadlineExceeded, NoKVError
 from nokv.keyspace import PREFIX_BYTES, in_area
 from nokv.keytext import format_raw_key
 from nokv.maintenance.connections import TIMEOUT_S, connected
-from nokv.maintenance.facts import CHANGE_POLLS_S, coverage_problems, lease_witness, root_status, store_status
+from nokv.maintenance.facts import CHANGE_POLLS_S, coverage_problems, lease_reporter, root_status, store_status
 from nokv.maintenance.messages import message_values
 from nokv.maintenance.probes import LedRegion, Probes, run_probes
 from nokv.pb import coordinator_pb2, meta_pb2
@@ -131,8 +131,8 @@ class Watcher:
     async def _probe(self) -> None:
         responses = self._responses
         while True:
-            witness = lease_witness(responses.coordinator_facts())
-            if witness is None:
+            reporter = lease_reporter(responses.coordinator_facts())
+            if reporter is None:
                 responses.probes = Probes()
                 await asyncio.sleep(POLL_S)
                 continue
@@ -141,7 +141,7 @@ class Watcher:
             led = [LedRegion(r.id, leaders[r.id], frozenset(r.voters)) for r in responses.routes if r.id in leaders]
             addresses = {store.id: store.address for store in stores}
             work = partial(
-                run_probes, holder=witness.holder, address=witness.holder_address, regions=led, stores=addresses
+                run_probes, holder=reporter.holder, address=reporter.holder_address, regions=led, stores=addresses
             )
             for pause_s in (*CHANGE_POLLS_S, None):
                 probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)

@@ -84,7 +84,7 @@ def _store(
         "heartbeat_ms": view.last_heartbeat_ms if view is not None else 0,
         "zone": view.labels.get("zone", "") if view is not None else "",
         "drains": facts.drains,
-        "still_beats": facts.still_beats,
+        "still_beats": facts.sends_heartbeats,
     }
 
 
@@ -134,7 +134,7 @@ def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
     for process in responses.of("store"):
         store = facts.stores.setdefault(process.id, StoreFacts(process.id, process.address))
         store.error, store.replica_count = process.error, regions.replicas[process.id]
-        store.still_beats, store.timed_out = responses.still_beats(process), process.timed_out
+        store.sends_heartbeats, store.timed_out = responses.sends_heartbeats(process), process.timed_out
         if process.state == "up":
             store.update(process.answer)
             figures = process.answer.figures

@@ -43,7 +43,7 @@ class RegionTable:
         stores = responses.answering("store")
         draining = {number for number, view in responses.store_views.items() if view.drains}
         wants_one = any(one.answer.replicas == 1 for one in responses.answering("coordinator"))
-        unseen = {store.id for store in responses.of("store") if responses.still_beats(store)}
+        unseen = {store.id for store in responses.of("store") if responses.sends_heartbeats(store)}
         inputs = (responses.routes, {store.id: store.leads for store in stores}, draining, wants_one, unseen)
         if inputs == self._inputs and not self._doubts:
             return

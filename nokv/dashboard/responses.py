@@ -72,7 +72,7 @@ class Responses:
     def answering(self, role: str) -> list[Process]:
         return [one for one in self.of(role) if one.state == "up"]
 
-    def still_beats(self, store: Process) -> bool:
+    def sends_heartbeats(self, store: Process) -> bool:
         """Return True if a store does not answer, but has sent a recent heartbeat well after its last answer."""
         view = self.store_views.get(store.id)
         if not store.error or view is None or not view.HasField("silent_ms"):

@@ -20,9 +20,9 @@ from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine
 from nokv.local.plan import REPLICAS
 from nokv.local.site import FORMAT, TOPOLOGY_FILE, Node, Site
+from nokv.maintenance.liveness import POLL_S, ClusterState, LivenessProbe, with_probe
 from nokv.maintenance.repair import Goal, Repair
 from nokv.maintenance.root_members import change_member, members_now
-from nokv.maintenance.witness import POLL_S, ClusterState, Witness, with_witness
 from nokv.rpc.tls import Tls, load_tls, split_address
 
 __all__ = ["SiteCluster", "has_store", "root_answers"]
@@ -62,14 +62,14 @@ class SiteCluster:
         self._advance = advance
 
     def state(self) -> ClusterState:
-        state = with_witness(self._coordinators, self.tls, Witness.state)
+        state = with_probe(self._coordinators, self.tls, LivenessProbe.state)
         self._coordinators = list(dict.fromkeys([state.holder, *state.status.view.coordinators, *self._coordinators]))
         return state
 
     def has_majorities(self) -> bool:
         """Return True if every region has a leader, and a majority on stores that send heartbeats."""
         state = self.state()
-        running = with_witness(self._coordinators, self.tls, lambda witness: witness.beating(state, state.members()))
+        running = with_probe(self._coordinators, self.tls, lambda probe: probe.running_stores(state, state.members()))
         return all(route.leader is not None and route.region.has_majority(running) for route in state.routes)
 
     def site(self) -> Site:
@@ -108,7 +108,7 @@ class SiteCluster:
         successor = site.successor_of(leaving)
         if _has_replicas(state, leaving) and (successor is None or has_store(state, successor)):
             goal = Goal(leaving=leaving.machine.number)  # The other machines must have room for its replicas.
-            with_witness(self._coordinators, self.tls, lambda witness: self._repair_on(witness, goal).look())
+            with_probe(self._coordinators, self.tls, lambda probe: self._repair_on(probe, goal).look())
 
     def plan(self, state: ClusterState, arriving: Sequence[Node], leaving: Node | None) -> list[str]:
         """Describe the steps that are left."""
@@ -212,19 +212,17 @@ class SiteCluster:
                 self._repair(Goal(replicas=state.status.replicas))
 
     def _repair(self, goal: Goal) -> None:
-        with_witness(self._coordinators, self.tls, lambda witness: self._repair_on(witness, goal).run())
+        with_probe(self._coordinators, self.tls, lambda probe: self._repair_on(probe, goal).run())
 
-    def _repair_on(self, witness: Witness, goal: Goal) -> Repair:
-        return Repair(witness, goal, self._wait_s, self._say, self._advance)
+    def _repair_on(self, probe: LivenessProbe, goal: Goal) -> Repair:
+        return Repair(probe, goal, self._wait_s, self._say, self._advance)
 
     def _retire_store(self, node: Node) -> str:
         """Remove the empty store even if it runs. Its machine then stops by itself. Return "" once it is gone."""
         state = self.state()
         if not has_store(state, node):
             return ""
-        with_witness(
-            self._coordinators, self.tls, lambda witness: witness.publish_departure(state, node.machine.number)
-        )
+        with_probe(self._coordinators, self.tls, lambda probe: probe.publish_departure(state, node.machine.number))
         return f"store {node.machine.number} has not left yet"
 
     def _until(self, awaited: Callable[[], str]) -> None:

@@ -45,7 +45,7 @@ __all__ = [
     "coverage_problems",
     "expiring_clients",
     "gather",
-    "lease_witness",
+    "lease_reporter",
     "root_status",
     "roots_out_of_reach",
     "store_facts",
@@ -130,7 +130,7 @@ class StoreFacts:
     problems: tuple[str, ...] = ()
     silent_ms: int | None = None  # the time since its last heartbeat, if the coordinator has measured that
     stall: str = ""  # the reason why its event loop stands still, if it has reported one
-    still_beats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
+    sends_heartbeats: bool = False  # True if it did not answer, but has sent a heartbeat since it was asked
     timed_out: bool = False  # True if `error` is only a timeout, which a slow store causes too
     overloaded: bool = False
     unserved: tuple[Region, ...] = ()  # the ranges whose data it keeps without serving them
@@ -218,10 +218,10 @@ def gather(
         facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=probe)
         if probe and await _await_heartbeats(connections, facts, stopped):
             # Ask again, because such a store may only just have started.
-            beating = {number for number, store in facts.stores.items() if store.still_beats}
+            running = {number for number, store in facts.stores.items() if store.sends_heartbeats}
             facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=True)
             for store in facts.stores.values():
-                store.still_beats = bool(store.error) and store.store_id in beating
+                store.sends_heartbeats = bool(store.error) and store.store_id in running
         for pause_s in CHANGE_POLLS_S if probe else ():
             if not await _follow_changes(connections, facts):
                 break
@@ -293,10 +293,10 @@ async def collect(
 
 
 async def _probe(connections: Connections, facts: Facts) -> None:
-    if (witness := lease_witness(facts.coordinators)) is not None:
+    if (reporter := lease_reporter(facts.coordinators)) is not None:
         addresses = {number: store.address for number, store in facts.stores.items()}
         led = _led(list(facts.stores.values()))
-        facts.probes = await run_probes(connections, witness.holder, witness.holder_address, led, addresses)
+        facts.probes = await run_probes(connections, reporter.holder, reporter.holder_address, led, addresses)
 
 
 async def _follow_changes(connections: Connections, facts: Facts) -> bool:
@@ -352,14 +352,14 @@ def _note_leader(facts: Facts, status: RegionStatus | None) -> None:
 
 
 async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Collection[int]) -> bool:
-    """Set `still_beats` of the stores that did not answer, and return True if it holds for any. This blocks.
+    """Set `sends_heartbeats` of the stores that did not answer, and return True if it holds for any. This blocks.
 
     A store that has just died has a recent heartbeat too, so only the next one shows that a store still runs.
     """
     doubtful = {
         number: store
         for number, store in facts.stores.items()
-        if store.error and number not in stopped and _may_beat(store, facts.now_ms)
+        if store.error and number not in stopped and _has_recent_heartbeat(store, facts.now_ms)
     }
     # The lease holder comes first.
     answering = sorted((one for one in facts.coordinators if not one.error), key=lambda one: not one.holds)
@@ -373,14 +373,14 @@ async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Col
             break  # The stores count as silent.
         for newer in map(store_facts, views):
             if (store := doubtful.get(newer.store_id)) is not None:
-                store.still_beats = newer.heard_ms > store.heard_ms
+                store.sends_heartbeats = newer.heard_ms > store.heard_ms
                 store.stall = newer.stall
-                if store.still_beats or not _may_beat(newer, facts.now_ms):
+                if store.sends_heartbeats or not _has_recent_heartbeat(newer, facts.now_ms):
                     del doubtful[store.store_id]
-    return any(store.still_beats for store in facts.stores.values())
+    return any(store.sends_heartbeats for store in facts.stores.values())
 
 
-def _may_beat(store: StoreFacts, now_ms: int) -> bool:
+def _has_recent_heartbeat(store: StoreFacts, now_ms: int) -> bool:
     """Return True if the store's last heartbeat is so recent that the next one is not overdue yet."""
     silent_ms = now_ms - store.heard_ms if store.silent_ms is None else store.silent_ms
     return store.heard_ms > 0 and silent_ms < HEARTBEAT_DUE_MS
@@ -442,7 +442,7 @@ def any_store_runs(stores: Mapping[int, str], tls: Tls | None) -> bool:
     )
 
 
-def lease_witness(coordinators: list[CoordinatorFacts]) -> CoordinatorFacts | None:
+def lease_reporter(coordinators: list[CoordinatorFacts]) -> CoordinatorFacts | None:
     """Return the coordinator that claims the lease, or else one that names a holder which was not queried."""
     asked = {c.address for c in coordinators}
     naming = [c for c in coordinators if c.holds] or [c for c in coordinators if c.holder_address not in asked]
@@ -494,7 +494,7 @@ def roots_out_of_reach(facts: Facts) -> bool:
     silent = [host_of(root.address) for root in facts.meta_roots if root.error]
     if any(not root.error and not root.knows_leader for root in facts.meta_roots):
         return False
-    down = [store for store in facts.stores.values() if store.error and not store.still_beats]
+    down = [store for store in facts.stores.values() if store.error and not store.sends_heartbeats]
     if any(host_of(store.address) in silent for store in down):
         return False
     return 2 * len(silent) >= len(facts.meta_roots) and any(c.degraded == "healthy" for c in facts.coordinators)

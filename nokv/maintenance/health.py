@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from nokv.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.hints import NO_TARGET, Hint, Needs, Target, aimed
-from nokv.maintenance.facts import Facts, OperationFacts, RootFacts, StoreFacts, expiring_clients, lease_witness
+from nokv.maintenance.facts import Facts, OperationFacts, RootFacts, StoreFacts, expiring_clients, lease_reporter
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
     warnings = [finding.text for finding in findings if finding.severity is Severity.WARNS]
     operations = [operation for c in facts.coordinators if c.holds for operation in c.operations]
     replicas = Counter(peer["store_id"] for row in regions for peer in row["peers"])
-    witness = lease_witness(facts.coordinators)
+    reporter = lease_reporter(facts.coordinators)
     return {
         "healthy": not findings,
         "problems": [finding.text for finding in findings],
@@ -167,7 +167,7 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
         "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
         "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),
         "root_leader": next((_name(root) for root in facts.meta_roots if root.leads), None),
-        "lease_holder": None if witness is None else witness.holder,
+        "lease_holder": None if reporter is None else reporter.holder,
         "coordinators": [
             {"address": c.address, "lease_holder": c.holds, "error": c.error or None} for c in facts.coordinators
         ],
@@ -260,7 +260,7 @@ def _judge_meta_roots(roots: list[RootFacts]) -> Iterator[Finding]:
 def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
     silent = [c.address for c in facts.coordinators if c.error]
     answering = [c for c in facts.coordinators if not c.error]
-    has_holder = lease_witness(facts.coordinators) is not None
+    has_holder = lease_reporter(facts.coordinators) is not None
     missing = f"{_coordinators(silent)} {_do(silent)} not answer" if silent else ""
     starts = [Hint("coordinator --addr {} ...", address, needs=Needs.NOTHING, note=START_IT) for address in silent]
     if missing and not answering:
@@ -397,7 +397,7 @@ def _is_silent(store: StoreFacts) -> bool:
 
 def _is_unreachable(facts: Facts, store_id: int) -> bool:
     """Return True if the store runs, as its heartbeats show, although it has not answered this process."""
-    return store_id in facts.stores and facts.stores[store_id].still_beats
+    return store_id in facts.stores and facts.stores[store_id].sends_heartbeats
 
 
 def _judge_silence(store: StoreFacts, now_ms: int) -> Finding:
@@ -413,7 +413,7 @@ def _judge_silence(store: StoreFacts, now_ms: int) -> Finding:
     elif store.slow_disk and may_be_slow:
         text = f"{name} has a slow disk, and has not answered in time: {store.slow_disk}"
         commands = [inspect]
-    elif store.still_beats:
+    elif store.sends_heartbeats:
         text = (
             f"{name} runs and sends heartbeats, but cannot be reached from here; "
             f"check the firewall and its --advertise-addr ({store.error})"
@@ -439,7 +439,7 @@ def _store_json(store: StoreFacts, replicas: int, now_ms: int) -> StoreRow:
     """Return the row of a store. `replicas` is the number of regions that list it, in case it cannot tell itself."""
     state = store.state
     if _is_silent(store):
-        state = "unreachable" if store.still_beats else "silent"
+        state = "unreachable" if store.sends_heartbeats else "silent"
     return {
         "id": store.store_id,
         "address": store.address,
@@ -468,10 +468,10 @@ def _operation_json(operation: OperationFacts, now_ms: int) -> OperationRow:
 # -- probes -----------------------------------------------------------------------------------------------------------
 def _judge_probes(facts: Facts) -> Iterator[Finding]:
     """Yield the failures of the probes. Those of a silent store are left out, because its silence is reported."""
-    probes, witness = facts.probes, lease_witness(facts.coordinators)
-    if probes.timestamp_error and witness is not None and witness.holder_address == probes.holder_address:
+    probes, reporter = facts.probes, lease_reporter(facts.coordinators)
+    if probes.timestamp_error and reporter is not None and reporter.holder_address == probes.holder_address:
         text = (
-            f"{witness.holder} holds the lease, but gives no timestamp at {probes.holder_address}, "
+            f"{reporter.holder} holds the lease, but gives no timestamp at {probes.holder_address}, "
             f"the address to which clients are sent: {probes.timestamp_error}"
         )
         yield Finding(Severity.STOPS, text, [Hint("lease"), _READVERTISE])

@@ -21,7 +21,7 @@ from nokv.coordinator.wire import PROBLEMS_MAX
 from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
 from nokv.hints import Hint, Needs
 from nokv.keyspace import KeyRange
-from nokv.maintenance.witness import ClusterState, Witness, beats_again
+from nokv.maintenance.liveness import ClusterState, LivenessProbe, has_new_heartbeat
 from nokv.metaroot.events import RegionPublished
 from nokv.raftstore.data.outdated import key_ranges, without
 from nokv.raftstore.meta.localmeta import LocalMeta
@@ -117,13 +117,13 @@ class Recovery:
         return without(key_ranges([region]), key_ranges(local.region for local in self.sources(region)))
 
     async def plan(
-        self, witness: Witness, region_ids: Sequence[int] = (), *, recreate_empty: bool = False
+        self, probe: LivenessProbe, region_ids: Sequence[int] = (), *, recreate_empty: bool = False
     ) -> RecoveryPlan:
         """Choose those of `region_ids`, or of all regions, that have no majority. Raises if there are none.
 
         A region of which the directory lacks some or all keys is chosen only with `recreate_empty`.
         """
-        evidence = await self._evidence(witness)
+        evidence = await self._evidence(probe)
         regions = [self._with_newest_members(route.region, evidence) for route in evidence.state.routes]
         chosen: list[Region] = []
         gone: list[Region] = []
@@ -143,7 +143,7 @@ class Recovery:
                 if lacks_keys:
                     self._check_nowhere_else(region, evidence)
                 else:
-                    await self._check_newest(witness, region, evidence)
+                    await self._check_newest(probe, region, evidence)
             except PreconditionFailed as error:
                 skipped.append(error)
                 continue
@@ -182,11 +182,11 @@ class Recovery:
         ).followed_by([*(word for region in regions for word in ("--region", region.region_id)), *self._options])
         return NoCopyLeft(f"{self._db.path} has {' and '.join(lacks)}, and no running store has more", hint=hint)
 
-    async def carry_out(self, witness: Witness, plan: RecoveryPlan) -> None:
+    async def carry_out(self, probe: LivenessProbe, plan: RecoveryPlan) -> None:
         """Record the recovery in the rooted log, change the directory, and read from each recovered region."""
-        recovered = [await self._recovered(witness, plan, region) for region in plan.regions]
+        recovered = [await self._recovered(probe, plan, region) for region in plan.regions]
         lost_starts: dict[int, int] = {}
-        with witness.connections.coordinator(plan.state.holder) as coordinator:
+        with probe.connections.coordinator(plan.state.holder) as coordinator:
             for start in range(0, len(recovered), REGIONS_PER_BATCH):
                 batch = recovered[start : start + REGIONS_PER_BATCH]
                 try:
@@ -195,9 +195,9 @@ class Recovery:
                     await coordinator.publish_all([RegionPublished(region) for region in batch])
         adopt_regions(self._db, self._store_id, recovered, plan.neighbours, lost_starts)
 
-    async def _evidence(self, witness: Witness) -> _Evidence:
+    async def _evidence(self, probe: LivenessProbe) -> _Evidence:
         """Find out which stores run and what they have. Raises unless this store is a stopped member of the cluster."""
-        state = await witness.state()
+        state = await probe.state()
         cluster_id = LocalMeta(self._db).identity().cluster_id
         if cluster_id not in ("", state.status.cluster_id):
             raise WrongCluster(
@@ -205,12 +205,12 @@ class Recovery:
                 hint="correct --coordinator-addr",
             )
         members = state.members()
-        silent = members.keys() - await witness.beating(state, members)
-        answers = await witness.connections.each(witness.answer_of(view) for view in members.values())
-        state = await witness.state()
+        silent = members.keys() - await probe.running_stores(state, members)
+        answers = await probe.connections.each(probe.answer_of(view) for view in members.values())
+        state = await probe.state()
         # The calls to unreachable stores can take seconds, in which one may return. A new incarnation does not show
         # that, because another recovery gives one to each lost store.
-        silent -= {store_id for store_id in silent if beats_again(members[store_id], state.store(store_id))}
+        silent -= {store_id for store_id in silent if has_new_heartbeat(members[store_id], state.store(store_id))}
         evidence = _Evidence(state, running=state.stores.keys() - silent, hosted={}, led=[], stored={})
         for answer in filter(None, answers):
             hosted = {region.region_id: region_from_pb(region) for region in answer.regions}
@@ -294,7 +294,7 @@ class Recovery:
                     hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
                 )
 
-    async def _check_newest(self, witness: Witness, region: Region, evidence: _Evidence) -> None:
+    async def _check_newest(self, probe: LivenessProbe, region: Region, evidence: _Evidence) -> None:
         """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
         hint = f"recover it there, or accept the older data with --region {region_id}"
@@ -303,7 +303,7 @@ class Recovery:
         last_index = max((local.last_index for local in self._replicas_of(region_id)), default=0)
         for peer in region.peers:
             if region_id in evidence.hosted.get(peer.store_id, ()):
-                with witness.connections.store(evidence.state.stores[peer.store_id].store.address) as store:
+                with probe.connections.store(evidence.state.stores[peer.store_id].store.address) as store:
                     status = await store.region_status(region_id)
                 if status.applied_index > last_index:
                     raise PreconditionFailed(f"store {peer.store_id} has more of region {region_id}", hint=hint)
@@ -323,14 +323,14 @@ class Recovery:
                 )
         return neighbours
 
-    async def _recovered(self, witness: Witness, plan: RecoveryPlan, region: Region) -> Region:
+    async def _recovered(self, probe: LivenessProbe, plan: RecoveryPlan, region: Region) -> Region:
         """Return the region with this store as its only member, and an epoch that no other replica has reached."""
         sources = self.sources(region)
         own = region.peer_on(self._store_id)
         # A store that starts deletes a replica whose peer id the log does not list, so the local id has priority.
         own = next((local.peer for local in self._replicas_of(region.region_id) if local in sources), own)
         if own is None:
-            with witness.connections.coordinator(plan.state.holder) as coordinator:
+            with probe.connections.coordinator(plan.state.holder) as coordinator:
                 own = Peer(await coordinator.alloc_id(), self._store_id)
         epochs = [region.epoch, *(local.region.epoch for local in sources)]
         conf_version = max(epoch.conf_version for epoch in epochs) + EPOCH_JUMP

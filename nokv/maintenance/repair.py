@@ -25,10 +25,10 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.maintenance.facts import store_facts
+from nokv.maintenance.liveness import ClusterState, LivenessProbe
 from nokv.maintenance.move import ELECTION_S
 from nokv.maintenance.probes import HOLD_MS
 from nokv.maintenance.reports import Repaired
-from nokv.maintenance.witness import ClusterState, Witness
 from nokv.region import PART_BYTES, Region
 
 __all__ = ["Goal", "Progress", "Repair", "assess", "default_replicas"]
@@ -152,7 +152,7 @@ class Repair:
 
     def __init__(
         self,
-        witness: Witness,
+        probe: LivenessProbe,
         goal: Goal,
         wait_s: float,
         say: Callable[[str], None],
@@ -163,7 +163,7 @@ class Repair:
                 f"store {goal.leaving} cannot replace itself",
                 hint="a store that is started with an empty directory and its old id is rebuilt without a command",
             )
-        self._witness = witness
+        self._probe = probe
         self._goal = goal
         self._wait_s = wait_s
         self._say = say
@@ -177,10 +177,10 @@ class Repair:
 
     async def look(self) -> tuple[ClusterState, Progress]:
         """Return what is left to do. Raises the obstacle if no region can move, even after ELECTION_S."""
-        witness, leaving = self._witness, self._goal.leaving
-        deadline = witness.monotonic() + min(self._wait_s, ELECTION_S)
+        probe, leaving = self._probe, self._goal.leaving
+        deadline = probe.monotonic() + min(self._wait_s, ELECTION_S)
         while True:
-            state = await witness.state()
+            state = await probe.state()
             if not state.status.plans_repairs:
                 raise PreconditionFailed(
                     f"the coordinator at {state.holder} runs a release that plans no repairs",
@@ -193,15 +193,15 @@ class Repair:
             progress = assess(state, leaving, self._request)
             if progress.possible or not progress.obstacles:
                 return state, progress
-            if witness.monotonic() >= deadline:
+            if probe.monotonic() >= deadline:
                 raise next(iter(progress.obstacles.values()))
-            await witness.pause()
+            await probe.pause()
 
     async def run(self) -> Repaired:
         """Wait until all regions are repaired and have been read. Return the replica count and the changed ids."""
-        witness = self._witness
+        probe = self._probe
         await self.look()
-        deadline = witness.monotonic() + self._wait_s
+        deadline = probe.monotonic() + self._wait_s
         while True:
             repaired_before = len(self._repaired)
             try:
@@ -213,13 +213,13 @@ class Repair:
             if not waits_for:
                 return {"replicas": self._request.replicas, "regions": self._repaired}
             if len(self._repaired) > repaired_before:
-                deadline = witness.monotonic() + self._wait_s
-            elif witness.monotonic() >= deadline:
+                deadline = probe.monotonic() + self._wait_s
+            elif probe.monotonic() >= deadline:
                 raise DeadlineExceeded(
                     f"after {self._wait_s:g} s: {waits_for}",
                     hint="run the same command again to resume, or raise --wait",
                 )
-            await witness.pause()
+            await probe.pause()
 
     async def _advance(self) -> str:
         """Renew the request and report the progress. Return what the repair waits for, or "" if it has finished."""
@@ -238,9 +238,9 @@ class Repair:
 
     async def _send_request(self, state: ClusterState, request: RepairRequest) -> None:
         """Send the request, unless this lease holder has got the same one recently."""
-        now, era = self._witness.monotonic(), state.status.lease.era
+        now, era = self._probe.monotonic(), state.status.lease.era
         if self._sent != (era, request) or now >= self._renew_at:
-            with self._witness.connections.coordinator(state.holder) as coordinator:
+            with self._probe.connections.coordinator(state.holder) as coordinator:
                 await coordinator.request_repair(request.replicas, request.successor)
             self._sent = (era, request)
             self._renew_at = now + RENEW_S
@@ -251,10 +251,10 @@ class Repair:
         if not store_id or state.store(store_id).liveness in ("offline", "tombstone"):
             return
         if state.regions_on(store_id):
-            await self._witness.publish_departure(state, store_id)
-        elif not state.store(store_id).drains and await self._witness.runs(state, store_id):
+            await self._probe.publish_departure(state, store_id)
+        elif not state.store(store_id).drains and await self._probe.runs(state, store_id):
             # The event would remove an empty store at once, although it runs.
-            with self._witness.connections.store(state.store(store_id).store.address) as store:
+            with self._probe.connections.store(state.store(store_id).store.address) as store:
                 await store.drain()
 
     def _report(self, state: ClusterState, pending: set[int]) -> None:
@@ -288,7 +288,7 @@ class Repair:
     async def _read_region(self, state: ClusterState, route: Route) -> None:
         if route.leader is None:
             raise Unavailable("it has no leader")
-        connections = self._witness.connections
+        connections = self._probe.connections
         with connections.coordinator(state.holder) as coordinator:
             timestamp = await coordinator.tso(hold_ms=HOLD_MS)
         # Only a working leader reports a lock.

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from nokv.errors import PreconditionFailed
+from nokv.maintenance.liveness import ClusterState, LivenessProbe, has_new_heartbeat
 from nokv.maintenance.repair import default_replicas
 from nokv.maintenance.reports import Drain
-from nokv.maintenance.witness import ClusterState, Witness, beats_again
 from nokv.pb.coordinator_pb2 import StoreView
 
 __all__ = ["drain_store", "retire_store", "retire_unless_back"]
@@ -14,25 +14,25 @@ PUBLISHED_WITHIN_S = 3.0
 """The removal of a replica normally reaches the rooted log within this time."""
 
 
-async def drain_store(witness: Witness, store_id: int, *, undo: bool = False) -> Drain:
+async def drain_store(probe: LivenessProbe, store_id: int, *, undo: bool = False) -> Drain:
     """Ask the store to give its replicas away or, with `undo`, to keep them.
 
     Returns what the store still holds, and any obstacle to draining. The store records the request in the rooted
     log, as a part of its incarnation.
     """
-    state = await witness.state()
+    state = await probe.state()
     view = state.store(store_id)
     if undo and view.liveness == "offline":
         raise PreconditionFailed(
             f"store {store_id} has been replaced, which cannot be undone",
             hint="start a store with an empty directory and a new id",
         )
-    if await witness.answer_of(view) is None:
+    if await probe.answer_of(view) is None:
         raise PreconditionFailed(
             f"store {store_id} does not answer at {view.store.address}",
             hint=f"if it is lost: nokv store replace {store_id}",
         )
-    with witness.connections.store(view.store.address) as store:
+    with probe.connections.store(view.store.address) as store:
         answer = await store.drain(undo=undo)
     return {
         "store_id": store_id,
@@ -54,33 +54,33 @@ def _drain_obstacle(state: ClusterState, store_id: int) -> str:
     return ""
 
 
-async def retire_store(witness: Witness, store_id: int, *, dry_run: bool = False) -> None:
+async def retire_store(probe: LivenessProbe, store_id: int, *, dry_run: bool = False) -> None:
     """Remove the store permanently; its id is never reused. Raises PreconditionFailed if it runs or has replicas."""
-    state, runs = await _wait_until_empty(witness, store_id)
+    state, runs = await _wait_until_empty(probe, store_id)
     if runs:
         address = state.store(store_id).store.address
         raise PreconditionFailed(f"store {store_id} runs at {address}", hint="stop it, then run this again")
     if not dry_run:
-        await witness.publish_departure(state, store_id)
+        await probe.publish_departure(state, store_id)
 
 
-async def retire_unless_back(witness: Witness, store_id: int) -> bool:
+async def retire_unless_back(probe: LivenessProbe, store_id: int) -> bool:
     """Remove a store whose replicas were rebuilt. Return False if it has come back meanwhile, and so stays."""
-    state, runs = await _wait_until_empty(witness, store_id)
+    state, runs = await _wait_until_empty(probe, store_id)
     if not runs:
-        await witness.publish_departure(state, store_id)
+        await probe.publish_departure(state, store_id)
     return not runs
 
 
-async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterState, bool]:
+async def _wait_until_empty(probe: LivenessProbe, store_id: int) -> tuple[ClusterState, bool]:
     """Return a state in which the store has no replica, and whether the store runs. Raises PreconditionFailed."""
-    deadline = witness.monotonic() + PUBLISHED_WITHIN_S
-    first = await witness.state()
-    runs = await witness.runs(first, store_id)
-    state = await witness.state()
-    while state.regions_on(store_id) and witness.monotonic() < deadline:
-        await witness.pause()
-        state = await witness.state()
+    deadline = probe.monotonic() + PUBLISHED_WITHIN_S
+    first = await probe.state()
+    runs = await probe.runs(first, store_id)
+    state = await probe.state()
+    while state.regions_on(store_id) and probe.monotonic() < deadline:
+        await probe.pause()
+        state = await probe.state()
     runs = runs or _has_returned(first.store(store_id), state.store(store_id))
     for region in state.regions_on(store_id):
         peer = next(peer for peer in region.peers if peer.store_id == store_id)
@@ -93,4 +93,4 @@ async def _wait_until_empty(witness: Witness, store_id: int) -> tuple[ClusterSta
 
 def _has_returned(then: StoreView, now: StoreView) -> bool:
     """Return True if the store has started between the two views, or sends heartbeats again."""
-    return now.incarnation > then.incarnation or beats_again(then, now)
+    return now.incarnation > then.incarnation or has_new_heartbeat(then, now)

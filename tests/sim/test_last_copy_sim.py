@@ -98,9 +98,9 @@ def test_naming_one_region_of_an_outdated_range_recovers_no_other() -> None:
             assert len(inside) > 1
             for region_id in reversed(inside):
                 recovery = Recovery(db, sim.survivor.node_id)
-                plan = await recovery.plan(sim._witness(), [region_id])
+                plan = await recovery.plan(sim._probe(), [region_id])
                 assert [region.region_id for region in plan.regions] == [region_id]
-                await recovery.carry_out(sim._witness(), plan)
+                await recovery.carry_out(sim._probe(), plan)
         await sim._recover_everything()
         await sim._check_keys()
 
@@ -112,7 +112,7 @@ def test_the_status_advises_a_recovery_again_if_the_store_was_started_after_an_i
     async def script(sim: LastCopySim) -> None:
         with open_stopped(sim.survivor) as db, patch("nokv.maintenance.recovery.adopt_regions"):
             recovery = Recovery(db, sim.survivor.node_id)
-            await recovery.carry_out(sim._witness(), await recovery.plan(sim._witness()))
+            await recovery.carry_out(sim._probe(), await recovery.plan(sim._probe()))
         sim.survivor.start()
         await asyncio.sleep(10)  # In this virtual time, everything that heals by itself does so.
         found = await status(sim, sim.coordinator_addresses)

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from nokv.errors import PreconditionFailed
+from nokv.maintenance.liveness import LivenessProbe
 from nokv.maintenance.retire import drain_store, retire_store, retire_unless_back
-from nokv.maintenance.witness import Witness
 from nokv.raftstore.plans.merge import MergePlan
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.world import OPERATOR
@@ -58,9 +58,9 @@ def test_a_drain_outlives_its_store_and_its_coordinator() -> None:
             store.kill()
         await restart(sim, coordinator)
         await asyncio.sleep(1)
-        await drain_store(sim._witness(), undone.node_id)
-        await drain_store(sim._witness(), drained.node_id)
-        await drain_store(sim._witness(), undone.node_id, undo=True)
+        await drain_store(sim._probe(), undone.node_id)
+        await drain_store(sim._probe(), drained.node_id)
+        await drain_store(sim._probe(), undone.node_id, undo=True)
         await asyncio.sleep(1)
         drained.kill()
         await restart(sim, coordinator)
@@ -68,7 +68,7 @@ def test_a_drain_outlives_its_store_and_its_coordinator() -> None:
             store.start()
         while any(region.peer_on(drained.node_id) for region in sim._regions()):
             await asyncio.sleep(1)
-        state = await sim._witness().state()
+        state = await sim._probe().state()
         assert [number for number, view in state.stores.items() if view.drains] == [drained.node_id]
         assert all(len(region.peers) == 3 and region.peer_on(undone.node_id) for region in sim._regions())
 
@@ -83,7 +83,7 @@ def test_a_store_that_returns_during_its_removal_stays(command: str, absence: st
     sim = RepairSim(0)
     spare = sim.stores[4]
 
-    class Overtaken(Witness):
+    class Overtaken(LivenessProbe):
         """Lets the store return as soon as the command has found it silent."""
 
         async def runs(self, state, store_id):
@@ -101,18 +101,18 @@ def test_a_store_that_returns_during_its_removal_stays(command: str, absence: st
         else:
             sim.links.blocked.update((spare.node_id, other) for other in [OPERATOR, *sim.processes])
         await asyncio.sleep(1)  # The messages that were under way arrive.
-        witness = Overtaken(sim._witness().connections, sim.coordinator_addresses, asyncio.sleep, sim.loop.time)
+        probe = Overtaken(sim._probe().connections, sim.coordinator_addresses, asyncio.sleep, sim.loop.time)
         if command == "remove":
             with pytest.raises(PreconditionFailed, match=f"store {spare.node_id} runs"):
-                await retire_store(witness, spare.node_id)
+                await retire_store(probe, spare.node_id)
         else:
-            assert not await retire_unless_back(witness, spare.node_id)
+            assert not await retire_unless_back(probe, spare.node_id)
         await asyncio.sleep(2)  # A removed store would stop at its next heartbeat.
         assert spare.serves
 
         spare.kill()
-        await retire_store(sim._witness(), spare.node_id)
-        assert (await witness.state()).store(spare.node_id).liveness == "tombstone"
+        await retire_store(sim._probe(), spare.node_id)
+        assert (await probe.state()).store(spare.node_id).liveness == "tombstone"
 
     with sim.founded():
         sim.finish("the removal", script(), 60)
@@ -122,7 +122,7 @@ def test_a_store_that_returns_during_its_removal_stays(command: str, absence: st
 @pytest.mark.parametrize("moment", ["pause", "answer_of"])
 def test_a_store_that_returns_while_a_recovery_is_planned_is_not_lost(moment: str, monkeypatch) -> None:
     """The operator cannot reach that store, so only its heartbeats show that the regions have a majority again."""
-    sim, step = RepairSim(0), getattr(Witness, moment)
+    sim, step = RepairSim(0), getattr(LivenessProbe, moment)
     survivor, returning, dead = sim.stores[:3]
     sim.lost = [dead]
 
@@ -137,7 +137,7 @@ def test_a_store_that_returns_while_a_recovery_is_planned_is_not_lost(moment: st
         dead.kill()
         sim.links.blocked.add((OPERATOR, returning.node_id))
         await asyncio.sleep(10)  # Both count as silent by now.
-        monkeypatch.setattr(Witness, moment, after_the_return)
+        monkeypatch.setattr(LivenessProbe, moment, after_the_return)
         with pytest.raises(PreconditionFailed, match="no region that needs a recovery"):
             await sim._recover(survivor)
 
@@ -154,13 +154,13 @@ def test_the_abandoned_plan_of_a_merge_does_not_keep_replicas_on_a_store(command
     async def script() -> None:
         await sim._client().put_many(dict.fromkeys(sorted(sim.everywhere), b"paid"))
         plan = MergePlan(*sim._regions()[:2])
-        with sim._witness().connections.coordinator(sim.coordinator_addresses[0]) as coordinator:
+        with sim._probe().connections.coordinator(sim.coordinator_addresses[0]) as coordinator:
             await coordinator.publish(plan.planned(plan.target))
         if command == "replace":
             leaving.kill()
             await sim._replace(leaving)
         else:
-            await drain_store(sim._witness(), leaving.node_id)
+            await drain_store(sim._probe(), leaving.node_id)
         while any(region.peer_on(leaving.node_id) for region in sim._regions()):
             await asyncio.sleep(1)  # This polls in virtual time, up to the limit of `finish`.
         assert not sim.checker.state.pending_ranges
@@ -202,7 +202,7 @@ def test_a_merge_that_a_recovery_has_undone_ends_no_replica() -> None:
         for region in (sim.checker.state.regions[one.region_id] for one in (plan.other, plan.target)):
             for store, peer in sim.operator.leaders():
                 if peer.region_id == region.region_id and store is not returning:
-                    with sim._witness().connections.store(store.config.address) as leader:
+                    with sim._probe().connections.store(store.config.address) as leader:
                         await leader.transfer_leader(peer.region_id, peer.region.peer_on(returning.node_id).peer_id, 5)
             await sim._patiently(region.start_key, partial(sim.operator.add, target=last_spare))
             await asyncio.sleep(1)

@@ -13,7 +13,7 @@ from nokv.control_clients.coordinator import CoordinatorCalls
 from nokv.control_clients.store import RegionStatus
 from nokv.errors import NoKVError
 from nokv.maintenance.leader import leader_among
-from nokv.maintenance.witness import ClusterState, Witness, with_witness
+from nokv.maintenance.liveness import ClusterState, LivenessProbe, with_probe
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 
@@ -34,7 +34,7 @@ class ControlPlane:
         self.tls = tls
 
     def state(self) -> ClusterState:
-        state = with_witness(self.coordinators, self.tls, Witness.state)
+        state = with_probe(self.coordinators, self.tls, LivenessProbe.state)
         self.coordinators = list(dict.fromkeys([state.holder, *self.coordinators]))
         return state
 

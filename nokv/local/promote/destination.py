@@ -19,7 +19,7 @@ from nokv.engine.directory.mode import PREPARING
 from nokv.errors import NotAllowed, NotSupported, PreconditionFailed, Unavailable
 from nokv.local.cluster import Machine
 from nokv.maintenance.facts import store_facts
-from nokv.maintenance.witness import ClusterState
+from nokv.maintenance.liveness import ClusterState
 from nokv.pb import admin_pb2, admin_pb2_grpc
 from nokv.promotion.status import status
 from nokv.rpc.cluster import ClusterId

@@ -54,8 +54,8 @@ from nokv.local.readiness import awaited_format
 from nokv.local.supervisor import Supervisor
 from nokv.maintenance.facts import coverage_problems
 from nokv.maintenance.leader import Waiter
+from nokv.maintenance.liveness import ClusterState, with_probe
 from nokv.maintenance.repair import Goal, Repair
-from nokv.maintenance.witness import ClusterState, with_witness
 from nokv.metaroot.events import StoreLeft
 from nokv.promotion.checkpoint import LEFT, Rollout, Stage
 from nokv.promotion.expand import expand
@@ -577,10 +577,10 @@ class MigrationRun:
 
         def drain() -> None:
             goal = Goal(leaving=store_id, replicas=self._promotion.replicas)
-            with_witness(
+            with_probe(
                 control.coordinators,
                 control.tls,
-                lambda witness: Repair(witness, goal, self.waiter.wait_s, self.summary.detail).run(),
+                lambda probe: Repair(probe, goal, self.waiter.wait_s, self.summary.detail).run(),
             )
 
         def retire() -> None:

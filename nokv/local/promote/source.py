@@ -17,7 +17,7 @@ from nokv.local.machine import join_address, listen_host
 from nokv.local.promote.control_plane import ControlPlane
 from nokv.local.promote.destination import Destination, check_stores, check_unused, choose_stores, own_host
 from nokv.maintenance.facts import any_store_runs, store_facts
-from nokv.maintenance.witness import ClusterState
+from nokv.maintenance.liveness import ClusterState
 from nokv.promotion.init import DEFAULT_IDS, seed_region
 from nokv.promotion.rollback import rollback_command
 from nokv.promotion.status import status

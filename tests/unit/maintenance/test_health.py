@@ -334,7 +334,7 @@ def test_the_loss_of_many_stores_and_replicas_fits_on_one_screen(facts: Facts) -
 def test_stores_behind_a_firewall_are_neither_silent_nor_lost(facts: Facts) -> None:
     for store_id in (1, 2):
         silence(facts, store_id, 999_900)
-        facts.stores[store_id].still_beats = True
+        facts.stores[store_id].sends_heartbeats = True
     facts.leaders.clear()
     found = judge(facts)
     assert [store["state"] for store in found["stores"]] == ["unreachable", "unreachable", "up"]

@@ -6,8 +6,8 @@ from nokv.coordinator.disks import Disk
 from nokv.coordinator.placement import Candidate, needed_move
 from nokv.coordinator.repairs import RepairRequest
 from nokv.coordinator.view import Route
+from nokv.maintenance.liveness import ClusterState
 from nokv.maintenance.repair import Goal, assess, default_replicas
-from nokv.maintenance.witness import ClusterState
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.region import Region
 from tests.unit.coordinator.test_replicas import region_of

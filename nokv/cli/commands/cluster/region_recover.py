@@ -106,8 +106,8 @@ def recover(
     from nokv.engine.directory.contents import require_directory
     from nokv.engine.directory.mode import read_mode
     from nokv.env.files import OsFiles
+    from nokv.maintenance.liveness import with_probe
     from nokv.maintenance.recovery import Recovery
-    from nokv.maintenance.witness import with_witness
     from nokv.raftstore.meta.localmeta import LocalMeta
 
     # 1. Open the store's directory, and find its coordinators.
@@ -134,7 +134,7 @@ def recover(
 
         def make_plan() -> RecoveryPlan:
             plan = partial(recovery.plan, region_ids=region_ids, recreate_empty=recreate_empty)
-            return with_witness(coordinators, current_tls(), plan)
+            return with_probe(coordinators, current_tls(), plan)
 
         # 2. Show the plan. With JSON, it goes to stderr, and only if the prompt is about to refer to it.
         chosen = make_plan()
@@ -154,7 +154,7 @@ def recover(
                 shown, chosen = chosen.regions, make_plan()
                 if chosen.regions != shown:
                     raise PreconditionFailed("the cluster has changed since this plan was made", hint="run this again")
-            with_witness(coordinators, current_tls(), lambda witness: recovery.carry_out(witness, chosen))
+            with_probe(coordinators, current_tls(), lambda probe: recovery.carry_out(probe, chosen))
 
     # 4. Say what remains to be done.
     start = f"start the store again: nokv serve --workdir {quoted(workdir)} --store-id {record.store_id} ..."

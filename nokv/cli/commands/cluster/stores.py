@@ -93,10 +93,10 @@ def drain(store_id: int, coordinators: list[str], undo: bool, follow: bool, outp
 
     The store keeps serving in the meantime. With --follow, the exit code is 1 if the store cannot become empty.
     """
+    from nokv.maintenance.liveness import with_probe
     from nokv.maintenance.retire import drain_store
-    from nokv.maintenance.witness import with_witness
 
-    payload = with_witness(coordinators, current_tls(), lambda witness: drain_store(witness, store_id, undo=undo))
+    payload = with_probe(coordinators, current_tls(), lambda probe: drain_store(probe, store_id, undo=undo))
     if follow and not payload["obstacle"]:
         _follow_drain(coordinators, payload)
     emit("store-drain", payload, output, _drain_text)
@@ -174,14 +174,14 @@ def replace(
     Clients keep working meanwhile. Regions that lack a replica for another reason get one too. After an interrupt, the
     same command resumes. A store that still runs gives its replicas away permanently, but is not removed.
     """
+    from nokv.maintenance.liveness import with_probe
     from nokv.maintenance.repair import Goal, Repair
     from nokv.maintenance.retire import retire_unless_back
-    from nokv.maintenance.witness import with_witness
 
     goal = Goal(leaving=store_id, successor=successor or 0, replicas=replicas or 0)
     tls = current_tls()
-    state, progress = with_witness(coordinators, tls, lambda witness: Repair(witness, goal, wait_s, note).look())
-    runs = with_witness(coordinators, tls, lambda witness: witness.runs(state, store_id))
+    state, progress = with_probe(coordinators, tls, lambda probe: Repair(probe, goal, wait_s, note).look())
+    runs = with_probe(coordinators, tls, lambda probe: probe.runs(state, store_id))
     effect = f"rebuild the replicas of {counted(len(progress.possible), 'region')} on other stores"
     if runs:
         effect += f"; store {store_id} never gets a replica again"
@@ -194,7 +194,7 @@ def replace(
     if wants_name(confirm):
         ask_name(f"store-{store_id}", confirm, effect)
     repaired = run_repair(coordinators, goal, wait_s)
-    runs = runs or not with_witness(coordinators, tls, lambda witness: retire_unless_back(witness, store_id))
+    runs = runs or not with_probe(coordinators, tls, lambda probe: retire_unless_back(probe, store_id))
     if runs:
         text = f"store {store_id} is empty. Stop it, then: nokv store remove {store_id}"
     else:
@@ -224,18 +224,18 @@ def remove(store_id: int, confirm: str, dry_run: bool, coordinators: list[str], 
 
 def run_repair(coordinators: list[str], goal: Goal, wait_s: float) -> Repaired:
     """Run a repair to its end, and show its progress."""
+    from nokv.maintenance.liveness import with_probe
     from nokv.maintenance.repair import Repair
-    from nokv.maintenance.witness import with_witness
 
     with ProgressLine() as line:
         advance = partial(line.update, "copying", unit="regions")
-        return with_witness(
-            coordinators, current_tls(), lambda witness: Repair(witness, goal, wait_s, line.say, advance).run()
+        return with_probe(
+            coordinators, current_tls(), lambda probe: Repair(probe, goal, wait_s, line.say, advance).run()
         )
 
 
 def _retire(coordinators: list[str], store_id: int, *, dry_run: bool = False) -> None:
+    from nokv.maintenance.liveness import with_probe
     from nokv.maintenance.retire import retire_store
-    from nokv.maintenance.witness import with_witness
 
-    with_witness(coordinators, current_tls(), lambda witness: retire_store(witness, store_id, dry_run=dry_run))
+    with_probe(coordinators, current_tls(), lambda probe: retire_store(probe, store_id, dry_run=dry_run))

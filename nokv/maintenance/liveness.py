@@ -23,7 +23,7 @@ from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 
-__all__ = ["CALL_S", "ClusterState", "Witness", "beats_again", "with_witness"]
+__all__ = ["CALL_S", "ClusterState", "LivenessProbe", "has_new_heartbeat", "with_probe"]
 
 CALL_S = 5.0
 """The timeout of each call of a repair command."""
@@ -57,7 +57,7 @@ class ClusterState:
         return [route.region for route in self.routes if route.region.peer_on(store_id) is not None]
 
 
-def beats_again(then: StoreView, now: StoreView) -> bool:
+def has_new_heartbeat(then: StoreView, now: StoreView) -> bool:
     """Return True if the store has sent a heartbeat between the two views, and has not gone silent since."""
     return now.last_heartbeat_ms > then.last_heartbeat_ms and now.silent_ms < STORE_SILENT_MS
 
@@ -67,8 +67,8 @@ async def _blocking_sleep(seconds: float) -> None:
 
 
 @dataclass(slots=True)
-class Witness:
-    """A command's access to one cluster, and its clock."""
+class LivenessProbe:
+    """Finds out which stores of one cluster run. It also gives a repair command its connections and its clock."""
 
     connections: Connections
     coordinators: Sequence[str]
@@ -94,20 +94,20 @@ class Witness:
             stores = (await coordinator.stores_message()).stores
         return ClusterState(holder, status, {view.store.store_id: view for view in stores}, routes)
 
-    async def beating(self, state: ClusterState, store_ids: Iterable[int]) -> set[int]:
+    async def running_stores(self, state: ClusterState, store_ids: Iterable[int]) -> set[int]:
         """Return those of the stores that still send heartbeats to any coordinator.
 
         A store that has just died has a recent heartbeat too. This therefore waits until each store has either sent
         another one, or has been silent for STORE_SILENT_MS. A silent one may still return during that wait.
         """
-        asked, beating = set(store_ids), set[int]()
+        asked, running = set(store_ids), set[int]()
         first = await self._store_views(state, [state.holder, *self.coordinators])
         newest = first
         began = self.monotonic()
         waited_ms = 0.0
         while True:
             is_doubtful = False
-            for store_id in asked - beating:
+            for store_id in asked - running:
                 # Each coordinator is compared only with itself, because it times heartbeats by its own clock. A store
                 # that has reported a stall still has a process.
                 pairs = [
@@ -116,11 +116,11 @@ class Witness:
                     if store_id in first[address]
                 ]
                 if any(now.stall or now.last_heartbeat_ms not in (0, then.last_heartbeat_ms) for then, now in pairs):
-                    beating.add(store_id)
+                    running.add(store_id)
                 elif any(max(now.silent_ms, waited_ms) < STORE_SILENT_MS for _, now in pairs):
                     is_doubtful = True
             if not is_doubtful:
-                return beating
+                return running
             await self.pause()
             waited_ms = (self.monotonic() - began) * 1000
             newest = await self._store_views(state, newest)
@@ -140,7 +140,7 @@ class Witness:
         view = state.store(store_id)
         if view.liveness == "tombstone":
             return False
-        return await self.answer_of(view) is not None or bool(await self.beating(state, [store_id]))
+        return await self.answer_of(view) is not None or bool(await self.running_stores(state, [store_id]))
 
     async def publish_departure(self, state: ClusterState, store_id: int) -> None:
         """Record that the store leaves. That removes an empty store for good, and marks any other as leaving."""
@@ -189,8 +189,8 @@ class Witness:
         return views
 
 
-def with_witness(
-    coordinators: Sequence[str], tls: Tls | None, work: Callable[[Witness], Coroutine[Any, Any, _T]]
+def with_probe(
+    coordinators: Sequence[str], tls: Tls | None, work: Callable[[LivenessProbe], Coroutine[Any, Any, _T]]
 ) -> _T:
     """Run `work` on real connections, and return its result. This blocks."""
-    return connected(lambda connections: work(Witness(connections, coordinators)), tls, CALL_S)
+    return connected(lambda connections: work(LivenessProbe(connections, coordinators)), tls, CALL_S)
