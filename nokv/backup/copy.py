@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from nokv.errors import NotFound, NotSupported, PreconditionFailed, UsageError
 from nokv.keyspace import PLAIN_NAME
@@ -28,7 +28,10 @@ SAY_EVERY_S = 2.0
 SLACK_MS = 10_000
 """The expiry times of equal values may differ by this much, because etcd counts whole seconds and clocks differ."""
 
-_KEY, _VALUE, _EXPIRY = range(3)  # the fields of a `Row`, which is an ordinary tuple for the sake of speed
+# The fields of a `Row`, which is an ordinary tuple for the sake of speed.
+_KEY: Final = 0
+_VALUE: Final = 1
+_EXPIRY: Final = 2
 
 Match = tuple["Row | None", "Row | None"]
 """The rows of the source and of the target for one key."""
