@@ -99,7 +99,7 @@ NETWORK_FILES = frozenset(
         "nokv/client/routing/succession.py",
         "nokv/client/routing/throttle.py",
         "nokv/client/routing/timestamp_stream.py",
-        "nokv/client/routing/waves.py",
+        "nokv/client/routing/batches.py",
         "nokv/client/transport.py",
         "nokv/client/wait_clock.py",
         "nokv/client/watch.py",

@@ -20,8 +20,8 @@ import nokv
 from bench.cluster.delay import KEYS, increment, median_s, two_regions
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.loop_thread import LoopThread
+from nokv.client.routing.batches import NOT_SENT
 from nokv.client.routing.coordinators import FOR_WATCH
-from nokv.client.routing.waves import NOT_SENT
 from nokv.client.txn.commit import Committer
 
 SUSPENDED_MS = 60_000
@@ -58,7 +58,7 @@ def rows_on(db: Any) -> dict[str, Row]:
         ),
         "`nokv/client/direct.py` | get": (
             lambda: db.get(KEYS[0]),
-            lambda: patch.object(backend.waves, "direct", lambda _call: NOT_SENT),
+            lambda: patch.object(backend.batcher, "direct", lambda _call: NOT_SENT),
         ),
     }
 

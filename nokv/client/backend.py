@@ -214,7 +214,7 @@ class Backend(ABC):
     @abstractmethod
     async def get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]: ...
 
-    async def stamps_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
+    async def version_tokens_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
         """Return the unique version that each key has at `hold`, or 0 if it is missing."""
         raise NotSupported(f"transactions on {self.mode} cannot read versions")
 

@@ -417,7 +417,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         thread, backend, direct = LoopThread.shared(), self._inner.backend, None
         if isinstance(backend, ClusterBackend):
             direct = DirectCalls(backend, thread)
-            backend.deadlines.loop_thread, backend.waves.direct = cast(int, thread.ident), direct.send
+            backend.deadlines.loop_thread, backend.batcher.direct = cast(int, thread.ident), direct.send
         self._direct = direct
         # A client that is garbage collected without a close gives its connections back.
         self._finalizer = weakref.finalize(self, _abandon, thread, self._inner, direct)

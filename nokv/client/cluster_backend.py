@@ -19,12 +19,12 @@ from nokv.client.arguments import SMALL_BYTES_MAX, STEP_VALUE_MAX, Write, check_
 from nokv.client.backend import Backend, Commit, Pair, Scan
 from nokv.client.families import add_family, read_catalog, remove_family
 from nokv.client.hold import SNAPSHOT_HOLD_MS, Hold
+from nokv.client.routing.batches import Batcher
 from nokv.client.routing.coordinators import Coordinators
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.pacing import Pacing
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
-from nokv.client.routing.waves import Waves
 from nokv.client.transport import StorePool
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import FOR_LONG, Oracle
@@ -104,7 +104,7 @@ class ClusterBackend(Backend):
         self.sender = Sender(self.deadlines, control, StorePool(tls, cluster), self.stats)
         self.sender.resolver = self
         self._find = self.sender.cache.find
-        self.waves = Waves(self.sender)
+        self.batcher = Batcher(self.sender)
         self.oracle = Oracle(self.sender)
         self.reader = Reader(self.sender, self.oracle)
         self.finishing = Finishing()
@@ -128,7 +128,7 @@ class ClusterBackend(Backend):
             return
         for end in list(self.on_close):
             end(Closed("the client is closed"))
-        self.waves.hurry()
+        self.batcher.hurry()
         await self.finishing.wait()
         self.deadlines.closed = True
         await self.oracle.close()
@@ -142,7 +142,7 @@ class ClusterBackend(Backend):
         if not self._steps:
             from nokv.client.txn.steps import Steps
 
-            self._steps.append(Steps(self.sender, self.waves, self.oracle))
+            self._steps.append(Steps(self.sender, self.batcher, self.oracle))
         # Two threads may get here together. A commit passes its own locks only if they share one object.
         return self._steps[0]
 
@@ -174,14 +174,14 @@ class ClusterBackend(Backend):
     async def get(self, key: bytes, timeout_s: Timeout, follower: bool) -> bytes | None:
         deadline, keys = self.deadlines.deadline(timeout_s), [key]
         call = read_call(_FOLLOWER_READ if follower else _READ, self._find, keys, deadline)
-        if call is not None and (values := await self.waves.send(call)) is not ALONE:
+        if call is not None and (values := await self.batcher.send(call)) is not ALONE:
             return values[0]  # type: ignore[no-any-return]
         return (await self.reader.read_keys(keys, 0, deadline, follower))[0]
 
     async def read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
         if not read_ts:
             call = read_call(_FOLLOWER_READ if follower else _READ, self._find, keys, deadline)
-            if call is not None and (values := await self.waves.send(call)) is not ALONE:
+            if call is not None and (values := await self.batcher.send(call)) is not ALONE:
                 return values  # type: ignore[no-any-return]
         return await self.reader.read_keys(keys, read_ts, deadline, follower)
 
@@ -193,10 +193,10 @@ class ClusterBackend(Backend):
 
         return await get_versioned(self.sender, self.oracle, key, deadline, unique=self.unique_versions)
 
-    async def stamps_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
-        from nokv.client.txn.versions import stamps_of
+    async def version_tokens_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
+        from nokv.client.txn.versions import version_tokens_of
 
-        return await stamps_of(self.sender, keys, hold.timestamp, deadline)
+        return await version_tokens_of(self.sender, keys, hold.timestamp, deadline)
 
     async def expiries_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
         from nokv.client.txn.listings import expiries_of
@@ -246,7 +246,7 @@ class ClusterBackend(Backend):
         elif commit.values is not None and not commit.reads:
             after_ts = sender.seen_ts
             if (call := self.steps.call_by_value(commit, after_ts, deadline)) is not None:
-                result = await self.waves.send(call)
+                result = await self.batcher.send(call)
                 if type(result) is bytes and (commit_ts := done_ts(result)):
                     sender.seen_ts = commit_ts
                     return
@@ -374,7 +374,7 @@ class ClusterBackend(Backend):
         if route is not None and size <= WRITE_KEY_MAX and route.leader_address:
             size += len(value or b"")
             call = Call(_WRITE, route, (key, value), size, deadline)
-            if size <= TOGETHER_BYTES_MAX and await self.waves.send(call) is not ALONE:
+            if size <= TOGETHER_BYTES_MAX and await self.batcher.send(call) is not ALONE:
                 return
         await self.write([(key, value)], deadline)
 
@@ -404,7 +404,7 @@ class ClusterBackend(Backend):
 
     async def read_newest(self, keys: list[bytes], deadline: float) -> list[bytes | None] | None:
         call = read_call(_READ, self._find, keys, deadline)
-        values: Any = ALONE if call is None else await self.waves.send(call)
+        values: Any = ALONE if call is None else await self.batcher.send(call)
         return None if values is ALONE else values
 
     async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
@@ -426,7 +426,7 @@ class ClusterBackend(Backend):
             return None
         flags = SCAN_REVERSE * reverse | SCAN_KEYS_ONLY * (not values) | SCAN_FAMILIES * in_area(low)
         command = (low, high, rows_max or min(limit or 0, sys.maxsize), flags)
-        found = await self.waves.send(Call(CallKind.SCAN, route, command, size, deadline))
+        found = await self.batcher.send(Call(CallKind.SCAN, route, command, size, deadline))
         if found is ALONE:
             return None
         pairs, more = found

@@ -1,7 +1,7 @@
 """Sends the calls of a blocking client on the callers' own threads, which saves two thread switches for each.
 
 A thread that finds its store's connection free sends its call together with those that other threads have queued, and
-hands out the replies. One such wave is under way on a connection at a time. Reads and writes have separate connections.
+hands out the replies. One such batch is under way on a connection at a time. Reads and writes have separate connections.
 A call that cannot be sent soon is left to the event loop. Any thread may use this module, also in a signal handler.
 """
 
@@ -16,15 +16,15 @@ from collections import deque
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from nokv._ext.cluster.calls import ALONE, Call, Request, Wave, may_share_deadline
+from nokv._ext.cluster.calls import ALONE, Call, CallBatch, Request, may_share_deadline
 from nokv._ext.cluster.protowire import RegionReply
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.loop_thread import LoopThread
 from nokv.client.routing.attempt import error_of, unanswered
+from nokv.client.routing.batches import NOT_SENT
 from nokv.client.routing.retry import judge
 from nokv.client.routing.sender import ANSWER_BYTES, SILENCE_S
 from nokv.client.routing.succession import WRITE_DOUBT_S
-from nokv.client.routing.waves import NOT_SENT
 from nokv.client.transport import (
     BATCH_HEADERS,
     BATCH_PATH,
@@ -44,18 +44,18 @@ __all__ = ["DirectCalls"]
 
 CALLS_BEFORE = 16
 """Number of calls before the first direct connection is opened. A program that makes only a few does not need one."""
-REST_S, REST_S_MAX = 1.0, 60.0
+COOLDOWN_S, COOLDOWN_S_MAX = 1.0, 60.0
 """The pause after a connection has failed. Each further failure doubles it."""
 WAIT_S = 0.025
-"""A call waits this long for another thread's wave, one of whose calls may be waiting for a lock."""
+"""A call waits this long for another thread's batch, one of whose calls may be waiting for a lock."""
 LOOK_S = 0.01
 """An overdue write looks this long for its answer after each question about the leader."""
-WAVE_BYTES_MAX = 1 << 20
+BATCH_BYTES_MAX = 1 << 20
 _SEND = object()
 """Tells a waiting thread that the connection is free."""
 
 
-class _Lane:
+class _Connection:
     """The calls that wait for one connection. Only the thread that holds `lock` uses the connection."""
 
     __slots__ = ("last_id", "lock", "queue", "stream", "used_s")
@@ -65,7 +65,7 @@ class _Lane:
         self.queue: deque[Call] = deque()
         self.stream: BlockingStream | None = None
         self.last_id = 0
-        self.used_s = 0.0  # when the last wave began
+        self.used_s = 0.0  # when the last batch began
 
     def take(self, call: Call) -> bool:
         """Remove the call from the queue. Return False if another thread has taken it."""
@@ -91,78 +91,80 @@ class DirectCalls:
         self._sender = backend.sender
         self._thread = thread
         self._pid = os.getpid()
-        self._lanes: dict[tuple[str, bool], _Lane] = {}
+        self._connections: dict[tuple[str, bool], _Connection] = {}
         self._before = 0
-        self._rest_s = REST_S
-        self._rests_until = 0.0
+        self._cooldown_s = COOLDOWN_S
+        self._cooldown_until_s = 0.0
         self._closed = False
 
     def send(self, call: Call) -> Any:
         """Make one attempt. Return the call's result, an exception to raise, or NOT_SENT."""
-        lane = self._lanes.get(call.lane)
-        if lane is None:
+        connection = self._connections.get(call.queue_key)
+        if connection is None:
             if self._before < CALLS_BEFORE:
                 self._before += 1
                 return NOT_SENT
-            lane = self._lanes.setdefault(call.lane, _Lane())
-        if not lane.lock.acquire(False):
-            return self._wait(lane, call)
+            connection = self._connections.setdefault(call.queue_key, _Connection())
+        if not connection.lock.acquire(False):
+            return self._wait(connection, call)
         try:
-            return self._send_wave(lane, call)
+            return self._send_batch(connection, call)
         finally:
-            self._leave(lane)
+            self._leave(connection)
 
-    def _wait(self, lane: _Lane, call: Call) -> Any:
+    def _wait(self, connection: _Connection, call: Call) -> Any:
         """Queue the call until another thread has sent it, or the connection is free."""
-        if time.monotonic() - lane.used_s > WAIT_S:
+        if time.monotonic() - connection.used_s > WAIT_S:
             return NOT_SENT
         inbox: SimpleQueue[Any] = SimpleQueue()
         call.waiter, timeout_s = inbox, WAIT_S
         try:
-            lane.queue.append(call)
+            connection.queue.append(call)
             while True:
-                if lane.lock.acquire(False):
+                if connection.lock.acquire(False):
                     try:
-                        if lane.take(call):
-                            return self._send_wave(lane, call)
+                        if connection.take(call):
+                            return self._send_batch(connection, call)
                     finally:
-                        self._leave(lane)
+                        self._leave(connection)
                 try:
                     result = inbox.get(timeout=timeout_s)
                 except Empty:
-                    if lane.take(call):
+                    if connection.take(call):
                         return NOT_SENT
                     timeout_s = 1.0  # the thread that has taken it answers by the deadline
                     continue
                 if result is not _SEND:
                     return result
         except BaseException:
-            lane.take(call)
+            connection.take(call)
             raise
 
-    def _leave(self, lane: _Lane) -> None:
+    def _leave(self, connection: _Connection) -> None:
         if self._closed:
-            lane.hang_up()
-        lane.lock.release()
-        if lane.queue:
+            connection.hang_up()
+        connection.lock.release()
+        if connection.queue:
             with contextlib.suppress(IndexError):  # another thread has taken the calls meanwhile
-                lane.queue[0].waiter.put(_SEND)
+                connection.queue[0].waiter.put(_SEND)
 
-    def _send_wave(self, lane: _Lane, own: Call) -> Any:
+    def _send_batch(self, connection: _Connection, own: Call) -> Any:
         """Send `own` and other waiting calls in one message. Give those their results, and return that of `own`."""
-        now, stream, sender = time.monotonic(), lane.stream, self._sender
-        address, write = own.lane
-        idle_s, lane.used_s = now - lane.used_s, now
+        now, stream, sender = time.monotonic(), connection.stream, self._sender
+        address, write = own.queue_key
+        idle_s, connection.used_s = now - connection.used_s, now
         if stream is None or idle_s > IDLE_S or (write and not stream.is_usable()):
-            lane.hang_up()
-            stream = lane.stream = self._dial(address, own.deadline - now)
+            connection.hang_up()
+            stream = connection.stream = self._dial(address, own.deadline - now)
             now = time.monotonic()
         if stream is None or self._closed or own.deadline <= now:
             return NOT_SENT
-        wave = Wave(self._with_queued(lane, own, now) if lane.queue else [own], lane.last_id, now)
-        lane.last_id, deadline, waiting = wave.last_id, wave.deadline, wave.waiting
+        batch = CallBatch(
+            self._with_queued(connection, own, now) if connection.queue else [own], connection.last_id, now
+        )
+        connection.last_id, deadline, waiting = batch.last_id, batch.deadline, batch.waiting
         try:
-            stream.send(wave.message(now, sender.seen_ts if write else 0, ANSWER_BYTES), deadline)
+            stream.send(batch.message(now, sender.seen_ts if write else 0, ANSWER_BYTES), deadline)
             while waiting:
                 until = time.monotonic() + (WRITE_DOUBT_S if write else SILENCE_S)
                 try:
@@ -171,10 +173,10 @@ class DirectCalls:
                     if not write:
                         raise
                     message = self._receive_overdue(stream, list(waiting.values()), deadline)
-                if not wave.take(message, sender, _refusal_of):
+                if not batch.take(message, sender, _refusal_of):
                     raise StreamBroken("the store runs an earlier release")  # `Sender` reports that
         except BaseException as error:  # an interrupt may leave a partial message on the connection
-            lane.hang_up()
+            connection.hang_up()
             try:
                 if isinstance(error, TimeoutError) and time.monotonic() - now >= HANGS_S and not self._closed:
                     self._thread.run(self._avoid(own))
@@ -183,16 +185,20 @@ class DirectCalls:
                     request.deliver(self._unanswered(request, error, number))
             if not isinstance(error, (OSError, StreamBroken)):
                 raise
-        self.done += wave.done
+        self.done += batch.done
         return own.result
 
-    def _with_queued(self, lane: _Lane, own: Call, now: float) -> list[Call]:
+    def _with_queued(self, connection: _Connection, own: Call, now: float) -> list[Call]:
         """Return `own`, and the waiting calls that can share its deadline. These leave the queue."""
         size, calls = own.size, [own]
         if threading.current_thread() is threading.main_thread():
             return calls  # a signal may interrupt this thread, which must not leave the writes of others in doubt
-        for call in lane.queue.copy():
-            if size < WAVE_BYTES_MAX and may_share_deadline(own.deadline, call.deadline, now) and lane.take(call):
+        for call in connection.queue.copy():
+            if (
+                size < BATCH_BYTES_MAX
+                and may_share_deadline(own.deadline, call.deadline, now)
+                and connection.take(call)
+            ):
                 calls.append(call)
                 size += call.size
         return calls
@@ -231,7 +237,7 @@ class DirectCalls:
         self._sender.cache.avoid_store(call.route.leader.store_id)
 
     def _dial(self, address: str, left_s: float) -> BlockingStream | None:
-        if self._closed or left_s <= 0 or time.monotonic() < self._rests_until:
+        if self._closed or left_s <= 0 or time.monotonic() < self._cooldown_until_s:
             return None
         cluster, tls = self._backend.cluster.value, self._backend.tls
         try:
@@ -244,10 +250,10 @@ class DirectCalls:
                 timeout_s=min(CONNECT_TIMEOUT_S, left_s),
             )
         except (OSError, StreamBroken):  # the event loop's attempt reports the cause if it fails too
-            self._rests_until = time.monotonic() + self._rest_s
-            self._rest_s = min(2 * self._rest_s, REST_S_MAX)
+            self._cooldown_until_s = time.monotonic() + self._cooldown_s
+            self._cooldown_s = min(2 * self._cooldown_s, COOLDOWN_S_MAX)
             return None
-        self._rest_s = REST_S
+        self._cooldown_s = COOLDOWN_S
         return stream
 
     def close(self) -> None:
@@ -255,11 +261,13 @@ class DirectCalls:
         self._closed = True
         if os.getpid() != self._pid:
             return  # the connections are the parent's
-        for lane in list(self._lanes.values()):
-            if (stream := lane.stream) is not None:
+        for connection in list(self._connections.values()):
+            if (stream := connection.stream) is not None:
                 stream.hang_up()
-            if lane.lock.acquire(blocking=False):  # otherwise the thread that holds the lock closes the connection
-                self._leave(lane)
+            if connection.lock.acquire(
+                blocking=False
+            ):  # otherwise the thread that holds the lock closes the connection
+                self._leave(connection)
 
 
 def _refusal_of(request: Request, reply: RegionReply) -> Exception | None:

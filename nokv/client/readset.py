@@ -39,7 +39,7 @@ class ReadSet:
         self.values: dict[bytes, bytes | None] = {}
         self.expiries: dict[bytes, int | None] = {}
         """For those keys of `values` whose time to live was read, when they expire."""
-        self.stamps: dict[bytes, int] = {}
+        self.version_tokens: dict[bytes, int] = {}
         """For those keys of `values` whose unique version was read, that version."""
         self.ranges: list[RangeRead] = []
 
@@ -48,11 +48,14 @@ class ReadSet:
 
     def without(self, keys: Container[bytes]) -> ReadSet:
         """Return the same reads, except the point reads of `keys`."""
-        rest = ReadSet()
-        rest.values, rest.ranges = {key: value for key, value in self.values.items() if key not in keys}, self.ranges
-        rest.expiries = {key: expiry for key, expiry in self.expiries.items() if key not in keys}
-        rest.stamps = {key: stamp for key, stamp in self.stamps.items() if key not in keys}
-        return rest
+        others = ReadSet()
+        others.values, others.ranges = (
+            {key: value for key, value in self.values.items() if key not in keys},
+            self.ranges,
+        )
+        others.expiries = {key: expiry for key, expiry in self.expiries.items() if key not in keys}
+        others.version_tokens = {key: token for key, token in self.version_tokens.items() if key not in keys}
+        return others
 
     def covers(self, key: bytes) -> bool:
         """Return True if `key` was read, or is in the range of a scan."""

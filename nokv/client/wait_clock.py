@@ -32,7 +32,7 @@ class WaitClock:
         self._timer: asyncio.TimerHandle | None = None
         self._runs_until_s = -math.inf  # the time of the loop at which a pause begins, unless the timer fires first
         self._stopped_s = -math.inf  # the time of the loop at which the timer was last stopped
-        self._is_sparse = False  # True from a start after more than a tick of rest until the timer fires or stops
+        self._is_sparse = False  # True from a start after more than an idle tick until the timer fires or stops
 
     def now(self) -> float:
         self._was_read = True
@@ -41,7 +41,7 @@ class WaitClock:
             now_s = self._restart()
         return now_s - self.paused_s
 
-    def rest(self) -> None:
+    def stop_if_idle(self) -> None:
         """Stop the timer after a call that came alone, so that it does not wake an idle program.
 
         Calls that follow each other closely share one timer, which costs less than starting one for each."""

@@ -51,7 +51,7 @@ class ClusterTransactions:
         async def read(txn: Any) -> pb.GetResult:
             value = await txn.get(key, family=family)
             ttl_ms = None if value is None else await txn.ttl(key, family=family)
-            version = (await txn._stamps([key], family))[0] if with_version else None
+            version = (await txn._version_tokens([key], family))[0] if with_version else None
             return pb.GetResult(found=value is not None, value=value, version=version, ttl_ms=ttl_ms or 0)
 
         return await self._store.run(read)
@@ -81,7 +81,7 @@ class ClusterTransactions:
         versioned = [(one.family, one.key) for one in request.conditions if one.HasField("version_equals")]
         kept = [(write.family, write.key) for write in request.writes if write.keep_ttl]
         values = await self._read(txn, checked + kept)
-        versions = await _by_family(txn._stamps, versioned, families)
+        versions = await _by_family(txn._version_tokens, versioned, families)
         failed = [
             at for at, key in enumerate(checked) if not holds(request.conditions[at], values[key], versions.get(key))
         ]

@@ -88,12 +88,12 @@ class TlsFiles:
 
 @dataclass(slots=True, frozen=True)
 class TlsMaterial:
-    """A consistent set of PEM data. `stamp` changes when the files do. Times are in Unix seconds."""
+    """A consistent set of PEM data. `file_states` changes when the files do. Times are in Unix seconds."""
 
     ca: bytes
     certificate: bytes
     key: bytes
-    stamp: tuple[tuple[int, int, int], ...]
+    file_states: tuple[tuple[int, int, int], ...]
     client: ssl.SSLContext
     server: ssl.SSLContext
     expires_at_s: int
@@ -147,7 +147,7 @@ class Tls:
         with self._lock:
             problem, before = "", self._material
             try:
-                if reread or self._stamp() != before.stamp:
+                if reread or self._file_states() != before.file_states:
                     self._material = self._read()
             except (UsageError, OSError) as error:
                 problem = str(error)
@@ -186,7 +186,7 @@ class Tls:
         """Return the context for a new incoming connection."""
         return self.material().server
 
-    def _stamp(self) -> tuple[tuple[int, int, int], ...]:
+    def _file_states(self) -> tuple[tuple[int, int, int], ...]:
         found = [path.stat() for path in self.files.paths()]
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
 
@@ -202,14 +202,14 @@ class Tls:
                 raise UsageError(f"{files.key} can be read by others", hint=f"chmod 600 {files.key}")
             logger.warning("every user of this machine can read the private key %s", files.key)
         for _ in range(3):  # A file may be replaced during the read.
-            stamp = self._stamp()
+            file_states = self._file_states()
             ca = b"" if files.ca is None else _pem(files.ca, "CERTIFICATE")
             certificate, key = _pem(files.certificate, "CERTIFICATE"), _pem(files.key, "PRIVATE KEY")
             contexts = client_context(self), server_context(self)
-            if self._stamp() == stamp:
+            if self._file_states() == file_states:
                 ends = min(_times(certificate, _NOT_AFTER), default=0), max(_times(ca, _NOT_AFTER), default=0)
                 start = max(_times(certificate, _NOT_BEFORE), default=0)
-                return TlsMaterial(ca, certificate, key, stamp, *contexts, *ends, start)
+                return TlsMaterial(ca, certificate, key, file_states, *contexts, *ends, start)
         raise UsageError(f"{files.certificate} or its key keeps changing")
 
     def _missing(self, path: Path) -> UsageError:

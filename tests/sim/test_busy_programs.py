@@ -27,7 +27,7 @@ def test_a_program_that_blocks_its_event_loop_is_not_held_back():
             assert not sender.throttles
         await asyncio.gather(*calls)
         assert not sender.throttles and db.stats["retries"] == retries
-        assert {lane.wait_s for lane in db.backend.waves._lanes.values()} == {0.01}
+        assert {queue.wait_s for queue in db.backend.batcher._queues.values()} == {0.01}
 
     play(script)
 

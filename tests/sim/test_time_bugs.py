@@ -147,7 +147,7 @@ class Script:
         sim = self.sim
 
         async def write(delay_s):
-            db = connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())  # one client would form waves
+            db = connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())  # one client would form batches
             await asyncio.sleep(delay_s)
             while not splitting.done():
                 await db.put(b"zz", b"")

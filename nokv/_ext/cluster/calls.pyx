@@ -1,7 +1,7 @@
 """Packs the small calls of a client's callers into a few requests, and divides the replies among them again. Pure.
 
 A call gets one attempt in this way. If that has no effect, or its answer is unusual, the result is ALONE and the caller continues
-by itself through `Sender`, which retries. nokv/client/routing/waves.py sends the requests on an event loop, and
+by itself through `Sender`, which retries. nokv/client/routing/batches.py sends the requests on an event loop, and
 nokv/client/direct.py on a caller's thread.
 """
 
@@ -55,17 +55,17 @@ cdef class Call:
     """One caller's command for the leader of `route`. `size` is its length in bytes."""
 
     cdef readonly object kind, route, command
-    cdef readonly tuple lane        # the store's address, and whether the call writes; reads do not wait for the syncs of writes
+    cdef readonly tuple queue_key   # the store's address, and whether the call writes; reads do not wait for the syncs of writes
     cdef readonly Py_ssize_t size
     cdef public double deadline
     cdef public list key_regions    # the region of each key or step, for a call that spans several
     cdef public object waiter       # a future, the queue on which a thread waits, or None for the thread that sends the call
-    cdef readonly object result     # what a `Wave` has delivered
+    cdef readonly object result     # what a `CallBatch` has delivered
     cdef int code
 
     def __cinit__(self, kind, route, command, Py_ssize_t size, double deadline):
         self.kind, self.code, self.route, self.command, self.size, self.deadline = kind, kind, route, command, size, deadline
-        self.lane = (route.leader_address, self.code >= WRITE)
+        self.queue_key = (route.leader_address, self.code >= WRITE)
 
 
 def read_call(kind, find, list keys not None, double deadline):
@@ -96,7 +96,7 @@ def read_call(kind, find, list keys not None, double deadline):
 
 
 cpdef bint may_share_deadline(double deadline, double other, double now) noexcept:
-    """Return True if a call may share a wave whose deadline is `other`: they differ by at most 50 ms and 5 % of what is left."""
+    """Return True if a call may share a batch whose deadline is `other`: they differ by at most 50 ms and 5 % of what is left."""
     cdef double apart_s = deadline - other if deadline > other else other - deadline
     return apart_s <= 0.05 and apart_s <= 0.05 * (deadline - now)
 
@@ -277,7 +277,7 @@ cdef class Request:
 
 
 cpdef list requests_of(list calls, double now):
-    """Combine the calls of one lane: one request for each kind and region, or for all regions of a kind that spans."""
+    """Combine the calls of one queue: one request for each kind and region, or for all regions of a kind that spans."""
     cdef Call call
     cdef Request request
     cdef list candidates, requests = []
@@ -303,7 +303,7 @@ cpdef list requests_of(list calls, double now):
 
 
 @cython.final
-cdef class Wave:
+cdef class CallBatch:
     """The calls of blocking callers that travel in one message. Their requests are numbered from `last_id` + 1 on."""
 
     cdef readonly dict waiting      # the unanswered requests by their number

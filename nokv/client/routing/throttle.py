@@ -5,7 +5,7 @@ the bytes that it has under way, and adapts that window to keep their wait at th
 (RFC 6817). It measures the wait of reads itself. That of writes comes from the store (raftstore/kv/backlog.py), because
 their time includes locks and disks.
 
-One rule holds here, in `pacing.py` and in `waves.py`: only calls to a store that is known to be behind are held back.
+One rule holds here, in `pacing.py` and in `batches.py`: only calls to a store that is known to be behind are held back.
 The evidence is a wait that the store reports, or a time on the `WaitClock`, which leaves out the program's own time.
 """
 

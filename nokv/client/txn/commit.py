@@ -257,7 +257,7 @@ class Committer:
         on_loop = self._sender.deadlines.on_loop
         locked: set[int] = set()
         try:
-            # 1. Try to take all locks in one wave.
+            # 1. Try to take all locks in one batch.
             earliest, locked = await self._lock_together(parts, deadline, one_store=one_store)
             has_all_locks = len(locked) == len(self._writes)
             if has_all_locks and one_store:
@@ -290,7 +290,7 @@ class Committer:
         self._clean_up_with(self._commit_all())
 
     async def _lock_together(self, parts: Parts, deadline: float, *, one_store: bool) -> tuple[int, set[int]]:
-        """Try once to lock all keys in one wave. Return the earliest commit timestamp and the locked positions."""
+        """Try once to lock all keys in one batch. Return the earliest commit timestamp and the locked positions."""
         earliest = 0
         locked: set[int] = set()
         # Writers that have read nothing wait for locks, so they must queue in the same order in every region. That only
@@ -443,11 +443,13 @@ class Committer:
             for key, expiry in reads.expiries.items():
                 if expiries.get(key) != expiry:
                     raise conflict_on(key, "{} has another time to live now")
-        if reads.stamps:
-            from nokv.client.txn.versions import stamps_of
+        if reads.version_tokens:
+            from nokv.client.txn.versions import version_tokens_of
 
-            for key, stamp in (await stamps_of(self._sender, list(reads.stamps), timestamp, deadline)).items():
-                if stamp != reads.stamps[key]:
+            for key, token in (
+                await version_tokens_of(self._sender, list(reads.version_tokens), timestamp, deadline)
+            ).items():
+                if token != reads.version_tokens[key]:
                     raise conflict_on(key, "{} has another version now")
         for read in reads.ranges:
             if not read.same_pairs(await self._scan_again(read, timestamp, deadline)):
@@ -546,7 +548,7 @@ class Committer:
         return self._sender.deadlines.now() + FINISH_S
 
     def _submit(self, route: Route, step: Step) -> asyncio.Future[Any]:
-        """Submit a step of the clean-up, with the deadline that most other calls of its wave have."""
+        """Submit a step of the clean-up, with the deadline that most other calls of its batch have."""
         deadlines = self._sender.deadlines
         return self._steps.submit(route, step, deadlines.now() + deadlines.timeout_s)
 
@@ -565,7 +567,7 @@ class Committer:
     async def _finish_keys(
         self, step_for: Callable[[list[Mutation]], Step], keys: Sequence[Mutation], deadline: float
     ) -> bool:
-        """Send each region the step for its part of `keys`: in the next wave, and then until it is answered.
+        """Send each region the step for its part of `keys`: in the next batch, and then until it is answered.
 
         Return False if a region has refused it. That happens if one of its keys was committed by a reader, and the
         commit record has been collected since.

@@ -18,9 +18,9 @@ from nokv._ext.cluster.transaction import done_ts, pack_step
 from nokv.client.arguments import is_small
 from nokv.client.backend import Commit, conflict_on
 from nokv.client.routing.attempt import Again, Doubt, unanswered
+from nokv.client.routing.batches import Batcher
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
-from nokv.client.routing.waves import Waves
 from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.errors import Corruption, Indeterminate, KeyLocked, ReadOnly, RetryError, Unavailable, UsageError
 from nokv.mvcc.locks import Lock, decode_lock, decode_pending
@@ -58,9 +58,9 @@ _AT_ONCE = StepKind.COMMIT_AT_ONCE.value
 class Steps:
     """Sends the transaction steps of one client, and remembers the locks that it has met."""
 
-    def __init__(self, sender: Sender, waves: Waves, oracle: Oracle) -> None:
+    def __init__(self, sender: Sender, batcher: Batcher, oracle: Oracle) -> None:
         self._sender = sender
-        self._waves = waves
+        self._batcher = batcher
         self._oracle = oracle
         self._contended_until_s = self._ids_too_old_until_s = 0.0
         self._met: dict[int, float] = {}  # start_ts of a blocking transaction -> when its lock was first met
@@ -141,8 +141,8 @@ class Steps:
         return Call(CallKind.STEP, route, (writes[0][0], packed), len(packed), deadline)
 
     async def once(self, route: Route, step: Step, deadline: float, doubt: Doubt) -> Answer | None:
-        """Send a step in the next wave, on a route from `divide`. Return None if it must be sent again with `ask`."""
-        return self.answer_of(step, await self._waves.send(_call(route, step, deadline)), doubt)
+        """Send a step in the next batch, on a route from `divide`. Return None if it must be sent again with `ask`."""
+        return self.answer_of(step, await self._batcher.send(_call(route, step, deadline)), doubt)
 
     async def together(self, parts: Sequence[tuple[Route, Step]], deadline: float) -> list[Any]:
         """Send steps for regions with one leader in one request, and return the result of each for `answer_of`."""
@@ -151,15 +151,15 @@ class Steps:
         size = sum([len(packed) for _, packed in commands])
         call = Call(_kind_of(step), route, commands, size, deadline)
         call.key_regions = [route.region.region_id for route, _ in parts]
-        results = await self._waves.send(call)
+        results = await self._batcher.send(call)
         return results if type(results) is list else [results] * len(parts)
 
     def submit(self, route: Route, step: Step, deadline: float) -> asyncio.Future[Any]:
         """Like `once`, but return a future of the result that `answer_of` takes."""
         call = _call(route, step, deadline)
         if isinstance(step, Forget):
-            return self._waves.ride(call)
-        return self._waves.submit(call, unlocks=isinstance(step, CommitLocks))
+            return self._batcher.piggyback(call)
+        return self._batcher.submit(call, unlocks=isinstance(step, CommitLocks))
 
     def answer_of(self, step: Step, result: Any, doubt: Doubt) -> Answer | None:
         if type(result) is bytes and isinstance(step, Prewrite) and (ts := done_ts(result)):
@@ -254,7 +254,7 @@ class Steps:
             if waited_s >= BEAR_S:
                 due[lock.start_ts] = (key, lock)
             elif (task := self._unlocking.get(lock.start_ts)) is not None:
-                self._waves.unlock_now()
+                self._batcher.unlock_now()
                 await asyncio.wait([task], timeout=min(BEAR_S, deadline - now))
                 cleared |= task.done() and self._unlocking.pop(lock.start_ts, None) is not None
         for key, lock in due.values():

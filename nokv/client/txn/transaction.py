@@ -212,12 +212,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             self._reads.expiries.update((key, found.get(key)) for key in raw)
         return list(map(found.get, raw))
 
-    async def _stamps(self, keys: list[bytes], family: FamilyLike) -> list[int]:
+    async def _version_tokens(self, keys: list[bytes], family: FamilyLike) -> list[int]:
         """Return the unique versions of keys that have been read, for `nokv grpc`. The commit checks them."""
         hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap_keys(keys)
-        found = await self.backend.stamps_of(raw, hold, self._deadline())
+        found = await self.backend.version_tokens_of(raw, hold, self._deadline())
         if self._reads is not None:
-            self._reads.stamps.update(found)
+            self._reads.version_tokens.update(found)
         return [found[key] for key in raw]
 
     def scan(

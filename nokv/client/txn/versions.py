@@ -20,7 +20,7 @@ from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed
 from nokv.mvcc.requests import PutIfVersion
 from nokv.mvcc.steps import Answer, Outcome
 
-__all__ = ["Version", "get_versioned", "stamps_of", "write_expecting"]
+__all__ = ["Version", "get_versioned", "version_tokens_of", "write_expecting"]
 
 VERSION_BYTES = 8
 
@@ -28,8 +28,8 @@ VERSION_BYTES = 8
 class Version(int):
     """A key's version that also remembers which write it came from, so it never matches a later life of the key.
 
-    It compares and prints as a plain integer. `stamp` identifies the write (nokv/mvcc/counting.py). It is 0 for a
-    missing key."""
+    It compares and prints as a plain integer. `stamp` is the version token, which identifies the write
+    (nokv/mvcc/counting.py). It is 0 for a missing key. The attribute has this name in pickles too."""
 
     stamp: int
 
@@ -42,7 +42,7 @@ class Version(int):
 async def get_versioned(
     sender: Sender, oracle: Oracle, key: bytes, deadline: float, *, unique: bool
 ) -> tuple[bytes | None, int]:
-    """Return the value and its version, or (None, 0) for a missing key. A `unique` version is the bare stamp."""
+    """Return the value and its version, or (None, 0) for a missing key. A `unique` version is the bare token."""
     overtaking = Overtaking()
 
     async def read(read_ts: int, route: Route) -> tuple[bytes | None, int] | None:
@@ -75,10 +75,10 @@ async def get_versioned(
     return found
 
 
-async def stamps_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadline: float) -> dict[bytes, int]:
-    """Return the stamp of each value that a reader at `read_ts` sees, or 0 if its key is missing.
+async def version_tokens_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadline: float) -> dict[bytes, int]:
+    """Return the version token of each value that a reader at `read_ts` sees, or 0 if its key is missing.
 
-    A reply has room for one stamp, so each key needs a request. Those to one store share a message.
+    A reply has room for one token, so each key needs a request. Those to one store share a message.
     """
 
     async def read(key: bytes, route: Route) -> int:
@@ -118,7 +118,7 @@ async def write_expecting(
         wanted = Version(VERSION_MAX if expected else 0, expected)
     else:
         wanted = expected if isinstance(expected, Version) else Version(expected)
-    # Without a stamp, and on release 0.3.0, a step is refused if its key was written since its start_ts.
+    # Without a version token, and on release 0.3.0, a step is refused if its key was written since its start_ts.
     hold, began_s = None, 0.0
     if (wanted.stamp or wanted == 0) and steps.ids_are_recent:
         hold, began_s = await oracle.commit_id(deadline)
@@ -129,12 +129,12 @@ async def write_expecting(
             began_s = sender.deadlines.now()  # the wait for a coordinator must not prolong the time to live
         now_ms = hold.time_ms + int((sender.deadlines.now() - began_s) * 1000)
         expiries = {} if ttl_ms is None else {key: expiry_after(now_ms, ttl_ms)}
-        by_stamp = bool(wanted.stamp) or wanted == 0
+        by_token = bool(wanted.stamp) or wanted == 0
         step = PutIfVersion(
             hold.timestamp,
             [(key, value)],
             expected_version=int(wanted),
-            expected_token=wanted.stamp if by_stamp else None,
+            expected_token=wanted.stamp if by_token else None,
             expiries=expiries,
         )
         try:
@@ -151,8 +151,8 @@ async def write_expecting(
         hold = None
 
 
-def _version(number: int, stamp: int, *, unique: bool) -> int:
-    return stamp if unique else Version(number, stamp)
+def _version(number: int, token: int, *, unique: bool) -> int:
+    return token if unique else Version(number, token)
 
 
 async def _attempt(

@@ -1,4 +1,4 @@
-"""Regions whose answers a test scripts, in place of a client's sender, waves and oracle. It needs no store."""
+"""Regions whose answers a test scripts, in place of a client's sender, batcher and oracle. It needs no store."""
 
 import asyncio
 from collections import Counter, defaultdict
@@ -75,7 +75,7 @@ class ScriptedRegions:
             raise answer
         return None, encode_answer(await answer() if callable(answer) else answer)
 
-    # -- the waves ----------------------------------------------------------------------------------------------------
+    # -- the batcher --------------------------------------------------------------------------------------------------
     async def _result(self, key, packed, deadline):
         try:
             return (await self.attempt(self.find(key), packed, write=True, read_ts=0, deadline=deadline))[1]
@@ -90,7 +90,7 @@ class ScriptedRegions:
     def submit(self, call, unlocks=False):
         return asyncio.ensure_future(self.send(call))
 
-    ride = submit
+    piggyback = submit
 
     def unlock_now(self):
         self.hurried += 1

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from nokv._ext.cluster.calls import ALONE, CALLS_MAX, Call, CallKind, Wave, read_call, requests_of, timeout_ms
+from nokv._ext.cluster.calls import ALONE, CALLS_MAX, Call, CallBatch, CallKind, read_call, requests_of, timeout_ms
 from nokv._ext.cluster.command import pack_done, pack_results, unpack_reads
 from nokv._ext.cluster.protowire import RegionReply, decode_request, encode_response
 from nokv.client.routing.routes import Route, RouteCache
@@ -35,9 +35,9 @@ def test_each_reader_gets_its_own_values_from_pieces_in_any_order(seed):
     rng, cache = random.Random(seed), routes(1, 1, 1)
     wanted = [[rng.choice([b"a", b"h", b"z"]) + rng.randbytes(2) for _ in range(rng.randint(1, 4))] for _ in range(300)]
     calls = [read_call(CallKind.READ, cache.find, keys, rng.choice([5.0, 5.01, 9.0])) for keys in wanted]
-    wave, answers = Wave(calls, 7, 0.0), []
-    groups, _ = decode_request(wave.message(0.0, 0, 1 << 20))
-    assert [group.request_id for group in groups] == list(range(8, wave.last_id + 1)) and len(groups) < 10
+    batch, answers = CallBatch(calls, 7, 0.0), []
+    groups, _ = decode_request(batch.message(0.0, 0, 1 << 20))
+    assert [group.request_id for group in groups] == list(range(8, batch.last_id + 1)) and len(groups) < 10
     for group in groups:
         keys, _ = unpack_reads(group.commands, b"", b"")
         assert group.key_regions == tuple(cache.find(key).region.region_id for key in keys)
@@ -48,9 +48,9 @@ def test_each_reader_gets_its_own_values_from_pieces_in_any_order(seed):
             piece.more = True
         answers.append(pieces)
     while answers := [pieces for pieces in answers if pieces]:
-        assert wave.waiting
-        assert wave.take(encode_response([rng.choice(answers).pop(0)], True), None, no_refusal)
-    assert [call.result for call in calls] == wanted and not wave.waiting and wave.done == len(groups)
+        assert batch.waiting
+        assert batch.take(encode_response([rng.choice(answers).pop(0)], True), None, no_refusal)
+    assert [call.result for call in calls] == wanted and not batch.waiting and batch.done == len(groups)
 
 
 def test_a_reader_whose_values_are_missing_or_unread_goes_on_alone():
@@ -86,7 +86,7 @@ def test_a_writer_is_answered_after_the_client_knows_its_timestamp():
     sender, seen = SimpleNamespace(seen_ts=0), []
     call = Call(CallKind.WRITE, routes(1, 1, 1).find(b"a"), (b"a", b"v"), 2, 5.0)
     call.waiter = SimpleNamespace(put=lambda result: seen.append((result, sender.seen_ts)))
-    assert Wave([call], 0, 0.0).take(encode_response([RegionReply(1, pack_done(1), 77)], True), sender, no_refusal)
+    assert CallBatch([call], 0, 0.0).take(encode_response([RegionReply(1, pack_done(1), 77)], True), sender, no_refusal)
     assert seen == [(None, 77)]
 
 

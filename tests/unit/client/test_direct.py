@@ -167,15 +167,15 @@ async def test_a_store_that_restarts_costs_no_write(cluster: Any, db: ClusterCli
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("wave_bytes_max", [direct.WAVE_BYTES_MAX, 1])
-async def test_threads_share_the_client(cluster: Any, db: ClusterClient, wave_bytes_max: int) -> None:
+@pytest.mark.parametrize("batch_bytes_max", [direct.BATCH_BYTES_MAX, 1])
+async def test_threads_share_the_client(cluster: Any, db: ClusterClient, batch_bytes_max: int) -> None:
     def work(name: int) -> None:
         for number in range(50):
             key = b"%d/%d" % (name, number)
             db.put(key, key)
             assert db.get(key) == key
 
-    with knobs({"client.direct.WAVE_BYTES_MAX": wave_bytes_max}):
+    with knobs({"client.direct.BATCH_BYTES_MAX": batch_bytes_max}):
         await asyncio.gather(*(blocking(lambda name=name: work(name)) for name in range(4)))
     assert len(cluster.data()) == 200
 

@@ -1,7 +1,7 @@
-"""Sends the calls of an event loop in waves: one message to a store for all its regions, and one at a time.
+"""Sends the calls of an event loop in batches: one message to a store for all its regions, and one at a time.
 
-Calls that begin while a wave is under way gather for the next one. They would otherwise wait at the store, and each
-message costs the cluster a round of consensus. Reads and writes have separate lanes. `calls.pyx` packs a wave.
+Calls that begin while a batch is under way gather for the next one. They would otherwise wait at the store, and each
+message costs the cluster a round of consensus. Reads and writes have separate queues. `calls.pyx` packs a batch.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from nokv.client.routing.throttle import is_exempt
 from nokv.client.wait_clock import WaitClock
 from nokv.errors import NoKVError, Overloaded
 
-__all__ = ["NOT_SENT", "Waves"]
+__all__ = ["NOT_SENT", "Batcher"]
 
 WAIT_S = 0.01
-"""A wave holds back the next one for at most this long, because one of its calls may be waiting for a lock."""
+"""A batch holds back the next one for at most this long, because one of its calls may be waiting for a lock."""
 WAIT_S_MAX = 0.5
 """That time grows up to this limit while answers are slow or missing, which gives the store fewer requests.
 
@@ -29,27 +29,27 @@ A call that would lose half of its time in this way waits only for WAIT_S."""
 SLOW_S = 0.05
 """An answer is slow if it takes this much longer than the network explains."""
 NETWORK_S_MAX = 0.2
-"""The fastest answer of a lane is taken for the delay of the network, up to this limit."""
+"""The fastest answer of a queue is taken for the delay of the network, up to this limit."""
 THROTTLED_BYTES = 32 << 10
 """The size of a request to a store that is behind. It is small, because every client may have one under way."""
 STEP_BYTES = 2048
 """A transaction step costs a store as much as a value of this size."""
 LINGER_S = 0.005
-"""Maximum time for which an unlocking step waits to join the next wave. It waits only if calls come this often."""
-RIDE_S = 0.1
+"""Maximum time for which an unlocking step waits to join the next batch. It waits only if calls come this often."""
+PIGGYBACK_S = 0.1
 """A call that is in no hurry waits this long for another call to its region."""
 NOT_SENT: Any = object()
 """The result of a call that a blocking caller leaves to the event loop."""
 _FOLLOWER_READ = CallKind.FOLLOWER_READ  # faster to look up
 
 
-class _Lane:
+class _StoreQueue:
     __slots__ = (
         "answered_s",
         "busy",
+        "calls",
         "due",
         "fastest_s",
-        "queue",
         "running",
         "sent_s",
         "silent_from_s",
@@ -59,14 +59,14 @@ class _Lane:
     )
 
     def __init__(self) -> None:
-        self.queue: list[Call] = []
-        self.under_way: set[asyncio.Task[None]] = set()  # the requests of the last wave
-        self.running = 0  # the requests of all waves
+        self.calls: list[Call] = []
+        self.under_way: set[asyncio.Task[None]] = set()  # the requests of the last batch
+        self.running = 0  # the requests of all batches
         self.sent_s = 0.0
         self.answered_s = 0.0  # when the last request was answered
         self.silent_from_s = 0.0  # the same by the `WaitClock`
         self.busy = False  # the last call of a caller began less than LINGER_S after an answer
-        self.due = False  # the next wave leaves at the end of this iteration
+        self.due = False  # the next batch leaves at the end of this iteration
         self.timer: asyncio.TimerHandle | None = None
         self.fastest_s = NETWORK_S_MAX
         self.wait_s = WAIT_S
@@ -86,8 +86,8 @@ class _Lane:
         return leaves_s > max(latest_s, self.sent_s + WAIT_S)
 
 
-class Waves:
-    """The lanes of one client. Only `send` may be called off the event loop."""
+class Batcher:
+    """The queues of one client. Only `send` may be called off the event loop."""
 
     def __init__(self, sender: Sender) -> None:
         self.direct: Callable[[Call], Any] = lambda call: NOT_SENT
@@ -95,11 +95,11 @@ class Waves:
         self._sender = sender
         self._deadlines = sender.deadlines
         self._clock = sender.pool.clock
-        self._lanes: dict[tuple[str, bool], _Lane] = {}
+        self._queues: dict[tuple[str, bool], _StoreQueue] = {}
         self._running: dict[asyncio.Task[None], Request] = {}
-        self._riders: dict[int, list[Call]] = {}  # by region id
-        self._ride_timer: asyncio.TimerHandle | None = None
-        self._ride_s = RIDE_S
+        self._piggybacked: dict[int, list[Call]] = {}  # by region id
+        self._piggyback_timer: asyncio.TimerHandle | None = None
+        self._piggyback_s = PIGGYBACK_S
 
     async def send(self, call: Call) -> Any:
         """Make one attempt, and return the result of the call, ALONE or UNSURE."""
@@ -120,95 +120,95 @@ class Waves:
             raise
 
     def submit(self, call: Call, *, unlocks: bool = False) -> asyncio.Future[Any]:
-        """Add a call to the next wave, and return the future of its result. `unlocks` says that it releases locks."""
+        """Add a call to the next batch, and return the future of its result. `unlocks` says that it releases locks."""
         waiter: asyncio.Future[Any] = asyncio.Future()
-        call.waiter, lane = waiter, self._lanes.get(call.lane)
-        if lane is None:
-            lane = self._lanes[call.lane] = _Lane()
-        lane.queue.append(call)
-        if self._riders and call.kind is CallKind.STEP:
-            for rider in self._riders.pop(call.route.region.region_id, ()):
-                rider.deadline = call.deadline
-                lane.queue.append(rider)
-        if not lane.due:
+        call.waiter, queue = waiter, self._queues.get(call.queue_key)
+        if queue is None:
+            queue = self._queues[call.queue_key] = _StoreQueue()
+        queue.calls.append(call)
+        if self._piggybacked and call.kind is CallKind.STEP:
+            for piggybacked in self._piggybacked.pop(call.route.region.region_id, ()):
+                piggybacked.deadline = call.deadline
+                queue.calls.append(piggybacked)
+        if not queue.due:
             now = self._deadlines.now()
             if unlocks:  # a request that is under way may be waiting for these locks
-                waits, until_s = lane.busy and not lane.running, now + LINGER_S
+                waits, until_s = queue.busy and not queue.running, now + LINGER_S
             else:
-                lane.busy = now - lane.answered_s < LINGER_S
-                waits, until_s = bool(lane.under_way), lane.sent_s + lane.wait_s
-            if not waits or len(lane.queue) >= CALLS_MAX:
-                self._flush_soon(lane)
-            elif call.deadline - now < 2 * WAIT_S_MAX and lane.is_too_late(until_s, (now + call.deadline) / 2):
-                if lane.timer is not None:
-                    lane.timer.cancel()
-                lane.timer = waiter.get_loop().call_at(lane.sent_s + WAIT_S, self._flush, lane)
-            elif lane.timer is None:
-                lane.timer = waiter.get_loop().call_at(until_s, self._flush, lane)
+                queue.busy = now - queue.answered_s < LINGER_S
+                waits, until_s = bool(queue.under_way), queue.sent_s + queue.wait_s
+            if not waits or len(queue.calls) >= CALLS_MAX:
+                self._flush_soon(queue)
+            elif call.deadline - now < 2 * WAIT_S_MAX and queue.is_too_late(until_s, (now + call.deadline) / 2):
+                if queue.timer is not None:
+                    queue.timer.cancel()
+                queue.timer = waiter.get_loop().call_at(queue.sent_s + WAIT_S, self._flush, queue)
+            elif queue.timer is None:
+                queue.timer = waiter.get_loop().call_at(until_s, self._flush, queue)
         return waiter
 
     def unlock_now(self) -> None:
-        """Send the steps that release locks without waiting for a wave, because a caller has met such a lock."""
-        for lane in self._lanes.values():
-            lane.busy = False
-            if lane.queue:
-                self._flush_soon(lane)
+        """Send the steps that release locks without waiting for a batch, because a caller has met such a lock."""
+        for queue in self._queues.values():
+            queue.busy = False
+            if queue.calls:
+                self._flush_soon(queue)
 
-    def ride(self, call: Call) -> asyncio.Future[Any]:
-        """Like `submit`, but delay the step until another one goes to its region, or for at most RIDE_S."""
+    def piggyback(self, call: Call) -> asyncio.Future[Any]:
+        """Like `submit`, but delay the step until another one goes to its region, or for at most PIGGYBACK_S."""
         loop = asyncio.get_running_loop()
         waiter = call.waiter = loop.create_future()
-        self._riders.setdefault(call.route.region.region_id, []).append(call)
-        if self._ride_timer is None:
-            self._ride_timer = loop.call_later(self._ride_s, self._send_riders)
+        self._piggybacked.setdefault(call.route.region.region_id, []).append(call)
+        if self._piggyback_timer is None:
+            self._piggyback_timer = loop.call_later(self._piggyback_s, self._send_piggybacked)
         return waiter
 
     def hurry(self) -> None:
         """Send all waiting calls at once from now on, because the client is closing."""
-        self._ride_s = 0.0
-        self._send_riders()
+        self._piggyback_s = 0.0
+        self._send_piggybacked()
         self.unlock_now()
 
-    def _send_riders(self) -> None:
-        if self._ride_timer is not None:
-            self._ride_timer.cancel()
-        riders, self._riders, self._ride_timer = self._riders, {}, None
+    def _send_piggybacked(self) -> None:
+        if self._piggyback_timer is not None:
+            self._piggyback_timer.cancel()
+        piggybacked, self._piggybacked, self._piggyback_timer = self._piggybacked, {}, None
         deadline = self._deadlines.now() + self._deadlines.timeout_s
-        for calls in riders.values():
+        for calls in piggybacked.values():
             for call in calls:
                 call.deadline = deadline
-                lane = self._lanes.setdefault(call.lane, _Lane())
-                lane.queue.append(call)
-                self._flush_soon(lane)
+                queue = self._queues.setdefault(call.queue_key, _StoreQueue())
+                queue.calls.append(call)
+                self._flush_soon(queue)
 
-    def _flush_soon(self, lane: _Lane) -> None:
-        if not lane.due:
-            lane.due = True
-            asyncio.get_running_loop().call_soon(self._flush, lane)
+    def _flush_soon(self, queue: _StoreQueue) -> None:
+        if not queue.due:
+            queue.due = True
+            asyncio.get_running_loop().call_soon(self._flush, queue)
 
-    def _flush(self, lane: _Lane) -> None:
-        if lane.timer is not None:
-            lane.timer.cancel()
-        calls = [call for call in lane.queue if not call.waiter.done()]
-        lane.queue, lane.due, lane.timer = [], False, None
+    def _flush(self, queue: _StoreQueue) -> None:
+        if queue.timer is not None:
+            queue.timer.cancel()
+        calls = [call for call in queue.calls if not call.waiter.done()]
+        queue.calls, queue.due, queue.timer = [], False, None
         if not calls:
             return
         loop, began_s = asyncio.get_running_loop(), self._clock.now()
-        if lane.running > 1 and lane.answered_s < lane.sent_s and began_s - lane.silent_from_s > SLOW_S:
-            lane.wait_s = min(2 * lane.wait_s, WAIT_S_MAX)
-        lane.sent_s, lane.under_way = loop.time(), set()
-        if calls[0].lane in self._sender.throttles:
-            requests = [request for part in _throttled_parts(calls) for request in requests_of(part, lane.sent_s)]
+        if queue.running > 1 and queue.answered_s < queue.sent_s and began_s - queue.silent_from_s > SLOW_S:
+            queue.wait_s = min(2 * queue.wait_s, WAIT_S_MAX)
+        queue.sent_s, queue.under_way = loop.time(), set()
+        if calls[0].queue_key in self._sender.throttles:
+            requests = [request for part in _throttled_parts(calls) for request in requests_of(part, queue.sent_s)]
         else:
-            requests = requests_of(calls, lane.sent_s)
+            requests = requests_of(calls, queue.sent_s)
         for request in requests:
-            task = loop.create_task(self._run(lane, request, began_s, more=len(requests) > 1))
+            task = loop.create_task(self._run(queue, request, began_s, more=len(requests) > 1))
             self._running[task] = request
-            lane.under_way.add(task)
+            queue.under_way.add(task)
 
-    async def _run(self, lane: _Lane, request: Request, began_s: float, *, more: bool) -> None:
+    async def _run(self, queue: _StoreQueue, request: Request, began_s: float, *, more: bool) -> None:
         results: list[Any] = []
-        lane.running += 1
+        queue.running += 1
         try:
             results = await self._attempt(request, more)
         except Again as again:
@@ -231,12 +231,12 @@ class Waves:
             task = asyncio.current_task()
             assert task is not None
             self._running.pop(task, None)
-            lane.under_way.discard(task)
-            lane.ended(began_s, self._clock)
-            if lane.queue and not lane.under_way:
-                self._flush_soon(lane)  # after the callers that were just woken have added their next calls
+            queue.under_way.discard(task)
+            queue.ended(began_s, self._clock)
+            if queue.calls and not queue.under_way:
+                self._flush_soon(queue)  # after the callers that were just woken have added their next calls
             elif not self._running:
-                self._clock.rest()
+                self._clock.stop_if_idle()
 
     async def _attempt(self, request: Request, more: bool) -> list[Any]:
         sender, route, deadline = self._sender, request.route, request.deadline
@@ -267,7 +267,7 @@ class Waves:
 
 
 def _throttled_parts(calls: list[Call]) -> list[list[Call]]:
-    """Divide a wave into small parts. The steps that finish transactions get their own, which is not held back."""
+    """Divide a batch into small parts. The steps that finish transactions get their own, which is not held back."""
     exempt: list[Call] = []
     parts, room = [exempt], 0
     for call in calls:
