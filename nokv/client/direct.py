@@ -1,8 +1,11 @@
 """Sends the calls of a blocking client on the callers' own threads, which saves two thread switches for each.
 
-A thread that finds its store's connection free sends its call together with those that other threads have queued, and
-hands out the replies. One such batch is under way on a connection at a time. Reads and writes have separate connections.
-A call that cannot be sent soon is left to the event loop. Any thread may use this module, also in a signal handler.
+This works like a group commit. A thread that finds its store's connection free sends its call together with those that
+other threads have queued, and hands out the replies. One such batch is under way on a connection at a time. Reads and
+writes have separate connections.
+
+There are no retries here: a call that cannot be sent soon is left to the event loop. Any thread may use this module,
+also in a signal handler, so no thread ever blocks on the lock of a connection.
 """
 
 from __future__ import annotations
@@ -51,12 +54,13 @@ WAIT_S = 0.025
 LOOK_S = 0.01
 """An overdue write looks this long for its answer after each question about the leader."""
 BATCH_BYTES_MAX = 1 << 20
+"""No further call joins a batch of this size."""
 _SEND = object()
 """Tells a waiting thread that the connection is free."""
 
 
 class _Connection:
-    """The calls that wait for one connection. Only the thread that holds `lock` uses the connection."""
+    """One direct connection, and the calls that wait for it. Only the thread that holds `lock` uses `stream`."""
 
     __slots__ = ("last_id", "lock", "queue", "stream", "used_s")
 
@@ -92,7 +96,7 @@ class DirectCalls:
         self._thread = thread
         self._pid = os.getpid()
         self._connections: dict[tuple[str, bool], _Connection] = {}
-        self._before = 0
+        self._early_calls = 0  # counts up to CALLS_BEFORE
         self._cooldown_s = COOLDOWN_S
         self._cooldown_until_s = 0.0
         self._closed = False
@@ -101,8 +105,8 @@ class DirectCalls:
         """Make one attempt. Return the call's result, an exception to raise, or NOT_SENT."""
         connection = self._connections.get(call.queue_key)
         if connection is None:
-            if self._before < CALLS_BEFORE:
-                self._before += 1
+            if self._early_calls < CALLS_BEFORE:
+                self._early_calls += 1
                 return NOT_SENT
             connection = self._connections.setdefault(call.queue_key, _Connection())
         if not connection.lock.acquire(False):
@@ -141,6 +145,7 @@ class DirectCalls:
             raise
 
     def _leave(self, connection: _Connection) -> None:
+        """Release the connection, and wake the first waiting thread so that it sends the next batch."""
         if self._closed:
             connection.hang_up()
         connection.lock.release()
@@ -152,17 +157,23 @@ class DirectCalls:
         """Send `own` and other waiting calls in one message. Give those their results, and return that of `own`."""
         now, stream, sender = time.monotonic(), connection.stream, self._sender
         address, write = own.queue_key
-        idle_s, connection.used_s = now - connection.used_s, now
+        idle_s = now - connection.used_s
+        connection.used_s = now
+
+        # 1. Connect. A write on a dead connection would end in doubt, so a doubtful connection is replaced first.
         if stream is None or idle_s > IDLE_S or (write and not stream.is_usable()):
             connection.hang_up()
             stream = connection.stream = self._dial(address, own.deadline - now)
             now = time.monotonic()
         if stream is None or self._closed or own.deadline <= now:
             return NOT_SENT
+
+        # 2. Send the batch, and deliver replies until no request is waiting.
         batch = CallBatch(
             self._with_queued(connection, own, now) if connection.queue else [own], connection.last_id, now
         )
-        connection.last_id, deadline, waiting = batch.last_id, batch.deadline, batch.waiting
+        connection.last_id = batch.last_id
+        deadline, waiting = batch.deadline, batch.waiting
         try:
             stream.send(batch.message(now, sender.seen_ts if write else 0, ANSWER_BYTES), deadline)
             while waiting:
@@ -175,7 +186,9 @@ class DirectCalls:
                     message = self._receive_overdue(stream, list(waiting.values()), deadline)
                 if not batch.take(message, sender, _refusal_of):
                     raise StreamBroken("the store runs an earlier release")  # `Sender` reports that
-        except BaseException as error:  # an interrupt may leave a partial message on the connection
+        except BaseException as error:
+            # Even an interrupt ends the connection, because it may leave a partial message there. The other threads
+            # of the batch must get a result in any case.
             connection.hang_up()
             try:
                 if isinstance(error, TimeoutError) and time.monotonic() - now >= HANGS_S and not self._closed:
@@ -214,12 +227,18 @@ class DirectCalls:
         raise TimeoutError
 
     async def _replaced(self, requests: list[Request], left_s: float) -> bool:
+        """Return True if other stores now lead the regions of all these requests."""
         ask = self._sender.succession.ask
-        asked = {ask(one.route, one.route.leader.store_id) for one in requests if one.route.leader is not None}
+        asked = {
+            ask(request.route, request.route.leader.store_id)
+            for request in requests
+            if request.route.leader is not None
+        }
         await asyncio.wait(asked, timeout=left_s)
         return all(task.done() and not task.cancelled() and task.result() for task in asked)
 
     def _unanswered(self, request: Request, error: BaseException, number: int) -> list[Any]:
+        """Return the results for the calls of request `number`, whose connection has failed before the reply."""
         if self._closed:
             return [Closed("the client was closed during this call; a write may have happened") for _ in request.calls]
         if _was_unread(error, number):
@@ -237,6 +256,7 @@ class DirectCalls:
         self._sender.cache.avoid_store(call.route.leader.store_id)
 
     def _dial(self, address: str, left_s: float) -> BlockingStream | None:
+        """Open a stream to a store. Return None if that fails, or during the cooldown after a failure."""
         if self._closed or left_s <= 0 or time.monotonic() < self._cooldown_until_s:
             return None
         cluster, tls = self._backend.cluster.value, self._backend.tls

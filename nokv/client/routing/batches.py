@@ -1,7 +1,11 @@
-"""Sends the calls of an event loop in batches: one message to a store for all its regions, and one at a time.
+"""Combines the calls of an event loop into batches: one message to a store for all its regions.
 
-Calls that begin while a batch is under way gather for the next one. They would otherwise wait at the store, and each
-message costs the cluster a round of consensus. Reads and writes have separate queues. `calls.pyx` packs a batch.
+Each message with writes costs the cluster a round of consensus, however few calls it has. So, as in Nagle's algorithm,
+a call is sent at once if nothing is under way to its store, and otherwise gathers with others until the last batch has
+been answered. It would only have waited at the store. A timer bounds that wait, because a call of the last batch may be
+blocked by a lock. Reads and writes have separate queues, so that reads do not wait for the syncs of writes.
+
+A call gets one attempt in this way. `calls.pyx` packs a batch into requests, and `Sender` delivers them.
 """
 
 from __future__ import annotations
@@ -9,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from copy import copy
+from dataclasses import dataclass, field
 from typing import Any
 
 from nokv._ext.cluster.calls import ALONE, CALLS_MAX, Call, CallKind, Request, requests_of
@@ -43,38 +48,30 @@ NOT_SENT: Any = object()
 _FOLLOWER_READ = CallKind.FOLLOWER_READ  # faster to look up
 
 
+@dataclass(slots=True)
 class _StoreQueue:
-    __slots__ = (
-        "answered_s",
-        "busy",
-        "calls",
-        "due",
-        "fastest_s",
-        "running",
-        "sent_s",
-        "silent_from_s",
-        "timer",
-        "under_way",
-        "wait_s",
-    )
+    """The reads, or the writes, that wait for the next batch to one store, and the timing of the earlier batches."""
 
-    def __init__(self) -> None:
-        self.calls: list[Call] = []
-        self.under_way: set[asyncio.Task[None]] = set()  # the requests of the last batch
-        self.running = 0  # the requests of all batches
-        self.sent_s = 0.0
-        self.answered_s = 0.0  # when the last request was answered
-        self.silent_from_s = 0.0  # the same by the `WaitClock`
-        self.busy = False  # the last call of a caller began less than LINGER_S after an answer
-        self.due = False  # the next batch leaves at the end of this iteration
-        self.timer: asyncio.TimerHandle | None = None
-        self.fastest_s = NETWORK_S_MAX
-        self.wait_s = WAIT_S
+    calls: list[Call] = field(default_factory=list)
+    under_way: set[asyncio.Task[None]] = field(default_factory=set)  # the unanswered requests of the last batch
+    running: int = 0  # the number of unanswered requests of all batches
+    sent_s: float = 0.0  # when the last batch left, by the event loop's time
+    answered_s: float = 0.0  # when the last request was answered, by the event loop's time
+    silent_from_s: float = 0.0  # the same by the `WaitClock`
+    busy: bool = False  # the last call of a caller began less than LINGER_S after an answer
+    due: bool = False  # the next batch leaves at the end of this iteration
+    timer: asyncio.TimerHandle | None = None  # sends the next batch if no answer does that first
+    fastest_s: float = field(default_factory=lambda: NETWORK_S_MAX)
+    wait_s: float = field(default_factory=lambda: WAIT_S)  # the time for which a batch holds back the next one
 
     def ended(self, began_s: float, clock: WaitClock) -> None:
         """Note the end of a request. `wait_s` rises step by step and falls at once, so a lock hardly changes it."""
+        self.running -= 1
         self.silent_from_s = now_s = clock.now()
-        self.running, self.answered_s, took_s = self.running - 1, now_s + clock.paused_s, now_s - began_s
+        self.answered_s = now_s + clock.paused_s
+
+        # An answer that took longer than the fastest one has spent the difference waiting at the store.
+        took_s = now_s - began_s
         if took_s < self.fastest_s:
             self.fastest_s = took_s
         queued_s = took_s - self.fastest_s
@@ -87,7 +84,7 @@ class _StoreQueue:
 
 
 class Batcher:
-    """The queues of one client. Only `send` may be called off the event loop."""
+    """Keeps the queues of one client, and decides when each is sent. Only `send` may be called off the event loop."""
 
     def __init__(self, sender: Sender) -> None:
         self.direct: Callable[[Call], Any] = lambda call: NOT_SENT
@@ -95,7 +92,7 @@ class Batcher:
         self._sender = sender
         self._deadlines = sender.deadlines
         self._clock = sender.pool.clock
-        self._queues: dict[tuple[str, bool], _StoreQueue] = {}
+        self._queues: dict[tuple[str, bool], _StoreQueue] = {}  # by `Call.queue_key`
         self._running: dict[asyncio.Task[None], Request] = {}
         self._piggybacked: dict[int, list[Call]] = {}  # by region id
         self._piggyback_timer: asyncio.TimerHandle | None = None
@@ -114,7 +111,7 @@ class Batcher:
             return await self.submit(call)
         except asyncio.CancelledError:
             for task, request in list(self._running.items()):
-                if request.calls[-1].waiter.done() and all(one.waiter.done() for one in request.calls):
+                if request.calls[-1].waiter.done() and all(other.waiter.done() for other in request.calls):
                     task.cancel()  # no caller is left, so cancel the request at the store
                     del self._running[task]
             raise
@@ -122,7 +119,8 @@ class Batcher:
     def submit(self, call: Call, *, unlocks: bool = False) -> asyncio.Future[Any]:
         """Add a call to the next batch, and return the future of its result. `unlocks` says that it releases locks."""
         waiter: asyncio.Future[Any] = asyncio.Future()
-        call.waiter, queue = waiter, self._queues.get(call.queue_key)
+        call.waiter = waiter
+        queue = self._queues.get(call.queue_key)
         if queue is None:
             queue = self._queues[call.queue_key] = _StoreQueue()
         queue.calls.append(call)
@@ -130,21 +128,29 @@ class Batcher:
             for piggybacked in self._piggybacked.pop(call.route.region.region_id, ()):
                 piggybacked.deadline = call.deadline
                 queue.calls.append(piggybacked)
-        if not queue.due:
-            now = self._deadlines.now()
-            if unlocks:  # a request that is under way may be waiting for these locks
-                waits, until_s = queue.busy and not queue.running, now + LINGER_S
-            else:
-                queue.busy = now - queue.answered_s < LINGER_S
-                waits, until_s = bool(queue.under_way), queue.sent_s + queue.wait_s
-            if not waits or len(queue.calls) >= CALLS_MAX:
-                self._flush_soon(queue)
-            elif call.deadline - now < 2 * WAIT_S_MAX and queue.is_too_late(until_s, (now + call.deadline) / 2):
-                if queue.timer is not None:
-                    queue.timer.cancel()
-                queue.timer = waiter.get_loop().call_at(queue.sent_s + WAIT_S, self._flush, queue)
-            elif queue.timer is None:
-                queue.timer = waiter.get_loop().call_at(until_s, self._flush, queue)
+        if queue.due:
+            return waiter
+
+        # Decide whether the batch waits for more calls, and until when.
+        now = self._deadlines.now()
+        if unlocks:
+            # A busy program's next call can share the message. But a request under way may be waiting for these locks.
+            waits = queue.busy and not queue.running
+            until_s = now + LINGER_S
+        else:
+            queue.busy = now - queue.answered_s < LINGER_S
+            waits = bool(queue.under_way)
+            until_s = queue.sent_s + queue.wait_s
+
+        if not waits or len(queue.calls) >= CALLS_MAX:
+            self._flush_soon(queue)
+        elif call.deadline - now < 2 * WAIT_S_MAX and queue.is_too_late(until_s, (now + call.deadline) / 2):
+            # The call would spend more than half of its remaining time here, so the batch gets the shortest wait.
+            if queue.timer is not None:
+                queue.timer.cancel()
+            queue.timer = waiter.get_loop().call_at(queue.sent_s + WAIT_S, self._flush, queue)
+        elif queue.timer is None:
+            queue.timer = waiter.get_loop().call_at(until_s, self._flush, queue)
         return waiter
 
     def unlock_now(self) -> None:
@@ -170,6 +176,7 @@ class Batcher:
         self.unlock_now()
 
     def _send_piggybacked(self) -> None:
+        """Send the steps that have waited without meeting another step for their region."""
         if self._piggyback_timer is not None:
             self._piggyback_timer.cancel()
         piggybacked, self._piggybacked, self._piggyback_timer = self._piggybacked, {}, None
@@ -187,6 +194,7 @@ class Batcher:
             asyncio.get_running_loop().call_soon(self._flush, queue)
 
     def _flush(self, queue: _StoreQueue) -> None:
+        """Send the calls of a queue as one batch. Those that were cancelled meanwhile are left out."""
         if queue.timer is not None:
             queue.timer.cancel()
         calls = [call for call in queue.calls if not call.waiter.done()]
@@ -194,6 +202,7 @@ class Batcher:
         if not calls:
             return
         loop, began_s = asyncio.get_running_loop(), self._clock.now()
+        # Requests pile up at a silent store. No answer tells `ended` that it is slow, so the wait grows here.
         if queue.running > 1 and queue.answered_s < queue.sent_s and began_s - queue.silent_from_s > SLOW_S:
             queue.wait_s = min(2 * queue.wait_s, WAIT_S_MAX)
         queue.sent_s, queue.under_way = loop.time(), set()
@@ -207,27 +216,29 @@ class Batcher:
             queue.under_way.add(task)
 
     async def _run(self, queue: _StoreQueue, request: Request, began_s: float, *, more: bool) -> None:
+        """Send one request of a batch, and give each of its callers a result or an exception."""
         results: list[Any] = []
         queue.running += 1
         try:
             results = await self._attempt(request, more)
         except Again as again:
-            results = self._after(request, again)
+            results = self._results_after(request, again)
         except NoKVError as error:
+            # A caller that went on alone would only add to the overload. Steps do go on, to finish their commits.
             is_final = isinstance(error, Overloaded) and request.kind <= CallKind.WRITE
             results = [copy(error) for _ in request.calls] if is_final else request.failed(error)
         except Exception as error:  # a bug must not leave the callers waiting forever
             results = [error] * len(request.calls)
         finally:
-            for at, call in enumerate(request.calls):
+            for index, call in enumerate(request.calls):
                 if call.waiter.done():
                     continue
-                if not results:
+                if not results:  # this task was cancelled
                     call.waiter.cancel()
-                elif isinstance(results[at], Exception):
-                    call.waiter.set_exception(results[at])
+                elif isinstance(results[index], Exception):
+                    call.waiter.set_exception(results[index])
                 else:
-                    call.waiter.set_result(results[at])
+                    call.waiter.set_result(results[index])
             task = asyncio.current_task()
             assert task is not None
             self._running.pop(task, None)
@@ -257,19 +268,22 @@ class Batcher:
             sender.seen_ts = reply.commit_ts
         return request.results(packed, reply.read_ts != 0)
 
-    def _after(self, request: Request, again: Again) -> list[Any]:
+    def _results_after(self, request: Request, again: Again) -> list[Any]:
         """Return the results after an attempt without effect. A caller without time for another learns the cause."""
         self._sender.stats["retries"] += 1
-        now, plain = self._deadlines.now(), request.kind <= CallKind.WRITE
+        now = self._deadlines.now()
+        is_plain_call = request.kind <= CallKind.WRITE  # a read or a write, and not the step of a transaction
         return [
-            self._deadlines.too_late(again.cause) if plain and call.deadline <= now else ALONE for call in request.calls
+            self._deadlines.too_late(again.cause) if is_plain_call and call.deadline <= now else ALONE
+            for call in request.calls
         ]
 
 
 def _throttled_parts(calls: list[Call]) -> list[list[Call]]:
     """Divide a batch into small parts. The steps that finish transactions get their own, which is not held back."""
     exempt: list[Call] = []
-    parts, room = [exempt], 0
+    parts = [exempt]
+    room = 0  # the bytes that still fit into the last part
     for call in calls:
         is_step = call.kind is CallKind.STEP
         if is_step and not call.key_regions and is_exempt(call.command[1]):

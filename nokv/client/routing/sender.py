@@ -1,7 +1,29 @@
 """`Sender` delivers commands to the regions that own their keys. It belongs to one event loop.
 
-An attempt that surely changed nothing is repeated until the call's deadline: the region moved, another peer leads, a
-queue was full, or there was no connection. A write whose outcome is unknown raises `Indeterminate`.
+A client knows the cluster only from its cache of routes, and that cache is always somewhat out of date: regions split,
+merge and move, leaders change, and stores fail. Asking a coordinator before each call would double its cost. So, as
+with the region cache of TiKV's clients, the sender acts on what it has cached, and relies on the store to check the
+region's epoch and its own leadership. A stale route can cost an attempt, but it never gives a wrong answer. The refusal
+usually names the new leader or the new regions, which corrects the cache.
+
+The hard question is when an attempt may be repeated. Three rules answer it:
+
+- An attempt that surely changed nothing is repeated until the call's deadline. That is so for every read, and for a
+  write that was refused or never left the client. Such an attempt ends in `Again`.
+- A write that may have reached a store is never repeated here, because a second copy could overwrite a later write of
+  another client. It ends in `Indeterminate`. Only the steps of transactions, which a store recognises when they come
+  twice, are sent again after that (`txn/steps.py`).
+- Every write carries `seen_ts`, and commits above it. The client's snapshots therefore never change, and its writes
+  keep their order across regions.
+
+The code has two levels. `attempt` sends one request to one region, and learns from the outcome. `everywhere` is the
+loop around it: it divides the keys by region, runs the attempts concurrently, has locks cleared, pauses, and divides
+the remaining keys again, because their regions may have changed. Most small calls never enter that loop. Their first
+attempt shares a request with other calls (`batches.py`), and they come here alone only if that had no effect.
+
+A store that says nothing needs more care than one that refuses. A read simply turns to another voter. A write must not
+give up early, because its outcome would be unknown, so it waits until the other voters have a new leader
+(`succession.py`). A store that is merely behind gets fewer requests (`throttle.py`).
 """
 
 from __future__ import annotations
@@ -24,7 +46,7 @@ from nokv.client.routing.retry import Action, judge
 from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.routing.succession import READ_DOUBT_S, WRITE_DOUBT_S, Succession
 from nokv.client.routing.throttle import BEHIND_MS, STALLED_S, Throttle, is_exempt, overloaded
-from nokv.client.transport import Overdue, Reply, Silent, StorePool, StreamBroken
+from nokv.client.transport import Overdue, Reply, Silent, StorePool, StoreStream, StreamBroken
 from nokv.errors import AmbiguousTimestamp, Busy, Corruption, DeadlineExceeded, Indeterminate, KeyLocked, Unavailable
 from nokv.pb import kv_pb2
 from nokv.rpc.regions import peer_from_pb, region_from_pb
@@ -36,6 +58,7 @@ SILENCE_S = 1.0
 ANSWER_BYTES = 2 << 20
 """Maximum size of one answer. The client asks again for the rest."""
 READ_MISSES_BEFORE_ROUTE = 2
+"""Minimum number of attempts that find no leader before a coordinator is asked for the route again."""
 
 _T = TypeVar("_T")
 _Act = Callable[[Route], Awaitable[_T]]
@@ -64,7 +87,7 @@ class Sender:
         stats |= {"route_lookups": 0, "follower_reads": 0}
         self.cache = RouteCache()
         self.followers = FollowerReads(pool, deadlines.randrange)
-        self.succession = Succession(pool, self.cache, self.group)
+        self.succession = Succession(pool, self.cache, self.new_request)
         self.throttles: dict[tuple[str, bool], Throttle] = {}
         """The throttles of the stores that are behind, by the address and by whether they are for writes."""
         self._seen_ts = 0
@@ -103,23 +126,28 @@ class Sender:
         """
         await self.deadlines.on_loop()
         backoff = self.deadlines.backoff()
-        left: Sequence[int] = range(len(items))
-        while left:
-            groups = await self._locator.partition(items, left, deadline, backoff, before)
-            step = Round()
-            if len(groups) == 1:
-                await step.run(act, *groups[0])
+        remaining: Sequence[int] = range(len(items))
+        while remaining:
+            parts = await self._locator.partition(items, remaining, deadline, backoff, before)
+            outcomes = Round()
+            if len(parts) == 1:
+                await outcomes.run(act, *parts[0])
             else:
-                await asyncio.gather(*(step.run(act, route, part) for route, part in groups))
-            if step.failures:
-                raise next((error for error in step.failures if isinstance(error, Indeterminate)), step.failures[0])
-            left = step.again
-            if step.causes:
-                self.stats["retries"] += len(step.causes)
-                at_once = all(cause.at_once for cause in step.causes)
-                if locks := [cause.cause for cause in step.causes if isinstance(cause.cause, KeyLocked)]:
+                await asyncio.gather(*(outcomes.run(act, route, part) for route, part in parts))
+
+            if outcomes.failures:
+                # Indeterminate comes first, because any other error would tell the caller that nothing was written.
+                in_doubt = [error for error in outcomes.failures if isinstance(error, Indeterminate)]
+                raise (in_doubt or outcomes.failures)[0]
+
+            remaining = outcomes.again
+            if outcomes.causes:
+                self.stats["retries"] += len(outcomes.causes)
+                at_once = all(again.at_once for again in outcomes.causes)
+                locks = [again.cause for again in outcomes.causes if isinstance(again.cause, KeyLocked)]
+                if locks:
                     at_once = await self.resolver.clear(locks, deadline, read_ts)
-                await self.deadlines.pause(backoff, deadline, step.causes[0].cause, at_once=at_once)
+                await self.deadlines.pause(backoff, deadline, outcomes.causes[0].cause, at_once=at_once)
 
     async def at(
         self, key: bytes, act: _Act[_T], deadline: float, *, before: bytes | None = None, read_ts: int = 0
@@ -140,27 +168,26 @@ class Sender:
         if replica is not None and not self.resolver.passing(read_ts):
             self.deadlines.check_open()
             self.stats["attempts"] += 1
-            found = await self.followers.ask(replica, route, commands, read_ts, deadline, ANSWER_BYTES)
-            if found is not None:
+            follower_reply = await self.followers.ask(replica, route, commands, read_ts, deadline, ANSWER_BYTES)
+            if follower_reply is not None:
                 self.stats["follower_reads"] += 1
-                return found
+                return follower_reply
         reply = await self.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
         if read_ts:
             self.followers.fixed(route.region.region_id, read_ts)
         return reply
 
     async def write_group(self, route: Route, writes: Sequence[Write], deadline: float) -> None:
-        # Commit after everything that this client has seen, so that its snapshots do not change and its writes keep
-        # their order.
-        after = self.seen_ts
-        answer, packed = await self.attempt(route, pack_writes(writes), write=True, read_ts=after, deadline=deadline)
-        self.seen_ts = answer.commit_ts
+        """Make one attempt to apply plain writes atomically in one region, above everything this client has seen."""
+        after_ts = self.seen_ts
+        reply, packed = await self.attempt(route, pack_writes(writes), write=True, read_ts=after_ts, deadline=deadline)
+        self.seen_ts = reply.commit_ts
         (result,) = results_of(packed, 1)
         if result != len(writes):
             raise Corruption(f"{len(writes)} writes were answered with {result!r}")
 
     # -- one attempt --------------------------------------------------------------------------------------------------
-    def group(
+    def new_request(
         self,
         route: Route,
         store_id: int,
@@ -171,17 +198,19 @@ class Sender:
         left_s: float,
         key_regions: Sequence[int] = (),
     ) -> RegionCommands:
-        """Return the request that carries these commands."""
-        group = commands_to(route.region, store_id, commands, left_s)
+        """Return the request that carries these commands. A write commits above `read_ts`, and a read sees its data."""
+        request = commands_to(route.region, store_id, commands, left_s)
         if write:
-            group.write = True
+            request.write = True
         else:
-            group.answer_bytes_max = ANSWER_BYTES
+            request.answer_bytes_max = ANSWER_BYTES
         if read_ts:
-            group.read_ts, group.ts_reached = read_ts, read_ts <= self._seen_ts
+            request.read_ts = read_ts
+            # The store need not ask a coordinator whether a timestamp that the client has seen is in the future.
+            request.ts_reached = read_ts <= self._seen_ts
         if key_regions:
-            group.key_regions = tuple(key_regions)
-        return group
+            request.key_regions = tuple(key_regions)
+        return request
 
     async def attempt(
         self,
@@ -203,6 +232,8 @@ class Sender:
         ANSWER_BYTES unless it is 0.
         """
         self.deadlines.check_open()
+
+        # 1. Choose the store: the leader if it is known, and otherwise each voter in turn.
         region = route.region
         if route.leader is not None and (address := route.leader_address):
             store_id = route.leader.store_id
@@ -212,54 +243,64 @@ class Sender:
         else:
             self.cache.invalidate(region.region_id)
             raise Again(Unavailable(f"no address is known for the stores of region {region.region_id}"))
+
+        # 2. Build the request.
         left_s = self.deadlines.left(deadline)
-        group = self.group(
+        request = self.new_request(
             route, store_id, commands, write=write, read_ts=read_ts, left_s=left_s, key_regions=key_regions
         )
         if answer_bytes_max:
-            group.answer_bytes_max = answer_bytes_max
+            request.answer_bytes_max = answer_bytes_max
         if read_ts and not write:
-            group.passing = tuple(self.resolver.passing(read_ts))
+            request.passing = tuple(self.resolver.passing(read_ts))
+
+        # 3. Send it, through the store's throttle if the store is behind. A read that waits on purpose bypasses the
+        # throttle, because its delay says nothing about the store's load.
         throttle = self.throttles.get((address, write))
         if throttle is None and self.pool.stream(address).is_stalled(STALLED_S):
             throttle = self._slow_down(address, write=write)
         if throttle is None or waits_s:
-            return await self._exchange(route, address, group, deadline, more=more, waits_s=waits_s)
-        if is_exempt(commands) if write else group.passing:  # such a read may be the check of a commit
+            return await self._exchange(route, address, request, deadline, more=more, waits_s=waits_s)
+        # Holding back a transaction that has locks would only prolong the waits for them. A read that passes locks may
+        # be the check of such a commit.
+        may_finish_commit = is_exempt(commands) if write else request.passing
+        if may_finish_commit:
             with throttle.overtaken(len(commands)):
-                return await self._exchange(route, address, group, deadline, more=more)
-        return await self._exchange_in_turn(throttle, route, address, group, deadline)
+                return await self._exchange(route, address, request, deadline, more=more)
+        return await self._exchange_in_turn(throttle, route, address, request, deadline)
 
     def _slow_down(self, address: str, *, write: bool) -> Throttle:
+        """Return the throttle for the reads or the writes of a store, after creating it if there is none."""
         if (address, write) not in self.throttles:
             self.throttles[address, write] = Throttle(address, write=write)
         return self.throttles[address, write]
 
     async def _exchange_in_turn(
-        self, throttle: Throttle, route: Route, address: str, group: RegionCommands, deadline: float
+        self, throttle: Throttle, route: Route, address: str, request: RegionCommands, deadline: float
     ) -> Reply:
-        """Like `_exchange`, for a store that is behind."""
-        region, size = route.region, len(group.commands)
+        """Wait until the throttle of a store that is behind admits the request, and then `_exchange` it."""
+        region, size = route.region, len(request.commands)
         was_held = await throttle.enter(size, deadline)
         try:
             self.deadlines.check_open()
+            # The region may have got another leader while the request was held.
             known = self.cache.find(region.start_key) if was_held else route
             if known is None or known.leader != route.leader:
                 for other in route.addresses.values():  # the next leader must not get all held requests at once
-                    self._slow_down(other, write=group.write)
+                    self._slow_down(other, write=request.write)
                 raise Again(Unavailable(f"the route of region {region.region_id} has changed"), at_once=True)
-            group.deadline_ms = timeout_ms(self.deadlines.left(deadline))
-            return await self._exchange(route, address, group, deadline, more=True, throttle=throttle)
+            request.deadline_ms = timeout_ms(self.deadlines.left(deadline))
+            return await self._exchange(route, address, request, deadline, more=True, throttle=throttle)
         finally:
-            if not throttle.is_needed and self.throttles.get((address, group.write)) is throttle:
-                del self.throttles[address, group.write]
+            if not throttle.is_needed and self.throttles.get((address, request.write)) is throttle:
+                del self.throttles[address, request.write]
             throttle.leave(size)
 
     async def _exchange(
         self,
         route: Route,
         address: str,
-        group: RegionCommands,
+        request: RegionCommands,
         deadline: float,
         *,
         more: bool,
@@ -267,20 +308,26 @@ class Sender:
         throttle: Throttle | None = None,
     ) -> Reply:
         """Send the request of `attempt` to the store at `address`, and learn from the outcome."""
-        region, store_id, write, size = route.region, group.store_id, group.write, len(group.commands)
+        region, store_id, write, size = route.region, request.store_id, request.write, len(request.commands)
         self.stats["attempts"] += 1
-        stream, sent_s = self.pool.stream(address), 0.0 if throttle is None else self.pool.clock.now()
+
+        # 1. Submit the request. After `doubt_s` of silence the other voters are asked whether they have a new leader,
+        # and after `silence_s` a read gives this store up. A write has no such limit but its deadline.
+        stream = self.pool.stream(address)
+        sent_s = 0.0 if throttle is None else self.pool.clock.now()
         try:
             if write:
-                future = stream.submit(group, deadline=deadline, doubt_s=WRITE_DOUBT_S, more=more)
+                future = stream.submit(request, deadline=deadline, doubt_s=WRITE_DOUBT_S, more=more)
             else:
                 silence_s = self._silence_s.get(region.region_id, SILENCE_S) + waits_s
                 doubt_s = READ_DOUBT_S + waits_s if region.region_id in self._silence_s else math.inf
                 future = stream.submit(
-                    group, deadline=deadline, silence_s=silence_s, doubt_s=doubt_s, more=more, waits=waits_s > 0
+                    request, deadline=deadline, silence_s=silence_s, doubt_s=doubt_s, more=more, waits=waits_s > 0
                 )
         except Busy as error:
             raise Again(error) from None
+
+        # 2. Wait for the reply.
         try:
             try:
                 reply, results = await future
@@ -288,41 +335,32 @@ class Sender:
                 if await self.succession.outlasts(overdue.reply, route, store_id):
                     self.cache.avoid_store(store_id)
                     cause = f"{address} is silent, and another store leads region {region.region_id} now"
-                    if stream.forget(group.request_id) and write:
+                    if stream.forget(request.request_id) and write:
                         raise unanswered(f"a write was under way, but {cause}") from None
                     raise Again(Unavailable(cause), at_once=True) from None
                 reply, results = await overdue.reply
         except asyncio.CancelledError:
-            stream.forget(group.request_id)
+            stream.forget(request.request_id)
             raise
         except StreamBroken as error:
-            self._try_elsewhere(route)
-            if not stream.connected or stream.lost:
-                self.succession.get_around(route, store_id)
-                self.cache.avoid_store(store_id, but=region.region_id)
-            if write and error.sent:
-                raise unanswered(f"the connection broke while a write was under way: {error}") from None
-            raise Again(Unavailable(str(error))) from None
+            raise self._after_broken_stream(error, route, stream, request) from None
         except Silent as error:
-            self._try_elsewhere(route)
-            if error.store_hangs:
-                self.cache.avoid_store(store_id, but=region.region_id)
-            if not write:
-                self._silence_s[region.region_id] = 2 * self._silence_s.get(region.region_id, SILENCE_S)
-                raise Again(DeadlineExceeded(f"{address} did not answer a read")) from None
-            if error.sent:
-                raise unanswered(f"{address} did not answer a write within the deadline") from None
-            raise DeadlineExceeded(f"{address}: a write could not be sent within the deadline") from None
+            raise self._after_silence(error, route, address, request) from None
         if not stream.cluster_v3 and not write:
             raise _without_v3(address)
+
+        # 3. Learn how far the store is behind. Other refusals come back at once, and so say nothing about that.
         if throttle is not None and (reply.waited_ms or not reply.error):
             throttle.answered(size, reply.waited_ms / 1000, self.pool.clock.now() - sent_s - stream.fastest_s)
         elif reply.waited_ms >= BEHIND_MS:
             self._slow_down(address, write=True)
+
+        # 4. Correct the route: from the refusal, or else because the store that has answered is the leader.
         if reply.error and (refusal := error_of(reply)):
             if reply.waited_ms and refusal.kind == kv_pb2.REGION_ERROR_BUSY:
                 raise Again(overloaded(address))
             outcome = self._judge(route, refusal, write)
+            # Indeterminate is never replaced, because the caller must learn that the write may have happened.
             raise outcome if stream.cluster_v3 or isinstance(outcome, Indeterminate) else _without_v3(address)
         if route.leader is None or route.leader.store_id != store_id:
             self.cache.set_leader(region.region_id, region.peer_on(store_id), address)
@@ -330,6 +368,34 @@ class Sender:
             self._silence_s.pop(region.region_id, None)
         return reply, results
 
+    def _after_broken_stream(
+        self, error: StreamBroken, route: Route, stream: StoreStream, request: RegionCommands
+    ) -> Exception:
+        """Update the routes after the stream of a request has failed, and return the exception to raise."""
+        self._try_elsewhere(route)
+        is_unreachable = not stream.connected or stream.lost
+        if is_unreachable:  # Its other regions would each cost a connection attempt too.
+            self.succession.get_around(route, request.store_id)
+            self.cache.avoid_store(request.store_id, but=route.region.region_id)
+        if request.write and error.sent:
+            return unanswered(f"the connection broke while a write was under way: {error}")
+        return Again(Unavailable(str(error)))
+
+    def _after_silence(self, error: Silent, route: Route, address: str, request: RegionCommands) -> Exception:
+        """Update the routes after a store has not answered in time, and return the exception to raise."""
+        region_id = route.region.region_id
+        self._try_elsewhere(route)
+        if error.store_hangs:
+            self.cache.avoid_store(request.store_id, but=region_id)
+        if not request.write:
+            # The store may only be slow. Without a longer timeout, every further attempt could fail in the same way.
+            self._silence_s[region_id] = 2 * self._silence_s.get(region_id, SILENCE_S)
+            return Again(DeadlineExceeded(f"{address} did not answer a read"))
+        if error.sent:
+            return unanswered(f"{address} did not answer a write within the deadline")
+        return DeadlineExceeded(f"{address}: a write could not be sent within the deadline")
+
+    # -- correcting the routes ----------------------------------------------------------------------------------------
     def _judge(self, route: Route, error: kv_pb2.RegionError, write: bool) -> Exception:
         """Update the routes from a region error, and return the exception to raise."""
         if error.ambiguous:
@@ -342,12 +408,13 @@ class Sender:
             named = error.not_leader.leader
             if error.HasField("not_leader") and named.peer_id:
                 leader = peer_from_pb(named)
-                news = route.leader is None or route.leader.peer_id != leader.peer_id
+                is_new_leader = route.leader is None or route.leader.peer_id != leader.peer_id
                 self.cache.set_leader(region_id, leader, error.not_leader.address)
                 known = self.cache.by_id(region_id)
                 if known is not None and not known.addresses.get(leader.store_id):
-                    self._doubt_route(known)
-                return Again(verdict.error, at_once=news)
+                    self._doubt_route(known)  # A coordinator has the address that the store did not name.
+                # If the store names the leader that was just tried, only a pause can change the answer.
+                return Again(verdict.error, at_once=is_new_leader)
             self._try_elsewhere(route)
         elif verdict.action is Action.REGIONS and error.current_regions:
             self.cache.update_regions([region_from_pb(message) for message in error.current_regions])

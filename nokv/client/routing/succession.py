@@ -30,6 +30,7 @@ WRITE_DOUBT_S = 2.0
 READ_DOUBT_S = 0.25
 """The same for a read, if an earlier read of its region has met silence too."""
 ASK_S = 1.0
+"""The timeout of one question to a voter."""
 PAUSE_S = 0.15
 """The time between two rounds of questions about one region."""
 REACH_S = 0.5
@@ -37,12 +38,15 @@ REACH_S = 0.5
 
 
 class Succession:
-    """`group` is `Sender.group`. All requests that wait for one region share one round of questions at a time."""
+    """Asks the other voters of a region whether they have replaced a silent leader.
 
-    def __init__(self, pool: StorePool, cache: RouteCache, group: Callable[..., RegionCommands]) -> None:
+    `new_request` is that of `Sender`. All requests that wait for one region share one round of questions at a time.
+    """
+
+    def __init__(self, pool: StorePool, cache: RouteCache, new_request: Callable[..., RegionCommands]) -> None:
         self._pool = pool
         self._cache = cache
-        self._group = group
+        self._new_request = new_request
         self._closed = False
         self._rounds: dict[tuple[int, int], asyncio.Task[bool]] = {}
         self._hand_overs: dict[int, asyncio.Task[None]] = {}  # by the store that is out of reach
@@ -107,13 +111,13 @@ class Succession:
 
     async def _leader_at(self, route: Route, store_id: int, address: str) -> Peer | None:
         """Send a read without keys, which only the leader answers. Return the leader, if that store knows one."""
-        group = self._group(route, store_id, pack_gets([]), write=False, read_ts=0, left_s=ASK_S)
+        request = self._new_request(route, store_id, pack_gets([]), write=False, read_ts=0, left_s=ASK_S)
         try:
             deadline = asyncio.get_running_loop().time() + ASK_S
-            reply, _ = await self._pool.stream(address).submit(group, deadline=deadline)
+            reply, _ = await self._pool.stream(address).submit(request, deadline=deadline)
         except (Busy, Silent, StreamBroken):
             return None
         if not reply.error or (error := error_of(reply)) is None:
             return route.region.peer_on(store_id)
-        named = error.HasField("not_leader") and error.not_leader.leader.peer_id
-        return peer_from_pb(error.not_leader.leader) if named else None
+        names_leader = error.HasField("not_leader") and error.not_leader.leader.peer_id
+        return peer_from_pb(error.not_leader.leader) if names_leader else None

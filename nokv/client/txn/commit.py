@@ -1,13 +1,33 @@
 """Commits a transaction: in one step, in parallel, or in two phases.
 
-    one region has all its keys           one step, without locks
-    it is small, with no reads to repeat  all regions lock at once, and the transaction has happened when all have;
+The writes of a transaction may belong to several regions, each with its own Raft log, and the client may die between
+any two requests. Every reader must still see all of the writes or none. Percolator (Peng and Dabek, 2010) solves this
+without a transaction manager. The client first locks each key, and stores the new value with the lock. Each lock names
+the *primary key*, here the first write in key order, whose region records the outcome. A reader that meets a lock asks
+that region, and can finish or roll back the transaction of a client that has died.
+
+Three facts shape the code:
+
+- The outcome is decided once, in the stores, and may be decided by a reader. The client only finds it out.
+- Any step may arrive late or twice. A missing answer is therefore no failure: the client sends the step again, and
+  before it reports that nothing was written, it makes sure that no delayed step can still commit.
+- Once the outcome is certain, the caller has nothing to wait for. The locks are removed in the background, and readers
+  finish whatever that leaves.
+
+Percolator's two phases cost two rounds of consensus and a timestamp. Most transactions get by with one round:
+
+    one region has all its keys           one step, without locks, like TiKV's one-phase commit
+    it is small, with no reads to repeat  all regions lock at once, and the transaction has happened when all have,
+                                          like CockroachDB's parallel commits and TiKV's async commit;
                                           if one store leads them all, that takes one request and the store cleans up
     otherwise                             lock, repeat the reads, then commit the primary key
 
-The first write in key order is the transaction's primary key, whose region records the outcome. Keys are passed
-around as their positions in the list of writes. docs/internals/transactions.md explains why every reader sees the
-commit as atomic.
+Locks detect conflicts only on the keys that are written. A serializable transaction that has read other keys repeats
+those reads at its commit timestamp, while it holds its locks. A *commit by value* has no snapshot at all: it sends a
+digest of each value that it has read, and the leader compares them.
+
+Keys are passed around as their positions in the list of writes. docs/internals/transactions.md has the store's side,
+and explains why every reader sees the commit as atomic.
 """
 
 from __future__ import annotations
@@ -53,6 +73,8 @@ PRIMARY = 0
 
 Parts = list[tuple[Route, list[int]]]
 """The route of each region, with the positions of its keys."""
+FirstAttempt = tuple[int, Any]
+"""The `after_ts` and the result of an attempt that the caller has made with `Steps.call_by_value`."""
 
 
 class Committer:
@@ -99,16 +121,16 @@ class Committer:
         self._overtaking = Overtaking()
         self._committed_ts = 0
 
-    async def commit(self, deadline: float, first: tuple[int, Any] | None = None) -> int:
+    async def commit(self, deadline: float, first: FirstAttempt | None = None) -> int:
         """Commit the transaction, and return its commit timestamp.
 
-        Conflict means that nothing was written, and Indeterminate that the outcome is unknown. `first` has the
-        `after_ts` and the result of an attempt that the caller has made with `Steps.call_by_value`.
+        Conflict means that nothing was written, and Indeterminate that the outcome is unknown.
         """
         with self._doubt:
             try:
                 await self._choose_protocol(first, deadline)
             except Conflict as error:
+                # A conflict of timestamps lasts, so it refuses an unanswered attempt too. The two other kinds do not.
                 may_still_commit = self._doubt.unsure and (self._values is not None or is_too_old(error))
                 if not may_still_commit or not await self._fence(deadline):
                     raise
@@ -125,7 +147,7 @@ class Committer:
         if self._checked_ts:
             assert self._committed_ts in (0, self._checked_ts)
 
-    async def _choose_protocol(self, first: tuple[int, Any] | None, deadline: float) -> None:
+    async def _choose_protocol(self, first: FirstAttempt | None, deadline: float) -> None:
         """Commit in one step if one region can decide alone, and otherwise with locks."""
         must_repeat_reads = self._reads is not None and self._values is None
         if must_repeat_reads or self._ranges is not None:
@@ -139,6 +161,8 @@ class Committer:
 
     async def _with_locks(self, parts: Parts | None, deadline: float) -> None:
         """Commit in parallel if that is possible, and otherwise in two phases. `parts` is None if it is not known."""
+        # After an unanswered commit in one step, the transaction may have an outcome already, which locks must not
+        # decide a second time.
         locks_decide = self._reads is None and self._ranges is None and not self._doubt.unsure
         self._parallel = locks_decide and (parts is not None or is_small(self._writes))
         if self._parallel:
@@ -189,11 +213,11 @@ class Committer:
 
     def _keys_at(self, positions: Iterable[int]) -> list[Mutation]:
         """Return the keys of these writes without their values, for the steps that follow the prewrite."""
-        writes = [self._writes[at] for at in positions]
+        writes = [self._writes[position] for position in positions]
         return [(key, None) for key, _ in writes]
 
     def _positions_except(self, positions: set[int]) -> list[int]:
-        return [at for at in range(len(self._writes)) if at not in positions]
+        return [position for position in range(len(self._writes)) if position not in positions]
 
     def _expiries_of(self, writes: Sequence[Mutation]) -> dict[bytes, int]:
         if not self._expiries:
@@ -201,9 +225,9 @@ class Committer:
         return {key: self._expiries[key] for key, _ in writes if key in self._expiries}
 
     # -- one region ---------------------------------------------------------------------------------------------------
-    async def _at_once(self, parts: Parts | None, first: tuple[int, Any] | None, deadline: float) -> bool:
+    async def _at_once(self, parts: Parts | None, first: FirstAttempt | None, deadline: float) -> bool:
         """Try to commit in one step. Return False if the keys are in several regions or need several messages."""
-        answer = None
+        answer = None  # stays None unless an attempt in a batch is answered
         if first is not None:
             self._after_ts, result = first
             step = self._at_once_step()
@@ -219,6 +243,7 @@ class Committer:
         return True
 
     def _at_once_step(self) -> CommitAtOnce:
+        """Return the step that commits all writes in one region, without locks."""
         step = CommitAtOnce(
             self._start_ts, self._writes, waits_for_locks=not self._has_read, expiries=self._expiries_of(self._writes)
         )
@@ -258,24 +283,26 @@ class Committer:
         locked: set[int] = set()
         try:
             # 1. Try to take all locks in one batch.
-            earliest, locked = await self._lock_together(parts, deadline, one_store=one_store)
+            min_commit_ts, locked = await self._lock_together(parts, deadline, one_store=one_store)
             has_all_locks = len(locked) == len(self._writes)
             if has_all_locks and one_store:
-                self._committed_ts = earliest
+                self._committed_ts = min_commit_ts
                 return  # the store cleans up
             # 2. Take the missing locks, with retries.
             await on_loop()
             if not has_all_locks:
                 heartbeats = self._stay_alive()
                 try:
-                    earliest = max(earliest, await self._prewrite(deadline, locked))
+                    min_commit_ts = max(min_commit_ts, await self._prewrite(deadline, locked))
                 finally:
                     heartbeats.cancel()
-            self._committed_ts = earliest
+            self._committed_ts = min_commit_ts
         except NoKVError as error:
             if isinstance(error, Overloaded) and not locked and not self._doubt.unsure:
                 raise  # There is no lock, and a rollback would only add to the load.
             await on_loop()
+            # A prewrite whose answer is lost or unreadable may have been the last lock, which commits. The error is
+            # true only if the regions show that it was not.
             may_have_all_locks = self._doubt.unsure or isinstance(error, Corruption)
             if may_have_all_locks:
                 await self._recover(deadline)
@@ -291,13 +318,13 @@ class Committer:
 
     async def _lock_together(self, parts: Parts, deadline: float, *, one_store: bool) -> tuple[int, set[int]]:
         """Try once to lock all keys in one batch. Return the earliest commit timestamp and the locked positions."""
-        earliest = 0
+        min_commit_ts = 0
         locked: set[int] = set()
         # Writers that have read nothing wait for locks, so they must queue in the same order in every region. That only
         # holds on one store, and while none of them has had to retry. Otherwise the primary key is locked first.
         waits_for_locks = not self._has_read
         if waits_for_locks and (self._steps.contended or not one_store):
-            return earliest, locked
+            return min_commit_ts, locked
 
         steps = [(route, self._prewrite_step(positions)) for route, positions in parts]
         self._doubt.unsure = True  # until every region has answered
@@ -315,14 +342,14 @@ class Committer:
                 continue  # the caller sends this step again
             if answer.outcome is not Outcome.DONE:
                 raise _lost(answer)
-            earliest = max(earliest, answer.ts)
+            min_commit_ts = max(min_commit_ts, answer.ts)
             locked.update(positions)
 
         # The owner of the primary key's lock may be waiting for the locks that this transaction has taken.
         may_deadlock = waits_for_locks and bool(locked) and PRIMARY not in locked
         if may_deadlock and self._steps.contended and not self._doubt.unsure:
             raise conflict_on(self._primary, "another transaction writes {}")
-        return earliest, locked
+        return min_commit_ts, locked
 
     async def _recover(self, deadline: float) -> None:
         """Decide the transaction as a reader would after its client's death, because some locks are in doubt."""
@@ -363,10 +390,10 @@ class Committer:
         """Lock everything, and then commit the primary key. The other keys are committed in the background."""
         heartbeats = self._stay_alive()
         try:
-            earliest = await self._lock_all(deadline)
+            min_commit_ts = await self._lock_all(deadline)
             if self._committed_ts:  # the one-step commit had succeeded before the region was split
                 return
-            committed = await self._commit_primary(earliest, deadline)
+            committed = await self._commit_primary(min_commit_ts, deadline)
         except (Exception, asyncio.CancelledError):
             self._clean_up_with(self._settle())
             raise
@@ -390,18 +417,18 @@ class Committer:
             for task in tasks:
                 task.cancel()
 
-    async def _commit_primary(self, earliest: int, deadline: float) -> set[int]:
+    async def _commit_primary(self, min_commit_ts: int, deadline: float) -> set[int]:
         """Commit the primary key and the keys that are sent in the same request. Return their positions."""
         committed: set[int] = set()
 
         async def commit(route: Route, positions: list[int]) -> None:
-            nonlocal earliest
+            nonlocal min_commit_ts
             if PRIMARY not in positions:
                 return
             while not self._committed_ts:
-                commit_ts = await self._commit_timestamp(earliest, deadline)
+                commit_ts = await self._commit_timestamp(min_commit_ts, deadline)
                 answer = await self._decide(route, self._primary_commit_step(positions, commit_ts), deadline)
-                earliest = answer.ts  # if a reader has pushed the commit, the next attempt needs this timestamp
+                min_commit_ts = answer.ts  # if a reader has pushed the commit, the next attempt needs this timestamp
             committed.update(positions)
 
         await self._sender.everywhere(self._writes, commit, deadline)
@@ -411,15 +438,15 @@ class Committer:
         """Return the step that commits these keys, of which the first is the primary key, and records the outcome."""
         return CommitLocks(self._start_ts, self._keys_at(positions), commit_ts=commit_ts, records_outcome=True)
 
-    async def _commit_timestamp(self, earliest: int, deadline: float) -> int:
-        """Return a commit_ts of at least `earliest`, at which everything that the transaction read is unchanged."""
+    async def _commit_timestamp(self, min_commit_ts: int, deadline: float) -> int:
+        """Return a commit_ts of at least `min_commit_ts`, at which everything that the transaction read is unchanged."""
         if not self._reads:
-            return max(earliest, await self._oracle.timestamp(deadline, UNREAD_MS))
+            return max(min_commit_ts, await self._oracle.timestamp(deadline, UNREAD_MS))
         # A commit whose answer was lost is repeated at the same timestamp. A new check could meet its own writes.
-        while not self._checked_ts or self._checked_ts < earliest:
+        while not self._checked_ts or self._checked_ts < min_commit_ts:
             timestamp = await self._oracle.timestamp(deadline, UNREAD_MS)
             self._steps.checking[timestamp] = self._start_ts  # lets these reads pass the transaction's own locks
-            if self._checked_ts:
+            if self._checked_ts:  # a reader has pushed the commit beyond the last check
                 self._steps.pushed.add(timestamp)
             try:
                 await self._check_reads(self._reads, timestamp, deadline)
@@ -470,7 +497,8 @@ class Committer:
 
     # -- taking locks, for both protocols -----------------------------------------------------------------------------
     def _prewrite_step(self, positions: list[int]) -> Prewrite:
-        writes = [self._writes[at] for at in positions]
+        """Return the step that locks the keys at these positions, and stores their new values with the locks."""
+        writes = [self._writes[position] for position in positions]
         step = Prewrite(
             self._start_ts,
             writes,
@@ -483,17 +511,18 @@ class Committer:
             step.after_ts = self._after_ts
             step.checks = {key: digest_of(self._values[key]) for key, _ in writes if key in self._values}
         if self._parallel:
+            # A reader decides a parallel commit by looking at all its locks, so the primary key lists the others.
             step.secondaries = self._written_keys()[1:] if PRIMARY in positions else []
         return step
 
     async def _prewrite(self, deadline: float, locked: set[int]) -> int:
         """Lock every key whose position is not in `locked`, and return the earliest possible commit timestamp."""
-        earliest = 0
+        min_commit_ts = 0
 
         async def lock(route: Route, positions: list[int]) -> None:
-            nonlocal earliest
-            region_earliest = await self._lock_in_region(route, positions, deadline)
-            earliest = max(earliest, region_earliest)
+            nonlocal min_commit_ts
+            region_ts = await self._lock_in_region(route, positions, deadline)
+            min_commit_ts = max(min_commit_ts, region_ts)
             locked.update(positions)
 
         async def lock_primary(route: Route, positions: list[int]) -> None:
@@ -508,8 +537,8 @@ class Committer:
         async def lock_missing(route: Route, indexes: list[int]) -> None:
             await lock(route, [missing[index] for index in indexes])
 
-        await self._sender.everywhere([self._writes[at] for at in missing], lock_missing, deadline)
-        return earliest
+        await self._sender.everywhere([self._writes[position] for position in missing], lock_missing, deadline)
+        return min_commit_ts
 
     async def _lock_in_region(self, route: Route, positions: list[int], deadline: float) -> int:
         """Send one prewrite, and return the earliest commit timestamp. Raise Again if it must be repeated."""
@@ -578,7 +607,7 @@ class Committer:
         if parts is None:
             unanswered += keys
         else:
-            steps = [(route, step_for([keys[at] for at in positions])) for route, positions in parts]
+            steps = [(route, step_for([keys[position] for position in positions])) for route, positions in parts]
             futures = [(step, self._submit(route, step)) for route, step in steps]
             for step, future in futures:
                 answer = self._steps.answer_of(step, await future, Doubt())
@@ -588,7 +617,7 @@ class Committer:
                     answers.append(answer)
 
         async def send_again(route: Route, positions: list[int]) -> None:
-            step = step_for([unanswered[at] for at in positions])
+            step = step_for([unanswered[position] for position in positions])
             answers.append(await self._steps.ask(route, step, deadline))
 
         if unanswered:
@@ -597,7 +626,7 @@ class Committer:
 
     async def _settle(self) -> None:
         """Clean up after the caller has given up. Roll back, unless the primary key turns out to be committed."""
-        deadline = asyncio.get_running_loop().time() + FINISH_S
+        deadline = self._cleanup_deadline()
         answer = await self._steps.roll_back(self._primary, self._start_ts, deadline)
         if answer.outcome is Outcome.COMMITTED:
             self._committed_ts = answer.ts
@@ -624,9 +653,10 @@ class Committer:
 
     async def _send_heartbeats(self) -> None:
         """Extend the primary key's lock three times per time to live, until the task is cancelled."""
+        ttl_s = TTL_MS / 1000
         while True:
-            await asyncio.sleep(TTL_MS / 3000)
-            deadline = asyncio.get_running_loop().time() + TTL_MS / 1000
+            await asyncio.sleep(ttl_s / 3)
+            deadline = asyncio.get_running_loop().time() + ttl_s
             step = Heartbeat(self._start_ts, self._keys_at([PRIMARY]), lock_ttl_ms=self._ttl_ms())
             try:
                 await self._steps.one(self._primary, step, deadline)

@@ -1,7 +1,13 @@
 """Sends the steps of transactions to the regions of their keys, and resolves the locks that block requests.
 
-`commit.py` decides the order of the steps. Every step may be repeated, so a step whose outcome is unknown is sent again
-until the deadline.
+`commit.py` decides the order of the steps. A store recognises a step that comes twice, so a step whose outcome is
+unknown is sent again until the deadline. The first attempt of a small step shares a batch with other callers (`once`,
+`together`, `submit`), and later attempts travel alone (`ask`).
+
+The second half is Percolator's lock resolution, which TiKV's clients call the lock resolver. A request that meets a
+lock first waits a little, and then asks the region of the lock's primary key. If the transaction has ended or its
+client is dead, the lock is finished accordingly. If it is alive, a reader pushes its commit beyond the reader's own
+timestamp, and then ignores its locks.
 """
 
 from __future__ import annotations
@@ -45,13 +51,16 @@ from nokv.timestamps import physical_ms
 
 __all__ = ["Steps", "commit_ts_of", "forgotten"]
 
-BEAR_S = 0.02
+LOCK_GRACE_S = 0.02
 """Most locks are released within this time, so a lock's transaction is looked up only after it."""
 CONTENDED_S = 5.0
 """After a store has given up waiting for a lock, writers that have read nothing lock their primary key first."""
 LOCKS_MET_MAX = 10_000
+"""Maximum number of blocking transactions that are remembered. Beyond it, all are forgotten and get a new grace."""
 PASSING_MAX = 256
+"""Maximum number of live transactions whose locks readers ignore. Beyond it, all are looked up again."""
 UNLOCKING_MAX = 1024
+"""Maximum number of this client's clean-ups that a blocked call can wait for. Beyond it, the oldest is forgotten."""
 _AT_ONCE = StepKind.COMMIT_AT_ONCE.value
 
 
@@ -63,13 +72,15 @@ class Steps:
         self._batcher = batcher
         self._oracle = oracle
         self._contended_until_s = self._ids_too_old_until_s = 0.0
-        self._met: dict[int, float] = {}  # start_ts of a blocking transaction -> when its lock was first met
+        self._first_met_s: dict[int, float] = {}  # start_ts of a blocking transaction -> when its lock was first met
         self.checking: dict[int, int] = {}
         """The start_ts of each transaction that checks its reads, by the timestamp at which only it reads."""
         self.pushed: set[int] = set()
         """The timestamps in `checking` whose transaction repeats its check, because a reader has pushed its commit."""
         self._unlocking: dict[int, asyncio.Task[None]] = {}  # start_ts of an own transaction -> its clean-up
-        self._later: dict[int, int] = {}  # start_ts of a transaction -> the earliest commit_ts that it can still have
+        self._min_commit_ts: dict[
+            int, int
+        ] = {}  # start_ts of a transaction -> the earliest commit_ts that it can still have
 
     @property
     def contended(self) -> bool:
@@ -82,9 +93,11 @@ class Steps:
         return self._sender.deadlines.now() >= self._ids_too_old_until_s
 
     def ids_were_too_old(self) -> None:
+        """Note such a retry, so that conditional writes take a new timestamp for a while."""
         self._ids_too_old_until_s = self._sender.deadlines.now() + CONTENDED_S
 
     def _is_locked(self, step: Step, answer: Answer) -> bool:
+        """Return True if a lock has refused the step. If the step had queued for that lock, set `contended`."""
         if answer.outcome is Outcome.LOCKED and _is_waiting_prewrite(step):
             self._contended_until_s = self._sender.deadlines.now() + CONTENDED_S
         return answer.outcome is Outcome.LOCKED
@@ -110,6 +123,7 @@ class Steps:
 
     # -- a first attempt that shares its request with other callers ---------------------------------------------------
     def on_one_store(self, parts: Sequence[tuple[Route, object]]) -> bool:
+        """Return True if one store leads the regions of all these parts."""
         return len({route.leader_address for route, _ in parts}) == 1
 
     def divide(self, mutations: Sequence[Mutation]) -> list[tuple[Route, list[int]]] | None:
@@ -117,11 +131,12 @@ class Steps:
         if not is_small(mutations):
             return None
         parts: dict[int, tuple[Route, list[int]]] = {}
-        for at, (key, _) in enumerate(mutations):
+        for position, (key, _) in enumerate(mutations):
             route = self._sender.cache.find(key)
             if route is None or not route.leader_address:
                 return None
-            parts.setdefault(route.region.region_id, (route, []))[1].append(at)
+            _, positions = parts.setdefault(route.region.region_id, (route, []))
+            positions.append(position)
         return list(parts.values())
 
     def call_by_value(self, commit: Commit, after_ts: int, deadline: float) -> Call | None:
@@ -132,7 +147,7 @@ class Steps:
         route = self._sender.cache.find(writes[0][0]) if writes and not commit.expiries else None
         if route is None or not route.leader_address or not is_small(writes):
             return None
-        if len(writes) > 1 and not route.region.contains(writes[-1][0]):
+        if len(writes) > 1 and not route.region.contains(writes[-1][0]):  # the writes are in key order
             return None
         checks = {}
         for key, value in (commit.values or {}).items():
@@ -152,6 +167,7 @@ class Steps:
         call = Call(_kind_of(step), route, commands, size, deadline)
         call.key_regions = [route.region.region_id for route, _ in parts]
         results = await self._batcher.send(call)
+        # If the request has failed as a whole, its one result stands for every step.
         return results if type(results) is list else [results] * len(parts)
 
     def submit(self, route: Route, step: Step, deadline: float) -> asyncio.Future[Any]:
@@ -162,6 +178,10 @@ class Steps:
         return self._batcher.submit(call, unlocks=isinstance(step, CommitLocks))
 
     def answer_of(self, step: Step, result: Any, doubt: Doubt) -> Answer | None:
+        """Decode the result of an attempt in a batch. Return None if the step must be sent again with `ask`.
+
+        If the attempt may have taken effect, `doubt` notes that. Raises Conflict if the step has lost.
+        """
         if type(result) is bytes and isinstance(step, Prewrite) and (ts := done_ts(result)):
             return Answer(Outcome.DONE, ts)
         if result is UNSURE:
@@ -189,7 +209,7 @@ class Steps:
         answers: list[Answer] = []
 
         async def act(route: Route, positions: list[int]) -> None:
-            answers.append(await self.ask(route, step_for([mutations[at] for at in positions]), deadline))
+            answers.append(await self.ask(route, step_for([mutations[position] for position in positions]), deadline))
 
         await self._sender.everywhere(mutations, act, deadline)
         return answers
@@ -205,14 +225,14 @@ class Steps:
         Return COMMITTED or ROLLED_BACK. If a lock is missing and the transaction has not `expired`, return ALIVE.
         TOO_OLD means that the transaction has ended, and that the records of its outcome may have been removed.
         """
-        found = await self.check_keys(keys, start_ts, deadline, expired=expired)
-        if found.outcome is Outcome.ROLLED_BACK:
+        locks = await self.check_keys(keys, start_ts, deadline, expired=expired)
+        if locks.outcome is Outcome.ROLLED_BACK:
             return await self.roll_back(keys[0], start_ts, deadline)
-        if found.outcome is Outcome.ALIVE:
+        if locks.outcome is Outcome.ALIVE:
             return Answer(Outcome.ALIVE)
-        commit = CommitLocks(start_ts, [(keys[0], None)], commit_ts=found.ts, records_outcome=True)
+        commit = CommitLocks(start_ts, [(keys[0], None)], commit_ts=locks.ts, records_outcome=True)
         await self.one(keys[0], commit, deadline)
-        return Answer(Outcome.COMMITTED, found.ts)
+        return Answer(Outcome.COMMITTED, locks.ts)
 
     async def check_keys(self, keys: Sequence[bytes], start_ts: int, deadline: float, *, expired: bool) -> Answer:
         """Send `CheckKeys` to the regions of `keys`, and return the answer that holds for all of them together."""
@@ -233,7 +253,7 @@ class Steps:
     # -- blocking locks -----------------------------------------------------------------------------------------------
     def passing(self, read_ts: int) -> list[int]:
         """Return the transactions whose locks do not block a reader at `read_ts`, because they will commit later."""
-        later = [start_ts for start_ts, earliest in self._later.items() if start_ts <= read_ts < earliest]
+        later = [start_ts for start_ts, earliest in self._min_commit_ts.items() if start_ts <= read_ts < earliest]
         return [*later, self.checking[read_ts]] if read_ts in self.checking else later
 
     async def clear(self, errors: Sequence[KeyLocked], deadline: float, read_ts: int) -> bool:
@@ -242,20 +262,21 @@ class Steps:
         `read_ts` is the timestamp of a blocked reader, or 0. A live transaction is made to commit after it.
         """
         now = asyncio.get_running_loop().time()
-        if len(self._met) > LOCKS_MET_MAX:
-            self._met.clear()
-        if len(self._later) > PASSING_MAX:
-            self._later.clear()
+        if len(self._first_met_s) > LOCKS_MET_MAX:
+            self._first_met_s.clear()
+        if len(self._min_commit_ts) > PASSING_MAX:
+            self._min_commit_ts.clear()
         due: dict[int, tuple[bytes, Lock]] = {}
         cleared = False
         for error in errors:
             key, lock = _lock_of(error)
-            waited_s = now - self._met.setdefault(lock.start_ts, now)
-            if waited_s >= BEAR_S:
+            waited_s = now - self._first_met_s.setdefault(lock.start_ts, now)
+            if waited_s >= LOCK_GRACE_S:
                 due[lock.start_ts] = (key, lock)
             elif (task := self._unlocking.get(lock.start_ts)) is not None:
+                # The lock is this client's own, and its clean-up may only be waiting for a batch.
                 self._batcher.unlock_now()
-                await asyncio.wait([task], timeout=min(BEAR_S, deadline - now))
+                await asyncio.wait([task], timeout=min(LOCK_GRACE_S, deadline - now))
                 cleared |= task.done() and self._unlocking.pop(lock.start_ts, None) is not None
         for key, lock in due.values():
             cleared |= await self._clear(key, lock, deadline, read_ts)
@@ -264,12 +285,13 @@ class Steps:
     def is_alive(self, error: KeyLocked, *, older_than: int) -> bool:
         """Return True if the lock's transaction began before `older_than` and was alive at its last lookup."""
         start_ts = _lock_of(error)[1].start_ts
-        met = self._met.get(start_ts)
-        if start_ts >= older_than or met is None or start_ts not in self._later:
+        met_s = self._first_met_s.get(start_ts)
+        if start_ts >= older_than or met_s is None or start_ts not in self._min_commit_ts:
             return False
-        return asyncio.get_running_loop().time() - met >= 3 * BEAR_S
+        return asyncio.get_running_loop().time() - met_s >= 3 * LOCK_GRACE_S
 
     async def _clear(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> bool:
+        """Finish or push the transaction of one lock. Return True if the lock no longer blocks the request."""
         try:
             earliest = await self.finish(key, lock, deadline, read_ts)
         except ReadOnly:
@@ -278,10 +300,10 @@ class Steps:
             # Two transactions that have each read what the other writes would push each other forever.
             raise conflict_on(key, "an earlier transaction writes {}")
         if earliest:
-            self._later[lock.start_ts] = earliest
+            self._min_commit_ts[lock.start_ts] = earliest
             return read_ts != 0 and earliest > read_ts
-        self._met.pop(lock.start_ts, None)
-        self._later.pop(lock.start_ts, None)
+        self._first_met_s.pop(lock.start_ts, None)
+        self._min_commit_ts.pop(lock.start_ts, None)
         return True
 
     async def _finish_by_store(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> int:
@@ -291,8 +313,9 @@ class Steps:
             with contextlib.suppress(RetryError, Unavailable):  # the read is repeated, and meets the lock again
                 left_s = self._sender.deadlines.left(deadline)
                 request = kv_pb2.ClearLockRequest(key=key, start_ts=lock.start_ts, read_ts=read_ts)
-                return int((await self._sender.pool.call(stores[0][1], "ClearLock", request, left_s)).min_commit_ts)
-        return lock.start_ts + 1
+                _, address = stores[0]
+                return int((await self._sender.pool.call(address, "ClearLock", request, left_s)).min_commit_ts)
+        return lock.start_ts + 1  # Nothing is known, so the transaction may commit at any time after its start.
 
     async def finish(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> int:
         """Finish this lock and the next ones of its transaction if their client is dead, and return 0.
@@ -311,10 +334,12 @@ class Steps:
         """Return the status of a lock's transaction, after deciding it if its client is dead."""
         now_ts = await self._oracle.timestamp(deadline, UNREAD_MS)
         expired = lock.expires_ms() < physical_ms(now_ts)
-        ask = CheckStatus(lock.start_ts, [(lock.primary, None)], now_ts=now_ts, reader_ts=read_ts, lock_expired=expired)
-        status = await self.one(lock.primary, ask, deadline)
-        if status.outcome is Outcome.ALIVE and status.lock:
-            return await self.parallel_status(ask, status, deadline)
+        step = CheckStatus(
+            lock.start_ts, [(lock.primary, None)], now_ts=now_ts, reader_ts=read_ts, lock_expired=expired
+        )
+        status = await self.one(lock.primary, step, deadline)
+        if status.outcome is Outcome.ALIVE and status.lock:  # the pending outcome of a parallel commit
+            return await self.parallel_status(step, status, deadline)
         return status
 
     async def parallel_status(self, step: CheckStatus, answer: Answer, deadline: float) -> Answer:

@@ -161,7 +161,7 @@ CLIENT_TIMES: Table = {
     "client.routing.batches.PIGGYBACK_S": (0.0, 1.0),
     "client.routing.batches.WAIT_S": (0.0, 0.1),
     "client.txn.commit.TTL_MS": (30, 300),
-    "client.txn.steps.BEAR_S": (0.001, 0.2),
+    "client.txn.steps.LOCK_GRACE_S": (0.001, 0.2),
 }
 
 RAFT_LOG: Table = {
