@@ -204,6 +204,14 @@ class StoreStream:
             self._wake.set()
         return future
 
+    def check(self) -> None:
+        """Assert the invariants of a stream that the pool still hands out."""
+        assert not self._broken
+        assert len(self._queue) <= len(self._waiting)
+        # Requests get their own timers in the order of their submission, so it is enough to look at the newest.
+        if self._waiting and self._timer is None:
+            assert next(reversed(self._waiting.values())).timer is not None, "a request has no timeout"
+
     def is_waiting(self) -> bool:
         """Return True if a request is under way that the store should answer at once."""
         return any(not pending.waits for pending in self._waiting.values())
@@ -468,6 +476,11 @@ class StorePool:
         self._streams: dict[str, StoreStream] = {}
         self.clock = WaitClock(lambda: any(stream.is_waiting() for stream in self._streams.values()))
         self._connect_timeouts_s: dict[str, float] = {}  # longer timeouts for addresses that failed to connect
+
+    def check(self) -> None:
+        """Assert the invariants of all streams."""
+        for stream in self._streams.values():
+            stream.check()
 
     def stream(self, address: str) -> StoreStream:
         stream = self._streams.get(address)

@@ -98,6 +98,22 @@ class Batcher:
         self._piggyback_timer: asyncio.TimerHandle | None = None
         self._piggyback_s = PIGGYBACK_S
 
+    def check(self) -> None:
+        """Assert that every waiting call will be sent, and the invariants of the sender.
+
+        The cost does not depend on the number of calls, because the simulators call this after every step.
+        """
+        for queue in self._queues.values():
+            assert queue.running >= 0
+            assert queue.wait_s <= WAIT_S_MAX
+            if queue.calls:
+                assert queue.due or queue.timer is not None, "a queued call is never sent"
+            else:
+                assert queue.timer is None
+        if self._piggybacked:
+            assert self._piggyback_timer is not None, "a piggybacked step is never sent"
+        self._sender.check()
+
     async def send(self, call: Call) -> Any:
         """Make one attempt, and return the result of the call, ALONE or UNSURE."""
         if self._deadlines.loop_thread and self._deadlines.off_loop():

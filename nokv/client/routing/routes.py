@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, pairwise
 
 from nokv._ext.cluster.routing import SortedRoutes
 from nokv.region import Peer, PeerRole, Region
@@ -50,6 +50,12 @@ class RouteCache(SortedRoutes):
 
     def __len__(self) -> int:
         return len(self._routes)
+
+    def check(self) -> None:
+        """Assert that a key has at most one route, and that the index of start keys finds it."""
+        assert self._starts == [route.region.start_key for route in self._routes]
+        for left, right in pairwise(self._routes):
+            assert b"" < left.region.end_key <= right.region.start_key, "two routes overlap"
 
     def find_before(self, end: bytes) -> Route | None:
         """Return the route of the keys just below `end`, or of the last keys if `end` is empty."""

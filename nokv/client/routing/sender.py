@@ -105,6 +105,13 @@ class Sender:
         if timestamp > self._seen_ts:
             self._seen_ts = timestamp
 
+    def check(self) -> None:
+        """Assert the invariants of the routes, streams and throttles. The simulators call this after every step."""
+        self.cache.check()
+        self.pool.check()
+        for throttle in self.throttles.values():
+            throttle.check()
+
     async def close(self) -> None:
         self.succession.close()
         await self.pool.close()

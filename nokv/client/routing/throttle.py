@@ -71,6 +71,11 @@ class Throttle:
         """False while the store has only been silent, which may mean that it hangs and not that it is overloaded."""
         return self._delay_s is not None
 
+    def check(self) -> None:
+        """Assert that no request is held without another one under way, whose end will release it."""
+        assert self._under_way >= 0
+        assert self._under_way or not self._held, "a request is held forever"
+
     async def enter(self, size: int, deadline: float) -> bool:
         """Wait until a request of this size may be sent, and return True if it had to wait. Raises DeadlineExceeded.
 

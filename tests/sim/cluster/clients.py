@@ -44,7 +44,7 @@ PADDING = b" " * 1200
 def connect(
     rpc: RpcNetwork, life: Life, coordinators: list[str], rng: random.Random, **options: Any
 ) -> AsyncClusterClient:
-    """Return a real client that uses the simulator's channels."""
+    """Return a real client that uses the simulator's channels. Its sender is checked after every step of `life`."""
     client = AsyncClusterClient(coordinators, timeout_s=TIMEOUT_S, randrange=rng.randrange, **options)
 
     def dial(address: str) -> StoreChannel:
@@ -52,6 +52,7 @@ def connect(
 
     for channels in (client.backend.sender.pool._channels, client.backend.sender.control._channels):
         channels.dial = with_cluster(dial, client.backend.sender.control._cluster)
+    life.checks.append(client.backend.batcher.check)
     return client
 
 

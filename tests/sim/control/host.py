@@ -36,7 +36,7 @@ WAY_OUT_MAX = 10
 class Life:
     """One run of a process. `on_step` is called after each of its callbacks, outside the context of any life."""
 
-    __slots__ = ("alive", "context", "held", "loop", "name", "node_id", "on_step", "paused", "tasks")
+    __slots__ = ("alive", "checks", "context", "held", "loop", "name", "node_id", "on_step", "paused", "tasks")
 
     def __init__(self, loop: VirtualLoop, name: str, node_id: int) -> None:
         self.loop = loop
@@ -47,6 +47,8 @@ class Life:
         self.held: list[VirtualHandle] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self.on_step: Callable[[], None] | None = None
+        self.checks: list[Callable[[], None]] = []
+        """The checks of the clients that run in this process, which are called after each of its callbacks."""
         self.context = contextvars.Context()
         self.context.run(_LIFE.set, self)
 
@@ -249,6 +251,8 @@ class VirtualLoop:
             handle.context.run(handle.callback, *handle.args)
         except CrashPoint:
             pass  # The process crashed in the callback. `on_step` detects the crashed disk.
+        for check in life.checks:
+            check()
         if life.on_step is not None:
             life.on_step()
 
