@@ -1,6 +1,11 @@
 """The asyncio client of a NoKV cluster, of etcd and of TiKV. It belongs to one event loop.
 
-It checks arguments and turns the keys of families into raw keys. A `Backend` does the rest.
+This is the public face of the client, with the methods of a directory. It checks arguments and turns the keys of
+families into raw keys, and a `Backend` for the kind of server does the work. The blocking client (`blocking.py`) wraps
+these classes.
+
+In a directory, a scan or a snapshot is fixed at its call. Here its timestamp arrives later, so each write first waits
+for the timestamps that are still missing (`fix_read_points`). Otherwise an earlier scan could see that write.
 """
 
 from __future__ import annotations
@@ -50,6 +55,7 @@ __all__ = ["AsyncClient", "AsyncClusterClient", "AsyncClusterFamily", "AsyncWrit
 
 ATTEMPTS_MAX = 1000
 KIND_DELETE, KIND_PUT, KIND_EXPIRING_PUT, KIND_RANGE_DELETE = range(4)  # docs/internals/formats/wal.md
+EXPIRY_BYTES = 8  # before the value of an expiring put, in a batch
 
 _D = TypeVar("_D")
 _T = TypeVar("_T")
@@ -221,8 +227,8 @@ class AsyncWrites(AsyncReads):
 
     async def update(self, other: Any = (), /) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        pairs, few = update_pairs(other, {})
-        await self.put_many(pairs, atomic=few and self.backend.deletes_ranges)
+        pairs, is_small = update_pairs(other, {})
+        await self.put_many(pairs, atomic=is_small and self.backend.deletes_ranges)
 
     async def delete_range(
         self,
@@ -350,6 +356,7 @@ class AsyncWrites(AsyncReads):
     async def _atomically(
         self, step: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None
     ) -> _T:
+        """Run `step(transaction, family)` in a transaction that is repeated after a conflict."""
         return await self._run(lambda txn: step(txn, self._space), ATTEMPTS_MAX, timeout_s, None)
 
     def _run(
@@ -430,7 +437,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def snapshot(self, *, timeout_s: Timeout = None) -> AsyncClusterSnapshot:
         """Return a view of the present state that later writes do not change. Await it, or use `async with`."""
-        self.backend.deadlines.timeout(timeout_s)
+        self.backend.deadlines.timeout(timeout_s)  # raises now for a bad timeout or a closed client
         point = ReadPoint(self.backend, timeout_s, take=self.backend.snapshot).start()
         return AsyncClusterSnapshot(self.backend, self.reads_from_follower, point)
 
@@ -493,17 +500,22 @@ class AsyncClient(AsyncWrites, AbsentMethods):
             raise TypeError(f"write takes a WriteBatch, not {type(batch).__name__}")
         async with self.write_batch(timeout_s=timeout_s) as txn:
             spaces: dict[int, Keyspace] = {}
-            for kind, number, key, stored in decode_batch(batch.payload(1))[1] if len(batch) else ():
-                space = spaces[number] = spaces.get(number) or await txn.keyspace(family_of_batch_id(number))
-                value = cast(bytes, stored)
+            _, operations = decode_batch(batch.payload(1)) if len(batch) else (0, [])  # any sequence number will do
+            for kind, family_id, key, stored in operations:
+                if family_id not in spaces:
+                    spaces[family_id] = await txn.keyspace(family_of_batch_id(family_id))
+                space, value = spaces[family_id], cast(bytes, stored)
                 if kind == KIND_DELETE:
                     txn.delete(key, space)
                 elif kind == KIND_PUT:
                     txn.put(key, value, space)
                 elif kind == KIND_EXPIRING_PUT:
-                    txn.put(key, value[8:], space, expires_at_ms=int.from_bytes(value[:8], "little"))
-                else:  # the end begins with a family id; an open end is the next id, or longer than any key
-                    bounded = value[0] == number and len(value) <= KEY_BYTES_LIMIT + 1
+                    expires_at_ms = int.from_bytes(value[:EXPIRY_BYTES], "little")
+                    txn.put(key, value[EXPIRY_BYTES:], space, expires_at_ms=expires_at_ms)
+                else:
+                    # The value of a range delete is its end, which begins with a family id. An open end is the next
+                    # id, or longer than any key.
+                    bounded = value[0] == family_id and len(value) <= KEY_BYTES_LIMIT + 1
                     txn.delete_range(key, value[1:] if bounded else None, space)
 
     # -- families -----------------------------------------------------------------------------------------------------

@@ -31,9 +31,12 @@ if TYPE_CHECKING:
 __all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "is_too_old", "too_old", "warn_not_atomic"]
 
 RUN_AGAIN = "run it again: db.run(function) does"
+"""The hint of a Conflict."""
 DELETED_AT_ONCE = 4096
+"""The number of keys in one write of a `delete_range` that deletes key by key."""
 EXPIRING_AT_ONCE = 1024
 EXPIRING_BYTES = 1 << 20
+"""One transaction of `put_expiring` ends at this many pairs, or once it has this size."""
 
 Pair = tuple[bytes, bytes]
 
@@ -115,7 +118,8 @@ class Backend(ABC):
         register(self)
 
     @abstractmethod
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        """Close the connections. Closing twice is harmless."""
 
     # -- other processes ----------------------------------------------------------------------------------------------
     @property
@@ -140,8 +144,8 @@ class Backend(ABC):
             fresh = self._unconnected()
             fresh.unique_versions, fresh.family_names = self.unique_versions, self.family_names
             self._successors.append(fresh)
-        found = self._successors[0]  # the first one, if two threads got here together
-        return found.successor() if found.deadlines.forked else found
+        successor = self._successors[0]  # the first one, if two threads got here together
+        return successor.successor() if successor.deadlines.forked else successor
 
     # -- time ---------------------------------------------------------------------------------------------------------
     @abstractmethod
@@ -164,7 +168,6 @@ class Backend(ABC):
         """Keep the versions of this timestamp while `hold` is referenced, if the server can."""
 
     # -- calls without a timestamp ------------------------------------------------------------------------------------
-
     async def commit_id(self, deadline: float) -> tuple[Hold, float]:
         """Return the `hold` and `began_s` for a small commit by value. This rarely needs a request."""
         began_s = self.deadlines.now()
@@ -212,7 +215,8 @@ class Backend(ABC):
         """Yield the pairs of a range. The caller stops at `scan.limit` pairs. `timeout_s` bounds each request."""
 
     @abstractmethod
-    async def get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]: ...
+    async def get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]:
+        """Return the newest value of a key and its version, or (None, 0) if it is missing."""
 
     async def version_tokens_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
         """Return the unique version that each key has at `hold`, or 0 if it is missing."""
@@ -224,10 +228,10 @@ class Backend(ABC):
 
     async def expiries_of(self, keys: list[bytes], hold: Hold, deadline: float) -> dict[bytes, int]:
         """Like `expiries`, for single keys."""
-        found: dict[bytes, int] = {}
+        expiries: dict[bytes, int] = {}
         for key in keys:
-            found |= await self.expiries(key, key + b"\0", hold, deadline)
-        return found
+            expiries |= await self.expiries(key, key + b"\0", hold, deadline)
+        return expiries
 
     # -- watching -----------------------------------------------------------------------------------------------------
     async def begin_watch(self, ranges: list[KeyRange], deadline: float) -> Hold:
@@ -289,22 +293,26 @@ class Backend(ABC):
     async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write values with a time to live in groups, each of which is atomic."""
         check_step_sizes(pairs)
-        at = 0
-        while at < len(pairs):
-            size, end = 0, at
-            while end < min(len(pairs), at + EXPIRING_AT_ONCE) and (end == at or size < EXPIRING_BYTES):
-                size += len(pairs[end][0]) + len(pairs[end][1])
+        start = 0
+        while start < len(pairs):
+            size, end = 0, start
+            while end < min(len(pairs), start + EXPIRING_AT_ONCE) and (end == start or size < EXPIRING_BYTES):
+                key, value = pairs[end]
+                size += len(key) + len(value)
                 end += 1
-            await self.put_in_transaction(pairs[at:end], ttl_ms, deadline)
-            at = end
+            await self.put_in_transaction(pairs[start:end], ttl_ms, deadline)
+            start = end
 
     async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Commit the pairs as a transaction that reads nothing. After a conflict it begins again."""
         writes, clock = sorted(dict(pairs).items()), self.deadlines.now
 
         async def attempt() -> None:
-            began_s, hold, expiries = clock(), await self.begin(deadline), {}
+            began_s = clock()
+            hold = await self.begin(deadline)
+            expiries = {}
             if ttl_ms is not None:
+                # This estimate of the cluster's time errs late, so that no value expires early.
                 now_ms = hold.time_ms + int((clock() - began_s) * 1000) + 1
                 expiries = dict.fromkeys(dict(writes), expiry_after(now_ms, ttl_ms))
             await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
@@ -315,8 +323,8 @@ class Backend(ABC):
         """Delete the keys of [low, high). This default finds them with a scan and deletes them in groups."""
         hold = await self.hold(self.deadlines.deadline(timeout_s))
         async for page in self.pages(Scan(low, high, values=False), hold, timeout_s):
-            for at in range(0, len(page), DELETED_AT_ONCE):
-                deletes = [(key, None) for key, _ in page[at : at + DELETED_AT_ONCE]]
+            for start in range(0, len(page), DELETED_AT_ONCE):
+                deletes = [(key, None) for key, _ in page[start : start + DELETED_AT_ONCE]]
                 await self.write(deletes, self.deadlines.deadline(timeout_s))
 
     async def compact(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
@@ -356,6 +364,7 @@ def too_old(key: bytes) -> Conflict:
 
 
 def is_too_old(error: Conflict) -> bool:
+    """Return True if the error comes from `too_old`."""
     return error.first == error.end
 
 

@@ -1,9 +1,12 @@
 """The blocking client, with its families, snapshots, transactions, scans and iterators.
 
-Any thread may use a client, and concurrent calls share messages.
+The protocol exists only once, in the asyncio client. Each class here wraps the asyncio object `_inner`, takes its
+methods' signatures and docstrings from that, and runs its coroutines on an event loop in a background thread
+(`loop_thread.py`). Any thread may use a client, and concurrent calls share messages.
 
-Each class wraps the asyncio object `_inner`, and takes its methods' signatures and docstrings from that. Iterables
-are consumed on the caller's thread, because they may call the client themselves.
+A switch to that thread and back costs more than a small call. So the common calls begin on the caller's thread
+(`Wrapper._here`), send their request from there (`direct.py`), and move to the event loop only if they need more.
+Iterables are consumed on the caller's thread too, because they may call the client themselves.
 """
 
 from __future__ import annotations
@@ -96,6 +99,8 @@ def blocking(
 
 
 def _scanning(method: Callable[Concatenate[Any, _P], Any]) -> Callable[Concatenate[Any, _P], WrappedScan[Any]]:
+    """Return the blocking form of a method that starts a scan."""
+
     @functools.wraps(method, assigned=("__name__", "__doc__"))
     def call(self: BlockingReads | ClusterTransaction, /, *args: Any, **options: Any) -> WrappedScan[Any]:
         return self._scan(lambda: method(self._inner, *args, **options), options)
@@ -105,18 +110,21 @@ def _scanning(method: Callable[Concatenate[Any, _P], Any]) -> Callable[Concatena
 
 
 def _attribute(name: str, doc: str | None) -> Any:
+    """Return a read-only property that shows an attribute of `_inner`."""
     return property(lambda self: getattr(self._inner, name), doc=doc)
 
 
 def _rows(live: Callable[[], LoopThread], scan: AsyncClusterScan) -> WrappedScan[Any]:
+    """Return a blocking iterator over `scan`, which waits for the event loop whenever it needs another page."""
     pages = scan.pages
+    deadlines = pages.deadlines
 
     def run(load: Callable[[], Coroutine[Any, Any, None]]) -> None:
         thread = live()
         deadlines.check_process()
         thread.run(load())
 
-    pages.run, deadlines = run, pages.deadlines
+    pages.run = run
     return WrappedScan(_unless_forked(scan.items, deadlines), pages)
 
 
@@ -252,8 +260,8 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        pairs, few = update_pairs(other, more)
-        self.put_many(pairs, atomic=few and self._inner.backend.deletes_ranges)
+        pairs, is_small = update_pairs(other, more)
+        self.put_many(pairs, atomic=is_small and self._inner.backend.deletes_ranges)
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> ClusterWatcher:
         """Return an iterator of the changes to keys with this prefix, in commit order.
@@ -396,7 +404,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
     _inner: AsyncClient
     _ticket: Ticket | None = None  # see engine/copies.py
-    _copies = 0
+    _copies = 0  # the number of unpickled copies that share this object
 
     def __init__(
         self,
@@ -414,10 +422,12 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
     def _attach(self) -> LoopThread:
         """Give the backend the event loop and the direct connections of this process, and return the loop's thread."""
-        thread, backend, direct = LoopThread.shared(), self._inner.backend, None
+        thread, backend = LoopThread.shared(), self._inner.backend
+        direct = None
         if isinstance(backend, ClusterBackend):
             direct = DirectCalls(backend, thread)
-            backend.deadlines.loop_thread, backend.batcher.direct = cast(int, thread.ident), direct.send
+            backend.deadlines.loop_thread = cast(int, thread.ident)
+            backend.batcher.direct = direct.send
         self._direct = direct
         # A client that is garbage collected without a close gives its connections back.
         self._finalizer = weakref.finalize(self, _abandon, thread, self._inner, direct)
@@ -541,6 +551,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         self.close()
 
     def _live(self) -> LoopThread:
+        """Return the thread of the event loop, or raise Closed. The child of a fork gets its own at the first call."""
         thread = self._thread
         if thread is not None and thread.pid == os.getpid():
             return thread
@@ -616,7 +627,7 @@ def _collecting(method: Callable[Concatenate[Any, _P], object]) -> Callable[Conc
         self._find(args[position] if len(args) > position else options.get("family"))
         method(self._inner, *args, **options)
 
-    position = method.__code__.co_varnames.index("family") - 1
+    position = method.__code__.co_varnames.index("family") - 1  # of that argument in `args`, which lacks `self`
     return call
 
 
@@ -696,6 +707,7 @@ class ClusterBatch(ClusterTransaction):
 
 
 def _abandon(thread: LoopThread, client: AsyncClient, direct: DirectCalls | None) -> None:
+    """Close the connections of a client that was garbage collected, without waiting for the event loop."""
     notice_fork()
     if direct is not None:
         direct.close()

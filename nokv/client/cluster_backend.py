@@ -1,4 +1,10 @@
-"""`ClusterBackend` implements `Backend` for a NoKV cluster, with the parts in `routing/` and `txn/`."""
+"""`ClusterBackend` implements `Backend` for a NoKV cluster, with the parts in `routing/` and `txn/`.
+
+Most methods have two paths. If the route is cached and the call is small, it first gets one attempt in a batch with
+other calls (`routing/batches.py`). The result ALONE says that this had no effect, and the call then takes the general
+path, which looks up routes, clears locks and retries. The modules for transactions are imported on first use, so that a
+program with only gets and puts starts faster.
+"""
 
 from __future__ import annotations
 
@@ -108,9 +114,9 @@ class ClusterBackend(Backend):
         self.oracle = Oracle(self.sender)
         self.reader = Reader(self.sender, self.oracle)
         self.finishing = Finishing()
-        self._long_scans = 0
+        self._long_scans = 0  # counts down from LONG_SCANS
         self._lister: ChangeLister | None = None
-        self._steps: list[Steps] = []
+        self._steps: list[Steps] = []  # empty until the first use of `steps`
         self._new_committer: Callable[[Commit, RangeLocks | None], Committer] | None = None
 
     @property
@@ -230,7 +236,10 @@ class ClusterBackend(Backend):
 
     def known_parts(self, low: bytes, high: bytes) -> list[KeyRange]:
         parts: list[KeyRange] = []
-        while (route := self._find(low)) is not None and (end := route.region.end_key) and (not high or end < high):
+        while (route := self._find(low)) is not None:
+            end = route.region.end_key
+            if not end or (high and high <= end):  # this region has the remainder of the range
+                break
             parts.append((low, end))
             low = end
         return [*parts, (low, high)]
@@ -240,10 +249,12 @@ class ClusterBackend(Backend):
 
     # -- writes -------------------------------------------------------------------------------------------------------
     async def commit(self, commit: Commit, deadline: float) -> None:
-        locks, first, sender = None, None, self.sender
+        sender = self.sender
+        locks = first = None
         if commit.cleared:
             commit, locks = self._with_ranges(commit)
         elif commit.values is not None and not commit.reads:
+            # The usual commit of `run` succeeds in one request. Only if it does not is a `Committer` created.
             after_ts = sender.seen_ts
             if (call := self.steps.call_by_value(commit, after_ts, deadline)) is not None:
                 result = await self.batcher.send(call)
@@ -305,25 +316,25 @@ class ClusterBackend(Backend):
         return True
 
     async def _put_plainly(self, pairs: Sequence[Pair], deadline: float) -> bool:
-        if (
-            len(pairs) > PLAIN_PAIRS_MAX
-            or sum(len(key) + len(value) + PAIR_BYTES for key, value in pairs) > PLAIN_BYTES_MAX
-        ):
+        """Apply the pairs as one plain write. Return False if they are too many, or belong to several regions."""
+        if len(pairs) > PLAIN_PAIRS_MAX:
             return False
-        last = max(pairs)[0]
+        if sum(len(key) + len(value) + PAIR_BYTES for key, value in pairs) > PLAIN_BYTES_MAX:
+            return False
+        (first_key, _), (last_key, _) = min(pairs), max(pairs)
 
         async def write(route: Route) -> bool:
-            if has_all := route.region.contains(last):
+            if has_all := route.region.contains(last_key):
                 await self.sender.write_group(route, pairs, deadline)
             return has_all
 
-        return await self.sender.at(min(pairs)[0], write, deadline)
+        return await self.sender.at(first_key, write, deadline)
 
     async def write(self, writes: Sequence[Write], deadline: float) -> None:
         check_sizes(writes)
 
         async def write(route: Route, positions: list[int]) -> None:
-            await self.sender.write_group(route, [writes[at] for at in positions], deadline)
+            await self.sender.write_group(route, [writes[position] for position in positions], deadline)
 
         await self.sender.everywhere(writes, write, deadline)
 
@@ -334,7 +345,7 @@ class ClusterBackend(Backend):
 
         async def attempt() -> None:
             hold, began_s = await self.oracle.commit_id(deadline)
-            await self.commit(Commit([], {}, hold, began_s, False, cleared=[(low, high)]), deadline)
+            await self.commit(Commit([], {}, hold, began_s, has_read=False, cleared=[(low, high)]), deadline)
 
         await self.deadlines.repeat(attempt, Conflict, deadline)
 
@@ -350,7 +361,7 @@ class ClusterBackend(Backend):
         await in_each_region(self.sender, disjoint([(low, high)]), note, self.deadlines.deadline(timeout_s))
         request = kv_pb2.CompactRequest(start_key=low, end_key=high)
         timeout_s = self.deadlines.timeout(timeout_s or COMPACT_TIMEOUT_S)
-        calls = [self.sender.pool.call(one, "Compact", request, timeout_s) for one in sorted(addresses)]
+        calls = [self.sender.pool.call(address, "Compact", request, timeout_s) for address in sorted(addresses)]
         for error in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(error, BaseException):
                 raise error
@@ -381,22 +392,21 @@ class ClusterBackend(Backend):
     async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write pairs with a time to live. A single small pair commits by value, which needs no new timestamp."""
         is_single = len(pairs) == 1 and len(pairs[0][0]) + len(pairs[0][1]) <= SMALL_BYTES_MAX
-        if not (
-            is_single and await self._put_by_value(pairs, 0 if ttl_ms is None else expiry_after(0, ttl_ms), deadline)
-        ):
-            await super().put_expiring(pairs, ttl_ms, deadline)
+        if is_single and await self._put_by_value(pairs, 0 if ttl_ms is None else expiry_after(0, ttl_ms), deadline):
+            return
+        await super().put_expiring(pairs, ttl_ms, deadline)
 
     async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write pairs in a transaction. A small write without a time to live commits by value."""
-        if not (
-            ttl_ms is None and is_small(pairs) and await self._put_by_value(sorted(dict(pairs).items()), 0, deadline)
-        ):
-            await super().put_in_transaction(pairs, ttl_ms, deadline)
+        if ttl_ms is None and is_small(pairs) and await self._put_by_value(sorted(dict(pairs).items()), 0, deadline):
+            return
+        await super().put_in_transaction(pairs, ttl_ms, deadline)
 
     async def _put_by_value(self, pairs: Sequence[Pair], ttl_ms: int, deadline: float) -> bool:
+        """Try once to commit the pairs without a new timestamp. Return False after a conflict."""
         hold, began_s = await self.oracle.commit_id(deadline)
         try:
-            await self.commit(Commit(pairs, {}, hold, began_s, False, values={}, ttl_ms=ttl_ms), deadline)
+            await self.commit(Commit(pairs, {}, hold, began_s, has_read=False, values={}, ttl_ms=ttl_ms), deadline)
         except Conflict:
             self.stats["retries"] += 1
             return False
@@ -409,31 +419,38 @@ class ClusterBackend(Backend):
 
     async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
         low, high, reverse, limit, values, follower = scan
-        short = limit is not None and limit <= TOGETHER_KEYS_MAX
-        if follower or not (short or high):
+        # 1. Give up unless one answer of one region is likely to be the whole result. A forward scan with a small limit
+        # may try a range that goes beyond its region, because it usually reaches its limit before the border.
+        has_small_limit = limit is not None and limit <= TOGETHER_KEYS_MAX
+        if follower or not (has_small_limit or high):
             return None
         route, size = self._find(low), len(low) + len(high)
         if route is None or size > WRITE_KEY_MAX or not route.leader_address:
             return None
-        end = route.region.end_key
-        inside = not end or b"" < high <= end
-        if (reverse or not short) and not inside:
+        region_end = route.region.end_key
+        in_one_region = not region_end or b"" < high <= region_end  # an empty bound is no bound
+        if (reverse or not has_small_limit) and not in_one_region:
             return None
-        if not inside and self.reader.crosses(scan):
+        if not in_one_region and self.reader.crosses(scan):
             return None
-        if not short and self._long_scans:
+        if not has_small_limit and self._long_scans:
             self._long_scans -= 1
             return None
+
+        # 2. Make one attempt.
         flags = SCAN_REVERSE * reverse | SCAN_KEYS_ONLY * (not values) | SCAN_FAMILIES * in_area(low)
         command = (low, high, rows_max or min(limit or 0, sys.maxsize), flags)
-        found = await self.batcher.send(Call(CallKind.SCAN, route, command, size, deadline))
-        if found is ALONE:
+        result = await self.batcher.send(Call(CallKind.SCAN, route, command, size, deadline))
+        if result is ALONE:
             return None
-        pairs, more = found
-        if more and not short and len(pairs) != limit:
+
+        # 3. Return a complete result. An incomplete one is dropped, because its continuation would need the same
+        # instant. It only teaches later scans not to try.
+        pairs, more = result
+        if more and not has_small_limit and len(pairs) != limit:
             self._long_scans = LONG_SCANS
-        if len(pairs) == limit or (inside and not more):
+        if len(pairs) == limit or (in_one_region and not more):
             return pairs  # type: ignore[no-any-return]
         if not more:
-            self.reader.tail = Tail(low, end, len(pairs))
+            self.reader.tail = Tail(low, region_end, len(pairs))
         return None

@@ -14,8 +14,9 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2
@@ -37,18 +38,19 @@ __all__ = ["Overdue", "Reply", "Silent", "StorePool", "StoreStream", "StreamBrok
 IN_FLIGHT_MAX = 16_384  # requests per stream; beyond it `submit` raises Busy and the caller backs off
 MESSAGE_BYTES = 4 << 20  # no further request is added to a message of this size
 MESSAGE_BYTES_MAX = 80 << 20  # one value may have 64 MiB
-PIECE_BYTES = 1 << 20
-WHOLE_BYTES = PIECE_BYTES + (64 << 10)  # the groups of `put_many` stay in one piece
-DIRECT_BYTES = 64 << 10
+PIECE_BYTES = 1 << 20  # of a request that is sent in pieces
+WHOLE_BYTES = PIECE_BYTES + (64 << 10)  # a larger request is sent in pieces; the groups of `put_many` are not
+DIRECT_BYTES = 64 << 10  # a lone request up to this size is written by its caller, without waking the stream's task
 BATCH_PATH = "/nokv.v1.Kv/Batch"
 BATCH_HEADERS = (("nokv-resumes-scans", "1"),)
-LAST_READ = "nokv-last-read"
+LAST_READ = "nokv-last-read"  # the trailer in which a store that stops names the last request that it has read
 CONNECT_TIMEOUT_S = 1.0
 TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure
 QUEUED_S = 0.01  # after this time in the queue, the timeout that a request tells the store is corrected
 HANGS_S = 0.5  # a store that has answered nothing for this long may have lost its regions to others
 CHANCE_S = 0.05  # a store is silent only if the event loop was free for this long to send to it and to read from it
 IDLE_S = 20.0  # after this much silence a connection may have been dropped without notice
+_NEVER_S = TIMEOUT_S_MAX * 1e6  # a timeout that is never reached, but that a timer can still be set to
 
 Reply = tuple[RegionReply, bytes]
 """A reply, and its results joined from all pieces."""
@@ -85,38 +87,35 @@ class Overdue(Exception):
 class StreamTracer(Protocol):
     """Observes the requests of streams, on their event loop. `address` is that of the store. It must not raise."""
 
-    def submitted(self, address: str, group: RegionCommands) -> None:
+    def submitted(self, address: str, request: RegionCommands) -> None:
         """A request has got its `request_id`, and is about to be sent or queued."""
 
     def received(self, address: str, replies: list[RegionReply]) -> None:
         """A message has arrived. Its replies have not been delivered yet."""
 
 
+@dataclass(slots=True)
 class _Pending:
-    """A request under way. `began` is the time of its submission by the event loop, and `since` by the `WaitClock`."""
+    """A request under way. `StoreStream.submit` explains its time limits."""
 
-    __slots__ = ("began", "deadline", "doubt_s", "future", "parts", "sent", "silence_s", "since", "timer", "waits")
+    future: asyncio.Future[Reply]
+    began: float  # the time of its submission, by the event loop
+    since: float  # the same by the `WaitClock`
+    deadline: float
+    silence_s: float
+    doubt_s: float
+    waits: bool
+    sent: bool = False  # it may have reached the store
+    parts: list[bytes] | None = None  # the pieces so far of a reply that has several
+    timer: asyncio.TimerHandle | None = None  # None while the stream's shared timer stands in for it
 
-    def __init__(
-        self,
-        future: asyncio.Future[Reply],
-        began: float,
-        since: float,
-        deadline: float,
-        silence_s: float,
-        doubt_s: float,
-        waits: bool,
-    ) -> None:
-        self.future = future
-        self.began = began
-        self.since = since
-        self.deadline = deadline
-        self.silence_s = silence_s
-        self.doubt_s = doubt_s
-        self.waits = waits
-        self.sent = False
-        self.parts: list[bytes] | None = None
-        self.timer: asyncio.TimerHandle | None = None
+
+class _Upload(NamedTuple):
+    """A request that is being sent in pieces. `commands` has been taken out of it, and is sent up to `offset`."""
+
+    request: RegionCommands
+    commands: bytes
+    offset: int
 
 
 class StoreStream:
@@ -149,14 +148,14 @@ class StoreStream:
         self._tracer = tracer
         self._connect_timeout_s = connect_timeout_s
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[int, _Pending] = {}
-        self._queue: list[RegionCommands] = []
-        self._uploads: deque[tuple[RegionCommands, bytes, int]] = deque()
-        self._dropped: list[int] = []
+        self._waiting: dict[int, _Pending] = {}  # by request id, in the order of submission
+        self._queue: list[RegionCommands] = []  # the requests for the next message
+        self._uploads: deque[_Upload] = deque()
+        self._dropped: list[int] = []  # the ids of forgotten requests, which the next message cancels
         self._wake = asyncio.Event()
         self._last_id = 0
-        self._heard = -math.inf  # when the last message arrived, by `clock`
-        self._idle_from = self._loop.time()  # when the connection last proved to be alive, by the event loop's time
+        self._heard_s = -math.inf  # when the last message arrived, by `clock`
+        self._alive_s = self._loop.time()  # when the connection last proved to be alive, by the event loop's time
         self._broken = False
         self._writer: Callable[[bytes], bool] | None = None  # set once the stream is open
         # Most requests are answered long before they are due. They share this timer, and get their own when it fires.
@@ -166,10 +165,10 @@ class StoreStream:
 
     def submit(
         self,
-        group: RegionCommands,
+        request: RegionCommands,
         *,
         deadline: float,
-        silence_s: float = TIMEOUT_S_MAX * 1e6,
+        silence_s: float = _NEVER_S,
         doubt_s: float = math.inf,
         more: bool = False,
         waits: bool = False,
@@ -187,20 +186,22 @@ class StoreStream:
         if len(self._waiting) >= IN_FLIGHT_MAX:
             raise Busy(f"{IN_FLIGHT_MAX} requests to {self.address} are under way")
         self._last_id += 1
-        group.request_id = self._last_id
+        request.request_id = self._last_id
         if self._tracer is not None:
-            self._tracer.submitted(self.address, group)
+            self._tracer.submitted(self.address, request)
         since = self._clock.now()
         began = since + self._clock.paused_s
-        pending = self._waiting[group.request_id] = _Pending(future, began, since, deadline, silence_s, doubt_s, waits)
+        pending = self._waiting[request.request_id] = _Pending(
+            future, began, since, deadline, silence_s, doubt_s, waits
+        )
         due = began + (silence_s if silence_s < doubt_s else doubt_s)
         if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_due = min(deadline, due)
             self._timer = self._loop.call_at(self._timer_due, self._start_timers)
-        if more or len(self._waiting) > 1 or not self._send_now(pending, group):
-            self._queue.append(group)
+        if more or len(self._waiting) > 1 or not self._send_now(pending, request):
+            self._queue.append(request)
             self._wake.set()
         return future
 
@@ -218,48 +219,68 @@ class StoreStream:
 
     def is_stalled(self, silence_s: float) -> bool:
         """Return True if requests pile up, and the store has answered nothing for this long."""
-        if len(self._waiting) < 2 or self._heard > (since := self._clock.now() - silence_s):
+        if len(self._waiting) < 2:
+            return False
+        since = self._clock.now() - silence_s
+        if self._heard_s > since:
             return False
         older = itertools.takewhile(lambda pending: pending.since <= since, self._waiting.values())
         return any(not pending.waits for pending in older)
 
-    def _send_now(self, pending: _Pending, group: RegionCommands) -> bool:
+    def _send_now(self, pending: _Pending, request: RegionCommands) -> bool:
         """Try to send the only pending request at once, as it cannot share a message. Return True if it was sent."""
-        if self._writer is None or self._queue or self._uploads or self._dropped or len(group.commands) > DIRECT_BYTES:
+        if (
+            self._writer is None
+            or self._queue
+            or self._uploads
+            or self._dropped
+            or len(request.commands) > DIRECT_BYTES
+        ):
             return False
-        if self._loop.time() - self._idle_from > IDLE_S or self._wake.is_set():
+        if self._loop.time() - self._alive_s > IDLE_S or self._wake.is_set():
             return False
-        pending.sent = self._writer(encode_request([group]))
+        pending.sent = self._writer(encode_request([request]))
         self.messages_sent += pending.sent
         return pending.sent
 
     def _start_timers(self) -> None:
+        """Give each request that has relied on the shared timer its own. Those are always the newest ones."""
         self._timer, self._timer_due = None, math.inf
         untimed = itertools.takewhile(lambda number: self._waiting[number].timer is None, reversed(self._waiting))
         for request_id in sorted(untimed):
-            self._check(request_id)
+            self._watch_time_limits(request_id)
 
-    def _check(self, request_id: int) -> None:
+    def _watch_time_limits(self, request_id: int) -> None:
+        """Raise Silent or Overdue in a request whose time has come, and set its timer for the next limit."""
         pending = self._waiting[request_id]
-        waited_s, now = self._clock.now() - max(pending.since, self._heard), self._loop.time()
-        heard = max(pending.began, self._idle_from)
-        # After a pause of the program, the request may not have left yet, or its answer may not have been read.
-        earliest = now + max(CHANCE_S - waited_s, 0) if now - heard - waited_s > CHANCE_S else heard
-        due = min(pending.deadline, max(heard + pending.silence_s, earliest))
-        if now < due:
-            if now >= max(heard + pending.doubt_s, earliest):
-                pending.doubt_s = math.inf
-                if not (first := pending.future).done():
-                    pending.future = self._loop.create_future()
-                    first.set_exception(Overdue(pending.future))
-            next_check = min(due, max(heard + pending.doubt_s, earliest))
-            pending.timer = self._loop.call_at(next_check, self._check, request_id)
+        waited_s = self._clock.now() - max(pending.since, self._heard_s)  # the silence, less the program's pauses
+        now = self._loop.time()
+        silent_from = max(pending.began, self._alive_s)
+
+        # After a pause of the program, the request may not have left yet, or its answer may not have been read. The
+        # store then gets a last chance, which only the deadline cuts short.
+        was_paused = now - silent_from - waited_s > CHANCE_S
+        earliest = now + max(CHANCE_S - waited_s, 0) if was_paused else silent_from
+
+        def after_silence_of(seconds: float) -> float:
+            return max(silent_from + seconds, earliest)
+
+        gives_up_at = min(pending.deadline, after_silence_of(pending.silence_s))
+        if now >= gives_up_at:
+            sent = self.forget(request_id)
+            if not pending.future.done():
+                hangs = now >= after_silence_of(HANGS_S)
+                pending.future.set_exception(Silent(f"{self.address} did not answer", sent=sent, store_hangs=hangs))
+                pending.future.exception()  # mark it as retrieved, in case the caller is gone
             return
-        sent = self.forget(request_id)
-        if not pending.future.done():
-            hangs = now >= max(heard + HANGS_S, earliest)
-            pending.future.set_exception(Silent(f"{self.address} did not answer", sent=sent, store_hangs=hangs))
-            pending.future.exception()  # mark it as retrieved, in case the caller is gone
+
+        if now >= after_silence_of(pending.doubt_s):
+            pending.doubt_s = math.inf  # Overdue is raised only once
+            if not pending.future.done():
+                overdue, pending.future = pending.future, self._loop.create_future()
+                overdue.set_exception(Overdue(pending.future))
+        next_limit = min(gives_up_at, after_silence_of(pending.doubt_s))
+        pending.timer = self._loop.call_at(next_limit, self._watch_time_limits, request_id)
 
     def forget(self, request_id: int) -> bool:
         """Stop waiting for a request, and tell the store if it was sent.
@@ -272,9 +293,9 @@ class StoreStream:
         if pending.timer is not None:
             pending.timer.cancel()
         if not pending.sent:
-            self._queue = [group for group in self._queue if group.request_id != request_id]
+            self._queue = [request for request in self._queue if request.request_id != request_id]
             return False
-        self._uploads = deque(item for item in self._uploads if item[0].request_id != request_id)
+        self._uploads = deque(upload for upload in self._uploads if upload.request.request_id != request_id)
         self._dropped.append(request_id)
         self._wake.set()
         return True
@@ -286,6 +307,7 @@ class StoreStream:
         self._fail("the client was closed")
 
     async def _run(self) -> None:
+        """Connect, and send requests until the stream ends. Then fail those that are left."""
         reason = "the stream ended"
         call: Any = None
         reader: asyncio.Task[None] | None = None
@@ -347,7 +369,7 @@ class StoreStream:
             if error.code() in (StatusCode.DEADLINE_EXCEEDED, StatusCode.UNAVAILABLE):
                 self.lost = True
                 raise
-        self._heard, self._idle_from = self._clock.now(), self._loop.time()
+        self._heard_s, self._alive_s = self._clock.now(), self._loop.time()
 
     # -- sending ------------------------------------------------------------------------------------------------------
     async def _write_until_ended(self, call: Any, reader: asyncio.Task[None]) -> None:
@@ -361,59 +383,58 @@ class StoreStream:
                 return
 
     async def _write(self, call: Any) -> None:
+        """Send messages until nothing is queued. Each has at most one piece of an upload, so small requests pass."""
         self._wake.clear()
-        if (
-            self._loop.time() - self._idle_from > IDLE_S
-            and self._queue
-            and not any(p.sent for p in self._waiting.values())
-        ):
+        was_idle = self._loop.time() - self._alive_s > IDLE_S
+        if was_idle and self._queue and not any(pending.sent for pending in self._waiting.values()):
             await self._probe()
             if self._wake.is_set():
                 return  # the stream may have ended meanwhile, so check its reader first
         while self._queue or self._uploads or self._dropped:
-            groups = self._take()
+            requests = self._take()
             dropped, self._dropped = self._dropped, []
             if self._uploads:
-                groups.append(self._next_piece())
+                requests.append(self._next_piece())
             self.messages_sent += 1
-            await call.write(encode_request(groups, tuple(dropped)))
+            await call.write(encode_request(requests, tuple(dropped)))
 
     def _take(self) -> list[RegionCommands]:
-        """Remove and return the groups for the next message. A group that is too large for one becomes an upload."""
-        groups: list[RegionCommands] = []
+        """Remove and return the requests for the next message. One that is too large for one becomes an upload."""
+        requests: list[RegionCommands] = []
         queue, self._queue = self._queue, []
         size, now = 0, self._loop.time()
-        for at, group in enumerate(queue):
-            commands = len(group.commands)
-            size += commands
-            if size > MESSAGE_BYTES and groups:
-                self._queue = queue[at:]
+        for position, request in enumerate(queue):
+            request_bytes = len(request.commands)
+            size += request_bytes
+            if size > MESSAGE_BYTES and requests:
+                self._queue = queue[position:]
                 break
-            pending = self._waiting.get(group.request_id)
+            pending = self._waiting.get(request.request_id)
             if pending is None:
                 continue
             pending.sent = True
-            if group.deadline_ms > 1000 * (pending.deadline - now + QUEUED_S):
-                group.deadline_ms = timeout_ms(pending.deadline - now)
-            if commands > WHOLE_BYTES:
-                body = group.commands
-                group.commands = b""
-                self._uploads.append((group, body, 0))
-                size -= commands
+            if request.deadline_ms > 1000 * (pending.deadline - now + QUEUED_S):
+                request.deadline_ms = timeout_ms(pending.deadline - now)
+            if request_bytes > WHOLE_BYTES:
+                body = request.commands
+                request.commands = b""
+                self._uploads.append(_Upload(request, body, 0))
+                size -= request_bytes
             else:
-                groups.append(group)
-        return groups
+                requests.append(request)
+        return requests
 
     def _next_piece(self) -> RegionCommands:
-        group, commands, at = self._uploads.popleft()
-        end = at + PIECE_BYTES
+        """Return the next piece of the oldest upload. The last piece is the request itself, with all its fields."""
+        request, commands, offset = self._uploads.popleft()
+        end = offset + PIECE_BYTES
         if end < len(commands):
-            self._uploads.appendleft((group, commands, end))
-            piece = RegionCommands(commands[at:end])
-            piece.request_id, piece.more = group.request_id, True
+            self._uploads.appendleft(_Upload(request, commands, end))
+            piece = RegionCommands(commands[offset:end])
+            piece.request_id, piece.more = request.request_id, True
             return piece
-        group.commands = commands[at:]
-        return group
+        request.commands = commands[offset:]
+        return request
 
     # -- answers ------------------------------------------------------------------------------------------------------
     async def _read(self, call: Any) -> None:
@@ -423,15 +444,16 @@ class StoreStream:
             self._take_answers(response)
 
     def _take_answers(self, response: tuple[list[RegionReply], bool]) -> bool:
+        """Deliver the replies of one message. Return True, which tells `take_directly` that it has been consumed."""
         replies, self.cluster_v3 = response
         if self._tracer is not None:
             self._tracer.received(self.address, replies)
-        self._heard = self._clock.now()
-        self._idle_from = self._heard + self._clock.paused_s
+        self._heard_s = self._clock.now()
+        self._alive_s = self._heard_s + self._clock.paused_s
         for reply in replies:
             pending = self._waiting.get(reply.request_id)
             if pending is None:
-                continue
+                continue  # its caller has given up
             results = reply.results
             if reply.more or pending.parts is not None:
                 if pending.parts is None:
@@ -441,8 +463,8 @@ class StoreStream:
                     continue
                 results = b"".join(pending.parts)
             del self._waiting[reply.request_id]
-            if self._heard - pending.since < self.fastest_s:
-                self.fastest_s = self._heard - pending.since
+            if self._heard_s - pending.since < self.fastest_s:
+                self.fastest_s = self._heard_s - pending.since
             if pending.timer is not None:
                 pending.timer.cancel()
             if not pending.future.done():
@@ -450,6 +472,7 @@ class StoreStream:
         return True
 
     def _fail(self, reason: str) -> None:
+        """Leave the pool, and fail all pending requests with StreamBroken."""
         self._broken = True
         self._writer = None
         self._on_broken(self)
@@ -483,6 +506,7 @@ class StorePool:
             stream.check()
 
     def stream(self, address: str) -> StoreStream:
+        """Return the live stream to a store, or a new one that connects in the background."""
         stream = self._streams.get(address)
         if stream is None:
             channel = self._channels.get(address)
@@ -514,6 +538,7 @@ class StorePool:
             raise error_from_rpc(error, address) from None
 
     def _forget(self, stream: StoreStream) -> None:
+        """Drop a broken stream. If it never connected, the next one gets more time, as the store may be far away."""
         address = stream.address
         if self._streams.get(address) is not stream:
             return

@@ -439,7 +439,7 @@ class Committer:
         return CommitLocks(self._start_ts, self._keys_at(positions), commit_ts=commit_ts, records_outcome=True)
 
     async def _commit_timestamp(self, min_commit_ts: int, deadline: float) -> int:
-        """Return a commit_ts of at least `min_commit_ts`, at which everything that the transaction read is unchanged."""
+        """Return a commit_ts of at least `min_commit_ts`, at which all reads of the transaction still hold."""
         if not self._reads:
             return max(min_commit_ts, await self._oracle.timestamp(deadline, UNREAD_MS))
         # A commit whose answer was lost is repeated at the same timestamp. A new check could meet its own writes.

@@ -1,8 +1,13 @@
-"""Fetches the changes of a watcher from the leaders of its regions, in the background. One event loop.
+"""Fetches the changes of a watcher from the leaders of its regions, in the background. It belongs to one event loop.
 
-One request waits at each region until its range changes. A change can be released only when no other region can still
-commit below it, so the feed then asks the others, in *rounds*, to resolve up to its timestamp. The same rounds fetch a
-backlog page by page, no faster than the program reads it. docs/internals/execution.md has the design.
+A watcher must see changes in commit order, but each region commits by itself. As in the changefeeds of TiKV and
+CockroachDB, every answer of a region therefore has a *resolved timestamp*, up to which it has reported everything. A
+change is released to the program only when all regions have resolved up to its timestamp (`ordering.py`).
+
+Three kinds of tasks do the work. A *listener* keeps one request waiting at each region until its range changes. Then
+the task of the *rounds* asks the other regions to resolve up to that change. The same rounds fetch a backlog page by
+page, no faster than the program reads it. `_run` keeps the cluster from collecting the changes that have not been read.
+docs/internals/execution.md has the store's side.
 """
 
 from __future__ import annotations
@@ -44,9 +49,11 @@ PAGES_BYTES = 2 << 20
 PAGE_BYTES_MIN = 16 << 10
 """The regions of a watcher share PAGES_BYTES for their pages, but each gets at least this much."""
 RENEW_S = 3.0
+"""The interval at which the feed asks the cluster to keep the changes after its position."""
 RENEWALS_PER_ADVANCE = 5
 """After this many renewals the position moves to the present, so that a quiet range does not keep old versions."""
 PAUSE_S = 0.1
+"""The pause before a request is repeated that has failed or brought nothing."""
 FIRST_TIMESTAMP = 1 << 56
 """The sequences of a directory are below this, and the timestamps of a cluster are above it."""
 
@@ -77,9 +84,9 @@ class ChangeFeed:
         self._start: ReadPoint | None = ReadPoint(backend, take=partial(backend.begin_watch, self._kept)).start()
         self._order = ChangeOrder([], after or 0)
         self._released_ts = after or 0  # raised only after the changes are in `ready`
-        self._began_ts = 0
-        self._wanted_ts = 0
-        self._ready_bytes = 0
+        self._began_ts = 0  # the cluster's time when the watcher began, once that is known
+        self._wanted_ts = 0  # the rounds go on until this timestamp is released
+        self._ready_bytes = 0  # the size of the changes that were delivered since `ready` was last empty
         self._page_bytes = PAGE_BYTES_MIN  # until the number of regions is known
         self._delivered = 0  # the number of changes that were put into `ready`
         self._advances = 0  # the number of answers that have shown progress
@@ -156,7 +163,8 @@ class ChangeFeed:
 
     def fail(self, error: BaseException | None) -> None:
         """End all tasks. A reader gets `error` after the changes that are ready."""
-        self._failure, self._start = self._failure or error, None
+        self._failure = self._failure or error
+        self._start = None
         self._backend.on_close.discard(self.fail)
         for task in self._tasks:
             task.cancel()
@@ -220,9 +228,11 @@ class ChangeFeed:
             await self._backend.renew_watch(after_ts, self._kept, RENEW_S)
 
     async def _begin(self) -> None:
+        """Get the first timestamp, look up the family, and check that the position `after` can be resumed."""
         assert self._start is not None
         await self._start.fix()
-        now_ts, self._start = (await self._start.hold()).timestamp, None
+        now_ts = (await self._start.hold()).timestamp
+        self._start = None
         if self._after is not None:
             await self._check_history(self._after, now_ts)
         after_ts = now_ts if self._after is None else self._after
@@ -233,14 +243,17 @@ class ChangeFeed:
             await self._keep_changes(after_ts)
         if self._after is not None and self._space.id:
             await self._check_same_family(self._after)
-        self._order, self._released_ts, self._began_ts = ChangeOrder(self._ranges, after_ts), after_ts, now_ts
+        self._order = ChangeOrder(self._ranges, after_ts)
+        self._released_ts = after_ts
+        self._began_ts = now_ts
         self._announce()
 
     def _set_ranges(self, space: Keyspace) -> None:
+        """Compute the raw ranges of the prefix. A named family also needs the catalog, to notice a drop."""
         low, high = space.bounds(self._prefix, successor(self._prefix) or b"")
         if len(low) > KEY_BYTES_LIMIT:
-            most = KEY_BYTES_LIMIT - (len(low) - len(self._prefix))
-            raise UsageError(f"a prefix has at most {most:,} bytes in a cluster, not {len(self._prefix):,}")
+            bytes_max = KEY_BYTES_LIMIT - (len(low) - len(self._prefix))
+            raise UsageError(f"a prefix has at most {bytes_max:,} bytes in a cluster, not {len(self._prefix):,}")
         self._ranges = own_ranges(low, high)
         self._kept = [*self._ranges, (CATALOG_KEY, CATALOG_KEY + b"\0")] if space.id else self._ranges
 
@@ -259,7 +272,8 @@ class ChangeFeed:
         if after_ts > now_ts:
             raise FutureSequence(f"the sequence {after_ts} is in the future of this cluster", hint=_RESUME_HINT)
         founded_ts = await self._backend.founded_ts(self._backend.deadlines.deadline(None))
-        if after_ts < founded_ts or after_ts < FIRST_TIMESTAMP <= now_ts:
+        is_of_a_directory = after_ts < FIRST_TIMESTAMP <= now_ts
+        if after_ts < founded_ts or is_of_a_directory:
             raise FellBehind(
                 f"the sequence {after_ts} is from before this cluster was restored or promoted", hint=_RESUME_HINT
             )
@@ -273,7 +287,7 @@ class ChangeFeed:
         while True:
             await self._until(self._is_current)  # until then the rounds fetch the changes
             began_s, resolved_ts = now(), self._order.resolved_ts(low, high)
-            page = await self._fetch(low, high, 0)
+            page = await self._fetch(low, high, until_ts=0)
             if _ends_with_region(page, high):
                 self._listeners.add(self._spawn(self._listen(page.end, high)))
                 high = page.end
@@ -281,16 +295,19 @@ class ChangeFeed:
                 await asyncio.sleep(began_s + PAUSE_S - now())
 
     def _is_current(self) -> bool:
+        """Return True if no round is needed, because every change that is known of has been released."""
         return self._released_ts >= self._wanted_ts
 
     def _has_released(self, timestamp: int) -> bool:
         return self._released_ts >= timestamp
 
     def _want(self, timestamp: int) -> None:
+        """Have the rounds resolve all regions up to this timestamp."""
         self._wanted_ts = max(self._wanted_ts, timestamp)
         self._announce()
 
     async def _resolve_rounds(self) -> None:
+        """Run a round whenever a timestamp is wanted and the reader has room for more changes."""
         now = asyncio.get_running_loop().time
         while True:
             await self._until(lambda: not self._is_current() and self._has_room())
@@ -338,14 +355,18 @@ class ChangeFeed:
         if self._released_ts > released_ts:  # every region has answered, so the routes are known
             self._page_bytes = max(PAGE_BYTES_MIN, PAGES_BYTES // len(self._by_region(self._ranges)))
             self._advances += 1
-        elif page.resolved_ts == INDEXING and page.end == high:
+        elif page.resolved_ts == INDEXING and page.end == high:  # the store is still working on the request
             self._advances += 1
+
+        # These changes can be released only after a round up to their timestamp.
         newest_ts = max((change.commit_ts for change in page.changes), default=0)
         self._want(newest_ts if page.end == high else max(newest_ts, page.resolved_ts))
         return page
 
     def _deliver(self, released: list[RawChange]) -> None:
-        space, last = self._space, self._space.bounds(b"", b"")[1]
+        """Put released changes into `ready`, with the program's keys."""
+        space = self._space
+        _, family_end = space.bounds(b"", b"")
         if not self.ready:
             self._ready_bytes = 0
         self._delivered += len(released)
@@ -354,9 +375,9 @@ class ChangeFeed:
             if end is None:
                 self.ready.append(Change("delete" if value is None else "put", space.unwrap(key), value, commit_ts))
                 continue
-            own_end = None if end == last else space.unwrap(end)
+            own_end = None if end == family_end else space.unwrap(end)
             self.ready.append(Change("delete_range", space.unwrap(key), None, commit_ts, own_end))
-            if space.id and [(key, end)] == self._ranges:
+            if space.id and [(key, end)] == self._ranges:  # a drop looks like a delete of the whole range
                 self._spawn(self._end_if_dropped())
         self._released_ts = self._order.released_ts
 
@@ -371,7 +392,8 @@ class ChangeFeed:
                 try:
                     return await self._check_family()
                 except NotFound:
-                    self._want(now_ts := await self._now_ts())
+                    now_ts = await self._now_ts()
+                    self._want(now_ts)
                     await self._until(partial(self._has_released, now_ts))
                     raise NotFound(f"the family {self._space.name!r} was dropped") from None
             except NotTrusted:

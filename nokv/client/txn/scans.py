@@ -28,6 +28,9 @@ __all__ = ["AsyncClusterIterator", "AsyncClusterScan", "Pages", "selected"]
 STEP_MAX = 4096
 """Maximum number of pairs that a growing request asks for."""
 ITERATOR_STEP_FIRST = 16
+"""The number of pairs that an iterator reads ahead after a seek or a change of direction."""
+SCAN_GROWTH, ITERATOR_GROWTH = 8, 4
+"""Each further request asks for this many times more pairs than the last."""
 FIRST_ROWS_MIN, FIRST_ROWS, FIRST_BYTES = 8, 512, 64 << 10
 """The size of a small first page, which costs about as much as its request."""
 
@@ -72,52 +75,66 @@ class Pages:
         self._received = 0  # the pairs of that request so far
         self._adapts = options.limit is None or options.limit > STEP_MAX  # True until the first page is handed out
         self._reads = reads
-        self._read: RangeRead | None = None
+        self._range_read: RangeRead | None = None
         self._space = backend.plain
-        self._begun = self._whole = False
-        self._source: AsyncIterator[list[Pair]] | None = None
-        self._page: list[Pair] | None = None
+        self._has_bounds = False  # `_begin` has put the raw bounds into `_scan`
+        self._reached_end = False  # the range has no further pairs, as opposed to the limit being reached
+        self._source: AsyncIterator[list[Pair]] | None = None  # the pages of the current request
+        self._page: list[Pair] | None = None  # fetched, and not yet handed out
 
     async def load(self) -> None:
         """Fetch the next page. After an error or a cancellation, another call continues at the same key."""
         if self._point is None or self._page is not None:
             return
         hold = await self._point.hold()
-        if self._point is None:
+        if self._point is None:  # `_read_whole` has fetched everything, or the scan was closed meanwhile
             return
-        if not self._begun and not await self._begin(hold.timestamp):
+        if not self._has_bounds and not await self._begin(hold.timestamp):
             self._point = None
             return
-        scan, source, self._source = self._scan, self._source, None
+
+        # 1. Fetch a page. An error ends the generator, so `_source` is given back only after a success.
+        scan = self._scan
+        source, self._source = self._source, None
         if source is None:
-            limit = min(self._step, scan.limit or self._step) or scan.limit
-            source, self._received = self._backend.pages(scan._replace(limit=limit), hold, self._timeout_s), 0
+            limit = min(self._step, scan.limit or self._step) if self._step else scan.limit
+            source = self._backend.pages(scan._replace(limit=limit), hold, self._timeout_s)
+            self._received = 0
         page = await anext(source, None)
+
+        # 2. Narrow the scan to what is left.
         if page is not None and scan.limit is not None:
             del page[scan.limit :]
             scan = scan._replace(limit=scan.limit - len(page))
         if page:
             self._received += len(page)
-            last = page[-1][0]
+            last, _ = page[-1]
             scan = scan._replace(high=last) if scan.reverse else scan._replace(low=last + b"\0")
-        self._whole = page is None or (bool(page and (scan.high or scan.reverse)) and scan.low >= scan.high)
-        if self._whole or scan.limit == 0:
+
+        # 3. End the scan, begin a larger request, or go on with this one. An empty `high` means no bound, except in a
+        # reverse scan that has just returned the empty key.
+        is_bounded = bool(scan.high) or scan.reverse
+        self._reached_end = page is None or (bool(page) and is_bounded and scan.low >= scan.high)
+        if self._reached_end or scan.limit == 0:
             self._point = None
         elif 0 < self._step <= self._received:
-            self._step = min(8 * self._step, STEP_MAX) if self._step < STEP_MAX else 0
+            self._step = min(SCAN_GROWTH * self._step, STEP_MAX) if self._step < STEP_MAX else 0
         else:
             self._source = source
         self._scan, self._page = scan, page
 
     async def count(self) -> int:
         """Return the number of pairs, in place of `pairs`."""
-        total, self._adapts = 0, False
+        self._adapts = False
+        total = 0
         while self._page is not None or self._point is not None:
             await self.load()
-            total, self._page = total + len(self._page or ()), None
+            total += len(self._page or ())
+            self._page = None
         return total
 
     def _first_step(self, space: Keyspace) -> int:
+        """Return the limit of the first request, or 0 for none."""
         if not self._adapts:
             return self._step
         return min(self._backend.first_rows.get((space.id, self._scan.values), FIRST_ROWS), STEP_MAX)
@@ -131,7 +148,7 @@ class Pages:
             )
             if page is not None:
                 self._space, self._page, self._point = space, page, None
-                return Hold(0)
+                return Hold(0)  # nothing is read at it
         return await self._backend.hold(deadline)
 
     async def _begin(self, timestamp: int) -> bool:
@@ -141,13 +158,13 @@ class Pages:
             self._lookup() if self._lookup else resolve(self._backend, self._family, deadline, timestamp)
         )
         bounds = raw_range(self._space, self._keys)
-        self._begun, self._step = True, self._first_step(self._space)
+        self._has_bounds, self._step = True, self._first_step(self._space)
         if bounds is None or self._scan.limit == 0:
             return False
         self._scan = self._scan._replace(low=bounds[0], high=bounds[1])
         if self._reads is not None:
-            self._read = RangeRead(*bounds, reverse=self._scan.reverse, values=self._scan.values)
-            self._reads.ranges.append(self._read)
+            self._range_read = RangeRead(*bounds, reverse=self._scan.reverse, values=self._scan.values)
+            self._reads.ranges.append(self._range_read)
         return True
 
     def pairs(self) -> Iterator[Pair]:
@@ -161,19 +178,22 @@ class Pages:
                 self.run(self.load)
             elif page is None:
                 yield (PAUSE,)
-            elif self._adapts and len(page) >= min(small := _small_page_rows(page), self._first_step(self._space)):
-                kind, self._adapts = (self._space.id, self._scan.values), False
-                self._backend.first_rows[kind] = small
+            elif self._adapts and len(page) >= min(_small_page_rows(page), self._first_step(self._space)):
+                # The next scan begins with a small page, unless the program comes back here after reading all of this.
+                self._adapts = False
+                kind = (self._space.id, self._scan.values)
+                self._backend.first_rows[kind] = _small_page_rows(page)
                 yield self._unwrapped(page)
                 self._backend.first_rows[kind] = STEP_MAX
             else:
                 yield self._unwrapped(page)
-        if self._read is not None:
-            self._read.complete = self._whole
+        if self._range_read is not None:
+            self._range_read.complete = self._reached_end
 
     def _unwrapped(self, page: list[Pair]) -> Iterable[Pair]:
-        if self._read is not None:
-            return self._recorded(page, self._read)
+        """Return the pairs with the program's keys. In the plain family, keys below RESERVED are stored unchanged."""
+        if self._range_read is not None:
+            return self._recorded(page, self._range_read)
         if page and (self._space.id or max(page[0][0], page[-1][0]) >= RESERVED):
             return ((self._space.unwrap(key), value) for key, value in page)
         return page
@@ -223,17 +243,17 @@ class AsyncClusterScan:
     async def fetch(self, count: int) -> list[Any]:
         """Return the next `count` items, or fewer at the end of the scan."""
         self.pages.deadlines.check_process()
-        found: list[Any] = []
-        while len(found) < count and (item := next(self.items, None)) is not None:
+        fetched: list[Any] = []
+        while len(fetched) < count and (item := next(self.items, None)) is not None:
             if item is not PAUSE:
-                found.append(item)
+                fetched.append(item)
                 continue
             try:
                 await self.pages.load()
             except BaseException:
-                self.items = _chained(found, self.items)
+                self.items = _chained(fetched, self.items)  # so that the next call returns them
                 raise
-        return found
+        return fetched
 
     async def close(self) -> None:
         """Release the scan. This also happens at its end and when it is garbage collected."""
@@ -269,7 +289,7 @@ class AsyncClusterIterator:
         self._timeout_s = timeout_s
         self._owner = owner
         self._rows: list[Row] = []  # the last page, in the order in which it was read
-        self._at = 0
+        self._position = 0
         self._reverse = False
         self._step = ITERATOR_STEP_FIRST
 
@@ -302,19 +322,28 @@ class AsyncClusterIterator:
     def _step_in_page(self, *, reverse: bool) -> bool:
         """Move to the adjacent entry and return True, if that has been fetched. This does not need the event loop."""
         self._check()
-        at = self._at + (1 if reverse == self._reverse else -1)
-        if not 0 <= at < len(self._rows):
+        position = self._position + (1 if reverse == self._reverse else -1)
+        if not 0 <= position < len(self._rows):
             return False
-        self._at = at
+        self._position = position
         return True
 
     async def _fill(self, first: bytes, last: bytes | None, *, reverse: bool, continues: bool = False) -> bool:
+        """Fetch a page of [first, last), and move to its first entry in this direction. Return False if it is empty.
+
+        `continues` says that this is a step from the current entry, and not a seek.
+        """
         backend, hold = self._backend, await self._check().hold()
         deadline = backend.deadlines.deadline(self._timeout_s)
         space = self._family = await resolve(backend, self._family, deadline, hold.timestamp)
-        ends = [end for end in (last, self._keys[1]) if end is not None]
-        bounds = raw_range(space, (max(first, self._keys[0]), min(ends, default=None)))
-        step = min(4 * self._step, STEP_MAX) if continues and reverse == self._reverse else ITERATOR_STEP_FIRST
+        own_first, own_last = self._keys
+        ends = [end for end in (last, own_last) if end is not None]
+        bounds = raw_range(space, (max(first, own_first), min(ends, default=None)))
+        step = (
+            min(ITERATOR_GROWTH * self._step, STEP_MAX)
+            if continues and reverse == self._reverse
+            else ITERATOR_STEP_FIRST
+        )
         rows: list[Row] = []
         if bounds is not None:
             async for page in backend.pages(Scan(*bounds, reverse, step), hold, self._timeout_s):
@@ -325,7 +354,8 @@ class AsyncClusterIterator:
                     rows = [(space.unwrap(key), value, expiries.get(key)) for key, value in page]
                     break
         behind = [self._current()] if rows and continues else []  # for a step back
-        self._rows, self._at, self._reverse, self._step = behind + rows, len(behind), reverse, step
+        self._rows, self._position = behind + rows, len(behind)
+        self._reverse, self._step = reverse, step
         return bool(rows)
 
     def _check(self) -> ReadPoint:
@@ -341,7 +371,7 @@ class AsyncClusterIterator:
         self._check()
         if not rows:
             raise UsageError("the iterator stands on no entry", hint="seek first, and look at `valid`")
-        return rows[self._at]
+        return rows[self._position]
 
     @property
     def valid(self) -> bool:
@@ -351,20 +381,24 @@ class AsyncClusterIterator:
 
     @property
     def key(self) -> bytes:
-        return self._current()[0]
+        key, _, _ = self._current()
+        return key
 
     @property
     def value(self) -> bytes:
-        return self._current()[1]
+        _, value, _ = self._current()
+        return value
 
     @property
     def item(self) -> Pair:
-        return self._current()[:2]
+        key, value, _ = self._current()
+        return key, value
 
     @property
     def expires_at_ms(self) -> int | None:
         """The Unix time in milliseconds at which this entry expires, or None."""
-        return self._current()[2]
+        _, _, expires_at_ms = self._current()
+        return expires_at_ms
 
     @property
     def closed(self) -> bool:

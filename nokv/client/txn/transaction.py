@@ -1,5 +1,11 @@
 """Transactions and write batches of a client. They read one snapshot, buffer their writes, and commit atomically.
 
+An ordinary transaction gets a timestamp from a coordinator, reads at it, and records its reads so that the commit can
+check them. A *lazy* transaction, which `run` begins, saves that request. It reads the newest values, and repeats its
+earlier reads in each later request, so that all values come from one instant. It then commits by value: the store
+checks that the keys still have those values. A lazy transaction becomes an ordinary one as soon as it needs a
+timestamp, for example for a scan.
+
 `commit.py` has the protocol. The methods that are not coroutines touch no connection, so a blocking caller runs them on
 its own thread.
 """
@@ -62,14 +68,14 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     gives_way_on: Container[bytes] = ()
     """The commit raises Conflict without a request if it has read and written one of these raw keys."""
     _reading = False  # a read without a timestamp is under way
-    _clock: tuple[Hold, float] | None = None  # while lazy: the id of its commit, and when that was requested
+    _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
     _has_read = False
 
     def __init__(
         self, backend: Backend, timeout_s: Timeout, isolation: Isolation = None, *, lazy: bool = False
     ) -> None:
         """A `lazy` transaction takes no timestamp until it needs one. Its caller must repeat it if it is `outdated`."""
-        backend.deadlines.timeout(timeout_s)
+        backend.deadlines.timeout(timeout_s)  # raises now for a bad timeout or a closed client
         if isolation is not None:
             check_isolation(isolation)
             if isolation == "serializable" and not backend.checks_reads:
@@ -82,7 +88,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         self._created_s = self._point.clock()
         self._reads = ReadSet() if backend.checks_reads and isolation != "snapshot" else None
         self._spaces: dict[str, Family] = {PLAIN_NAME: backend.plain}
-        # By family name. A negative expiry counts from `_created_s`, because the cluster's time may not be known yet.
+        # The writes by family name. A positive expiry is a Unix time in milliseconds. A time to live is stored as the
+        # negated milliseconds from `_created_s` to the expiry, because the cluster's time may not be known yet.
         self._writes: dict[str, PendingWrites] = {}
 
     def start(self) -> Self:
@@ -94,13 +101,16 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Wait for the snapshot. `async with` and the first read do this."""
         point = self._check()
         if self._lazy:
-            self._clock = await self.backend.commit_id(self._deadline())
+            self._commit_id = await self.backend.commit_id(self._deadline())
         else:
             await point.hold()
 
     # -- reading without a timestamp ----------------------------------------------------------------------------------
     async def _read_lazily(self, keys: list[bytes]) -> list[bytes | None] | None:
-        """Return the values of these raw keys at an instant at which the earlier reads still hold, or None."""
+        """Return the values of these raw keys at an instant at which the earlier reads still hold.
+
+        Return None if the transaction needs a timestamp for that.
+        """
         assert self._reads is not None
         known = self._reads.values
         if known:
@@ -108,7 +118,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 return [known[key] for key in keys]
             if len(known) > REREAD_KEYS_MAX or sum(len(value or b"") for value in known.values()) > REREAD_BYTES_MAX:
                 return None
-        if self._reading:
+        if self._reading:  # Two concurrent reads would not repeat each other's keys, and could see two instants.
             return None
         self._reading = True
         try:
@@ -118,7 +128,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if values is None or not self._lazy:  # a concurrent read may have taken a timestamp meanwhile
             return None
         if known:
-            self._compare(known, values)
+            self._check_unchanged(known, values)
         return values[len(known) :]
 
     async def _take_snapshot(self, deadline: float) -> Hold:
@@ -128,13 +138,14 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         hold = await self.backend.begin(deadline)
         try:
             if known:
-                self._compare(known, await self.backend.read_keys(list(known), hold.timestamp, deadline, False))
+                self._check_unchanged(known, await self.backend.read_keys(list(known), hold.timestamp, deadline, False))
         except BaseException:
             hold.released = True
             raise
         return hold
 
-    def _compare(self, known: dict[bytes, bytes | None], values: list[bytes | None]) -> None:
+    def _check_unchanged(self, known: dict[bytes, bytes | None], values: list[bytes | None]) -> None:
+        """Set `outdated` and raise it unless `values` begins with the values that were read before."""
         for (key, old), new in zip(known.items(), values, strict=False):
             if old != new:
                 error = conflict_on(key, "{} has changed since it was read")
@@ -157,12 +168,13 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         point = self._check()
         space = self.backend.plain if family is None else await self.keyspace(family)
         missing = wanted = list(map(as_bytes, keys))
-        found: dict[bytes, bytes | None] = {}
-        if (own := self._writes.get(space.name)) is not None:
-            found = {key: own.get(key) for key in wanted}
-            missing = [key for key, value in found.items() if value is ABSENT]
+        by_key: dict[bytes, bytes | None] = {}
+        if (pending := self._writes.get(space.name)) is not None:
+            by_key = {key: pending.get(key) for key in wanted}
+            missing = [key for key, value in by_key.items() if value is ABSENT]
         if missing:
             raw = space.wrap_keys(missing)
+            # While a store is overloaded, a transaction waits before its first read, where waiting wastes no work.
             paced = None if self.backend.pacing is None or self._has_read else self.backend.pacing.store_of(raw[0])
             self._has_read = True
             if paced is not None:
@@ -177,10 +189,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                     paced.has_read()
             if self._reads is not None:
                 self._reads.values.update(zip(raw, values, strict=True))
-            if own is None:
+            if pending is None:
                 return values
-            found.update(zip(missing, values, strict=True))
-        return [found[key] for key in wanted]
+            by_key.update(zip(missing, values, strict=True))
+        return [by_key[key] for key in wanted]
 
     async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
         """Return True if `key` has a value."""
@@ -193,7 +205,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         point, expiry = self._check(), await self._expiry_of(as_bytes(key), family)
         if expiry is None:
             return None
-        return max(expiry - self.now_ms() if expiry > 0 else -expiry - int((point.clock() - self._created_s) * 1000), 1)
+        if expiry > 0:
+            return max(expiry - self.now_ms(), 1)
+        age_ms = int((point.clock() - self._created_s) * 1000)
+        return max(-expiry - age_ms, 1)
 
     async def _expiry_of(self, key: bytes, family: FamilyLike) -> int | None:
         """Return the expiry of a key that has been read, in the form that `_writes` has."""
@@ -207,18 +222,18 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     async def _stored_expiries(self, keys: list[bytes], family: FamilyLike) -> list[int | None]:
         """Return the Unix times in milliseconds at which values that have been read expire. The commit checks them."""
         hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap_keys(keys)
-        found = await self.backend.expiries_of(raw, hold, self._deadline())
+        expiries = await self.backend.expiries_of(raw, hold, self._deadline())
         if self._reads is not None:
-            self._reads.expiries.update((key, found.get(key)) for key in raw)
-        return list(map(found.get, raw))
+            self._reads.expiries.update((key, expiries.get(key)) for key in raw)
+        return list(map(expiries.get, raw))
 
     async def _version_tokens(self, keys: list[bytes], family: FamilyLike) -> list[int]:
         """Return the unique versions of keys that have been read, for `nokv grpc`. The commit checks them."""
         hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap_keys(keys)
-        found = await self.backend.version_tokens_of(raw, hold, self._deadline())
+        tokens = await self.backend.version_tokens_of(raw, hold, self._deadline())
         if self._reads is not None:
-            self._reads.version_tokens.update(found)
-        return [found[key] for key in raw]
+            self._reads.version_tokens.update(tokens)
+        return [tokens[key] for key in raw]
 
     def scan(
         self,
@@ -258,18 +273,19 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         return AsyncClusterScan(pages, selected(pairs, keys=keys, values=values))
 
     def _walk(self, stored: Iterator[Pair], own: Walk | None, reverse: bool, limit: int | None) -> Iterator[Any]:
+        """Yield the stored pairs as this transaction's `own` writes change them, and pass each PAUSE on."""
         pairs: Iterator[Any] = stored
         if own is not None:
             kept = (pair for pair in stored if pair is PAUSE or own.erased_around(pair[0]) is None)
             pairs = merge(kept, iter(own), reverse)
-        left = -1 if limit is None else limit
+        count = 0
         self._check()
         for pair in pairs:
-            if pair is PAUSE or pair[1] is not None:
+            if pair is PAUSE or pair[1] is not None:  # a value of None is a delete
                 yield pair
-                self._check()
-                left -= pair is not PAUSE
-                if left == 0:
+                self._check()  # the transaction may have ended between two rows
+                count += pair is not PAUSE
+                if count == limit:
                     return
 
     typed = async_transaction_typed
@@ -277,8 +293,9 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     def snapshot_ms(self) -> int:
         """Return the Unix time of the snapshot, by the coordinator's clock. On etcd it is this machine's clock."""
         hold = self._check().known
-        if hold is None and self._clock is not None:
-            return self._clock[0].time_ms + int((self._created_s - self._clock[1]) * 1000)
+        if hold is None and self._commit_id is not None:
+            commit_id, requested_s = self._commit_id
+            return commit_id.time_ms + int((self._created_s - requested_s) * 1000)
         if hold is None:
             raise UsageError("the transaction has not begun", hint="async with db.transaction() as txn: ...")
         return hold.time_ms
@@ -364,6 +381,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         return self.delete_range(family=family)
 
     def _expiry(self, ttl_ms: int | None) -> int | None:
+        """Return the expiry of a value that is written now, in the negative form that `_writes` has."""
         point = self._check()
         if ttl_ms is None:
             return None
@@ -425,7 +443,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         point, deadline = self._check(), self._deadline()
         pending, reads = self._writes, self._reads
         self.forget()
-        spaces, has_writes = {}, False
+
+        # 1. Look up the families. A transaction without writes is done, because all its reads were of one instant.
+        spaces = {}
+        has_writes = False
         for name, own in pending.items():
             space = self._spaces[name]
             spaces[name] = space if isinstance(space, Keyspace) else await resolve(self.backend, space, deadline)
@@ -433,17 +454,24 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 has_writes = True
         if not has_writes:
             return
+
+        # 2. Get the start of the commit, and turn the writes into raw keys and absolute expiry times.
         if self.backend.unfixed:
             await fix_read_points(self.backend)
         values = reads.values if self._lazy and reads is not None else None
         hold, began_s = await self._start_of_commit(point, pending, deadline, by_value=values is not None)
-        writes, expiries, cleared = _raw(pending, spaces, hold.time_ms + int((self._created_s - began_s) * 1000) + 1)
+        created_ms = hold.time_ms + int((self._created_s - began_s) * 1000) + 1
+        writes, expiries, cleared = _raw_writes(pending, spaces, created_ms)
+
+        # 3. Choose the reads that the commit must check.
         has_read = self._has_read if reads is None else bool(reads)
         if self.gives_way_on and has_read:
             self._give_way(writes, reads)
         checked = None  # reads of written keys need no check, because the write detects their conflicts
         if reads is not None and (reads.ranges or not reads.values.keys() <= writes.keys()):
             checked = reads.without(writes)
+
+        # 4. Commit.
         commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, cleared, values=values)
         pacing = self.backend.pacing
         try:
@@ -463,8 +491,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             if own.expiries or own.erased or not is_small(own.values.items()):
                 began_s = point.clock()
                 return await self.backend.begin(deadline), began_s
-        if self._clock is not None and point.clock() - self._clock[1] < IDS_S:
-            return self._clock
+        if self._commit_id is not None and point.clock() - self._commit_id[1] < IDS_S:
+            return self._commit_id
         return await self.backend.commit_id(deadline)
 
     async def _commit_with_restarts(self, commit: Commit, reads: ReadSet | None, deadline: float) -> None:
@@ -481,6 +509,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                     await backend.commit(sent, deadline)
                 return
             except Conflict as error:
+                # If the key in conflict was not read, the program would have made the same writes later.
                 may_be_outdated = reads is None or (reads.covers(error.first) and not is_too_old(error))
                 if commit.has_read and (may_be_outdated or restarts == RESTARTS_MAX):
                     self.lost_on = error.first
@@ -493,10 +522,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 commit = commit._replace(reads=reads)
 
     async def _begun_now(self, commit: Commit, deadline: float) -> Commit:
+        """Return the same commit with a new start timestamp."""
         began_s = self.backend.deadlines.now()
         return commit._replace(hold=await self.backend.begin(deadline), began_s=began_s)
 
     def _give_way(self, writes: Iterable[bytes], reads: ReadSet | None) -> None:
+        """Raise Conflict if the transaction has read and written a key for which earlier calls of `run` queue."""
         for key in writes:
             if key in self.gives_way_on and (reads is None or key in reads.values):
                 error = conflict_on(key, "earlier calls wait to write {}")
@@ -528,6 +559,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         return self._point is None
 
     def _check(self) -> ReadPoint:
+        """Return the read point. Raise if the transaction has ended or is outdated, or if the client is closed."""
         if self._point is None:
             raise Closed("the transaction has ended", hint="begin another: db.transaction()")
         if self.outdated is not None:
@@ -571,7 +603,7 @@ class AsyncClusterBatch(AsyncClusterTransaction):
         return self  # the snapshot can wait for the commit
 
 
-def _raw(
+def _raw_writes(
     pending: dict[str, PendingWrites], spaces: dict[str, Keyspace], created_ms: int
 ) -> tuple[dict[bytes, bytes | None], dict[bytes, int], list[KeyRange]]:
     """Return the writes, expiry times and deleted ranges of all families, in raw keys."""

@@ -23,6 +23,7 @@ from nokv.mvcc.steps import Answer, Outcome
 __all__ = ["Version", "get_versioned", "version_tokens_of", "write_expecting"]
 
 VERSION_BYTES = 8
+"""A scan for versions returns each value behind its version, a big-endian number of this size."""
 
 
 class Version(int):
@@ -47,9 +48,9 @@ async def get_versioned(
 
     async def read(read_ts: int, route: Route) -> tuple[bytes | None, int] | None:
         commands = pack_scan(key, key + b"\0", 1, versions=True)
-        answer = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
+        reply, packed = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
         try:
-            (result,) = results_of(answer[1], 1)
+            (result,) = results_of(packed, 1)
         except Again as again:
             if read_ts or not overtaking.shows_in(again.cause):
                 raise
@@ -60,19 +61,19 @@ async def get_versioned(
         if not values:
             return None, 0
         number = int.from_bytes(values[0][:VERSION_BYTES], "big")
-        return values[0][VERSION_BYTES:], _version(number, answer[0].commit_ts, unique=unique)
+        return values[0][VERSION_BYTES:], _version(number, reply.commit_ts, unique=unique)
 
-    found = await sender.at(key, partial(read, 0), deadline)
+    versioned = await sender.at(key, partial(read, 0), deadline)
     backoff = sender.deadlines.backoff()
-    while found is None:
+    while versioned is None:
         hold = await oracle.hold(deadline)
         try:
-            found = await sender.at(key, partial(read, hold.timestamp), deadline, read_ts=hold.timestamp)
+            versioned = await sender.at(key, partial(read, hold.timestamp), deadline, read_ts=hold.timestamp)
         except AmbiguousTimestamp as error:
             await sender.deadlines.pause(backoff, deadline, error)
         finally:
             hold.released = True
-    return found
+    return versioned
 
 
 async def version_tokens_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadline: float) -> dict[bytes, int]:
@@ -115,7 +116,7 @@ async def write_expecting(
     """
     check_step_sizes([(key, value)])
     if unique and not isinstance(expected, Version):
-        wanted = Version(VERSION_MAX if expected else 0, expected)
+        wanted = Version(VERSION_MAX if expected else 0, expected)  # A unique version is a token, and has no count.
     else:
         wanted = expected if isinstance(expected, Version) else Version(expected)
     # Without a version token, and on release 0.3.0, a step is refused if its key was written since its start_ts.
@@ -123,7 +124,7 @@ async def write_expecting(
     if (wanted.stamp or wanted == 0) and steps.ids_are_recent:
         hold, began_s = await oracle.commit_id(deadline)
     while True:
-        from_stock = hold is not None
+        has_commit_id = hold is not None
         if hold is None:
             hold = await oracle.hold(deadline)  # while it is held, the stores can tell whether the write has happened
             began_s = sender.deadlines.now()  # the wait for a coordinator must not prolong the time to live
@@ -146,7 +147,7 @@ async def write_expecting(
         if answer.outcome is not Outcome.TOO_EARLY:
             sender.seen_ts = answer.ts
             return 0 if value is None else _version(answer.version, answer.ts, unique=unique)
-        if from_stock:
+        if has_commit_id:
             steps.ids_were_too_old()
         hold = None
 
@@ -158,8 +159,9 @@ def _version(number: int, token: int, *, unique: bool) -> int:
 async def _attempt(
     sender: Sender, oracle: Oracle, steps: Steps, step: PutIfVersion, hold: Hold, deadline: float
 ) -> Answer:
-    ((key, value),), doubt = step.mutations, Doubt()
-    with doubt:
+    """Send the step until it is answered. Raise Indeterminate if its outcome cannot be learnt."""
+    ((key, value),) = step.mutations
+    with Doubt() as doubt:
         parts = steps.divide(step.mutations)
         answer = await steps.once(parts[0][0], step, deadline, doubt) if parts else None
         if answer is None:

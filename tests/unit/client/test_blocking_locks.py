@@ -11,7 +11,7 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.client.backend import Commit
 from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Doubt
-from nokv.client.txn.steps import BEAR_S, CONTENDED_S
+from nokv.client.txn.steps import CONTENDED_S, LOCK_GRACE_S
 from nokv.errors import Conflict, KeyLocked, ReadOnly, Unavailable
 from nokv.mvcc.locks import decode_lock, encode_pending
 from nokv.mvcc.requests import (
@@ -41,7 +41,7 @@ def prewrite(key, **fields):
 async def look_up(regions, error, read_ts):
     """Meet a lock, and meet it again when it is due to be looked up. Return True if the request is retried at once."""
     await regions.steps.clear([error], now() + 5, read_ts)
-    await asyncio.sleep(1.25 * BEAR_S)
+    await asyncio.sleep(1.25 * LOCK_GRACE_S)
     return await regions.steps.clear([error], now() + 5, read_ts)
 
 
@@ -103,7 +103,11 @@ async def test_a_commit_by_value_is_one_call_only_if_one_known_leader_can_take_i
 # -- the client's own locks -------------------------------------------------------------------------------------------
 @virtual
 async def test_a_request_hurries_the_clean_up_of_its_own_client_and_waits_briefly_for_it():
-    for takes_s, left_s, waited_s, at_once in ((0.005, 5, 0.005, True), (1, 5, BEAR_S, False), (1, 0.01, 0.01, False)):
+    for takes_s, left_s, waited_s, at_once in (
+        (0.005, 5, 0.005, True),
+        (1, 5, LOCK_GRACE_S, False),
+        (1, 0.01, 0.01, False),
+    ):
         regions, began_s = ScriptedRegions(), now()
         regions.steps.unlocks(20, asyncio.create_task(asyncio.sleep(takes_s)))
         assert await regions.steps.clear([blocked(20)], now() + left_s, 0) is at_once
@@ -129,13 +133,13 @@ async def test_only_an_earlier_transaction_that_has_been_seen_alive_for_a_while_
     regions.answer(CheckStatus, b"p", Answer(Outcome.ALIVE, 30), Answer(Outcome.ROLLED_BACK))
     await steps.clear([blocked(19)], now() + 5, 0)
     await look_up(regions, blocked(20), 0)
-    await asyncio.sleep(1.5 * BEAR_S)
+    await asyncio.sleep(1.5 * LOCK_GRACE_S)
     assert not steps.is_alive(blocked(20), older_than=21)
-    await asyncio.sleep(0.5 * BEAR_S)
+    await asyncio.sleep(0.5 * LOCK_GRACE_S)
     assert steps.is_alive(blocked(20), older_than=21) and not steps.is_alive(blocked(20), older_than=20)
     assert not steps.is_alive(blocked(19), older_than=21) and not steps.is_alive(blocked(18), older_than=21)
     assert await steps.clear([blocked(20)], now() + 5, 0)
-    assert not steps.is_alive(blocked(20), older_than=21) and steps.passing(25) == [] and 20 not in steps._met
+    assert not steps.is_alive(blocked(20), older_than=21) and steps.passing(25) == [] and 20 not in steps._first_met_s
 
 
 @virtual

@@ -504,11 +504,11 @@ async def test_what_a_client_remembers_of_other_transactions_is_bounded(t):
         steps.unlocks(start_ts, task)
     assert list(steps._unlocking) == list(range(1, UNLOCKING_MAX + 1))
     for more in (0, 1):
-        steps._met = dict.fromkeys(range(LOCKS_MET_MAX + more), 0.0)
-        steps._later = dict.fromkeys(range(PASSING_MAX + more), 9)
+        steps._first_met_s = dict.fromkeys(range(LOCKS_MET_MAX + more), 0.0)
+        steps._min_commit_ts = dict.fromkeys(range(PASSING_MAX + more), 9)
         assert not await steps.clear([], now() + 1, 0)
-        assert (not steps._met, not steps._later) == (more, more)
-    steps._later = {5: 9}
+        assert (not steps._first_met_s, not steps._min_commit_ts) == (more, more)
+    steps._min_commit_ts = {5: 9}
     assert [steps.passing(ts) for ts in (4, 5, 8, 9)] == [[], [5], [5], []]
 
 
