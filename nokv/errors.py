@@ -299,9 +299,11 @@ class Corruption(NoKVError):
         found: object = None,
         hint: str = "",
     ) -> None:
-        where = f"{path}" + (f" at offset {offset}" if offset >= 0 else "") if path else ""
-        detail = "" if expected is None and found is None else f" (expected {expected!r}, found {found!r})"
-        super().__init__(f"{where}: {message}{detail}" if where else f"{message}{detail}", hint=hint)
+        if path:
+            message = f"{path} at offset {offset}: {message}" if offset >= 0 else f"{path}: {message}"
+        if expected is not None or found is not None:
+            message = f"{message} (expected {expected!r}, found {found!r})"
+        super().__init__(message, hint=hint)
         self.path = path
         self.offset = offset
         self.expected = expected

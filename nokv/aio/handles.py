@@ -30,6 +30,8 @@ D = TypeVar("D")
 
 
 class Reads:
+    """The read methods. Each runs the method of the same name of `_target` on a thread of `_host`."""
+
     _host: Host
     _target: Any  # a DB, Family, Snapshot or SnapshotFamily
 
@@ -44,6 +46,7 @@ class Reads:
     async def iterator(
         self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None
     ) -> AsyncIterator:
+        """Return a cursor over start <= key < end that can seek and step in both directions."""
         return AsyncIterator(self._host, await self._host.call(self._target.iterator, start, end, prefix=prefix))
 
     typed = async_typed
@@ -133,6 +136,8 @@ class Reads:
 
 
 class Writes:
+    """The write methods, in the same way. Buffers are copied first, because other tasks may refill them meanwhile."""
+
     _host: Host
     _target: Any  # a DB or a Family
 
@@ -158,6 +163,7 @@ class Writes:
         await self._host.call(db.write, batch, sync=sync)
 
     async def _blocking(self, function: Callable[[Any], T]) -> T:
+        """Return `function(handle)` for the blocking handle, so that several calls cost one thread switch."""
         return await self._host.call(function, self._target)
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> AsyncWatcher:
@@ -340,6 +346,7 @@ class AsyncSnapshot(Reads):
         self.sequence = inner.sequence
 
     def family(self, name: str | int) -> AsyncSnapshotFamily:
+        """Return a view of one family at this snapshot."""
         return AsyncSnapshotFamily(self._host, self._target.family(name))
 
     async def close(self) -> None:

@@ -33,8 +33,11 @@ T = TypeVar("T")
 D = TypeVar("D")
 
 COUNTED_AT_ONCE = 4096
+"""`count` fetches this many keys at a time."""
 UPDATE_BYTES = 4 << 20
 """`update` writes in batches of about this size."""
+PAIR_BYTES = 64
+"""Each pair counts with this much more than its value, which also bounds a batch of empty values."""
 MISSING: Any = object()
 """The default of `pop`, which makes it raise for a missing key."""
 
@@ -130,9 +133,10 @@ class TransactionMethods:
 
 
 def count_rows(scan: Any) -> int:
+    """Return the number of rows in a scan, which this consumes."""
     total = 0
-    while found := len(scan.fetch(COUNTED_AT_ONCE)):
-        total += found
+    while fetched := len(scan.fetch(COUNTED_AT_ONCE)):
+        total += fetched
     return total
 
 
@@ -148,7 +152,9 @@ def run_transaction(
     while True:
         attempts_max -= 1
         with begin() as transaction:
-            retried: type[Conflict] = AmbiguousTimestamp  # any other Conflict in the function is the function's own
+            # While the function runs, only a refused snapshot is retried, because any other Conflict comes from the
+            # function's own calls. From the commit on, every Conflict is.
+            retried: type[Conflict] = AmbiguousTimestamp
             try:
                 answer = function(transaction)
                 retried = Conflict
@@ -247,9 +253,10 @@ class AsyncTransactionMethods:
 
 
 async def count_async_rows(scan: Any) -> int:
+    """Return the number of rows in a scan, which this consumes."""
     total = 0
-    while found := len(await scan.fetch(COUNTED_AT_ONCE)):
-        total += found
+    while fetched := len(await scan.fetch(COUNTED_AT_ONCE)):
+        total += fetched
     return total
 
 
@@ -265,7 +272,9 @@ async def run_async_transaction(
     while True:
         attempts_max -= 1
         async with begin() as transaction:
-            retried: type[Conflict] = AmbiguousTimestamp  # any other Conflict in the function is the function's own
+            # While the function runs, only a refused snapshot is retried, because any other Conflict comes from the
+            # function's own calls. From the commit on, every Conflict is.
+            retried: type[Conflict] = AmbiguousTimestamp
             try:
                 answer = await function(transaction)
                 retried = Conflict
@@ -300,7 +309,9 @@ def update_batches(other: Any, more: Mapping[str, Any]) -> Iterator[list[Any]]:
     size = 0
     for pair in map(copied_pair, itertools.chain(pairs, more.items())):
         batch.append(pair)
-        size += 64 + (len(pair[1]) if len(pair) == 2 and hasattr(pair[1], "__len__") else 0)
+        size += PAIR_BYTES
+        if len(pair) == 2 and hasattr(pair[1], "__len__"):  # The write reports a malformed pair.
+            size += len(pair[1])
         if size >= UPDATE_BYTES:
             yield batch
             batch, size = [], 0

@@ -1,6 +1,11 @@
 """Views of a store with text, numbers, tuples or objects instead of bytes: `db.typed(key=(str, int), value=Order)`.
 
-`View` encodes and decodes. `Typed` adds the blocking methods, and `async_typed.py` those of asyncio.
+A view keeps no data of its own. It encodes the arguments of a call, passes the call to its handle `raw`, and decodes
+the result. The handle may be a directory, a client, a family, a snapshot or a transaction. Those are classes of higher
+layers, so a view tells them apart by their methods: a store or a family has `get_versioned`, only a family has a
+`name`, and of the others only a snapshot lacks `put`.
+
+`View` has the codecs. `Typed` adds the blocking methods, and `async_typed.py` those of asyncio.
 """
 
 from __future__ import annotations
@@ -86,6 +91,7 @@ class View(Generic[K, V]):
             return _encode_again(self._encode_value, value, "value", error)
 
     def _addition(self, by: object) -> Addition:
+        """Return an increment that reads and writes its counter with the codec of the values."""
         return Addition(by, self._value_at, lambda total: as_bytes(self.value_bytes(total), "value"))
 
     def value_of(self, data: bytes) -> V:
@@ -104,11 +110,15 @@ class View(Generic[K, V]):
         return key
 
     def _value_at(self, key: bytes | None, data: bytes) -> V:
+        """Decode a value. `key` is its stored key, if that is known, which an error then names."""
         try:
             value: V = self._decode_value(data)
         except (TypeError, ValueError) as error:
             raise self._undecodable("value", key, data, error) from error
         return value
+
+    def _value_of_pair(self, pair: tuple[bytes, bytes]) -> V:
+        return self._value_at(*pair)
 
     def _undecodable(self, what: str, key: bytes | None, data: bytes, error: Exception) -> Corruption:
         """Return the error for a row that a codec refuses, with its stored `key` and the way to remove it."""
@@ -134,6 +144,7 @@ class View(Generic[K, V]):
         return list(encoded) if options.get("atomic", True) or isinstance(items, IN_MEMORY) else encoded
 
     def _bound(self, bound: object) -> bytes | None:
+        """Encode a bound or a prefix of a range, which may have only the first parts of a composite key."""
         if bound is None:
             return None
         try:
@@ -147,10 +158,12 @@ class View(Generic[K, V]):
         """Return the handle's scan, and the function that decodes its items. `options` go to the handle."""
         decode: Callable[[Any], Any] = self.pair_of if options["values"] else self._key_of
         if options["values"] and not options["keys"]:  # The error for a value that cannot be decoded names its key.
-            options, decode = {**options, "keys": True}, lambda pair: self._value_at(*pair)
-        behind = None if after is None else self.key_bytes(after)
-        found = self.raw.scan(self._bound(start), self._bound(end), prefix=self._bound(prefix), after=behind, **options)
-        return found, decode
+            options, decode = {**options, "keys": True}, self._value_of_pair
+        after_key = None if after is None else self.key_bytes(after)
+        scan = self.raw.scan(
+            self._bound(start), self._bound(end), prefix=self._bound(prefix), after=after_key, **options
+        )
+        return scan, decode
 
     def _watch(self, prefix: object, after: int | None) -> Any:
         """Return the handle's watcher of bytes."""
@@ -165,7 +178,7 @@ class View(Generic[K, V]):
                 "within() takes a view of a store or a family into a transaction, a batch or a snapshot",
                 hint="db.typed(...).within(txn)",
             )
-        if not hasattr(self.raw, "name"):
+        if not hasattr(self.raw, "name"):  # the plain family
             return handle
         return _FamilyWithin(handle, self.raw) if hasattr(handle, "put") else handle.family(self.raw.name)
 
@@ -205,6 +218,7 @@ class _FamilyWithin:
 
 
 def _restored(raw: Any, *kinds: Any) -> Typed[Any, Any]:
+    """Unpickle a view. A kind that is a string is the name of a module."""
     return Typed(raw, *(importlib.import_module(kind) if isinstance(kind, str) else kind for kind in kinds))
 
 
@@ -249,15 +263,15 @@ class Typed(View[K, V], MutableMapping[K, V]):
     def family(self, name: str, **options: Any) -> Typed[K, V]:
         """Return a view of the family `name` with the same types."""
         whole = self.raw.whole if isinstance(self.raw, _FamilyWithin) else self.raw
-        return Typed(
-            _FamilyWithin(whole, name) if hasattr(whole, "commit") else whole.family(name, **options), *self._kinds
-        )
+        family = _FamilyWithin(whole, name) if hasattr(whole, "commit") else whole.family(name, **options)
+        return Typed(family, *self._kinds)
 
     def clear(self) -> None:
         """Delete every key, as the handle's `delete_range` does."""
         self.raw.delete_range(None, None)
 
     def __getitem__(self, key: K) -> V:
+        # `dict(view)` asks for each key that a scan has just yielded, so the scan's value is used (`merging.py`).
         pair = pair_for_copy(self, key)
         if pair is not None:
             return cast(V, pair[1])
@@ -293,7 +307,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
         return int(self.raw.count())
 
     def __bool__(self) -> bool:
-        return True
+        return True  # Otherwise `if view:` would count all keys.
 
     def keys(self) -> KeysView[K]:
         """Return a view of the keys, in their order."""

@@ -33,6 +33,7 @@ __all__ = ["CA_DAYS", "CA_KEY_FILE", "IDENTITY_DAYS", "Issued", "check_host", "h
 CA_KEY_FILE = "ca.key"
 CA_DAYS = 3650
 IDENTITY_DAYS = 365
+DAYS_MAX = 36_500
 SKEW = datetime.timedelta(minutes=5)
 """Certificates are backdated by this much, because the clocks of a cluster's machines differ."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -41,6 +42,8 @@ _HOST = re.compile(r"[A-Za-z0-9*]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?")
 
 @dataclass(slots=True)
 class Issued:
+    """Describes a certificate that was just made, for the output of `nokv cert`."""
+
     name: str
     directory: str
     hosts: list[str]
@@ -74,12 +77,12 @@ def init_ca(
         x509.CertificateBuilder()
         .subject_name(subject)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage(x509, sign_certificates=True), critical=True),
+        .add_extension(_key_usage(sign_certificates=True), critical=True),
         issuer=subject,
         issuer_key=key,
         public_key=key.public_key(),
         not_before=now - SKEW,
-        not_after=now + datetime.timedelta(days=_days(days)),
+        not_after=now + datetime.timedelta(days=_checked_days(days)),
     )
     _private_directory(path)
     if not has_key:
@@ -108,6 +111,7 @@ def issue(
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+    # 1. Check the name and the authority, and that no identity is replaced by accident.
     path = Path(ca)
     if not _NAME.fullmatch(name) or name in (CA_FILE, CA_KEY_FILE):
         raise UsageError(f"{name!r} is not a valid name for a certificate", hint="letters, digits, dot, dash: store-1")
@@ -116,10 +120,12 @@ def issue(
         raise PreconditionFailed(f"the CA in {path} has expired", hint="make a new one: nokv cert init")
     target = path / name
     # An interrupted call may have left a key, but only after a copy of the authority's certificate.
-    begun = (target / CA_FILE).is_file() and (target / CA_FILE).read_bytes() == (path / CA_FILE).read_bytes()
-    in_use = [CERTIFICATE_FILE] if begun else [CERTIFICATE_FILE, KEY_FILE, CA_FILE]
+    was_interrupted = (target / CA_FILE).is_file() and (target / CA_FILE).read_bytes() == (path / CA_FILE).read_bytes()
+    in_use = [CERTIFICATE_FILE] if was_interrupted else [CERTIFICATE_FILE, KEY_FILE, CA_FILE]
     if any(os.path.lexists(target / file) for file in in_use) and not renew:
         raise PreconditionFailed(f"{target} already exists", hint="--renew replaces its certificate and key")
+
+    # 2. Make a new key, and sign its certificate, which cannot outlive the authority's.
     hosts = hosts or hosts_in(target / CERTIFICATE_FILE)
     if role is None:
         role = _role_in(target / CERTIFICATE_FILE) or (Role.NODE if hosts else Role.ADMIN)
@@ -130,12 +136,12 @@ def issue(
         x509.CertificateBuilder()
         .subject_name(x509.Name([unit, x509.NameAttribute(NameOID.COMMON_NAME, name)]))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_key_usage(x509, sign_certificates=False), critical=True)
+        .add_extension(_key_usage(sign_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
     )
     if hosts:
         builder = builder.add_extension(
-            x509.SubjectAlternativeName([_general_name(x509, host) for host in hosts]), critical=False
+            x509.SubjectAlternativeName([_general_name(host) for host in hosts]), critical=False
         )
     certificate = _sign(
         builder,
@@ -143,8 +149,10 @@ def issue(
         issuer_key=ca_key,
         public_key=key.public_key(),
         not_before=now - SKEW,
-        not_after=min(now + datetime.timedelta(days=_days(days)), ca_certificate.not_valid_after_utc),
+        not_after=min(now + datetime.timedelta(days=_checked_days(days)), ca_certificate.not_valid_after_utc),
     )
+
+    # 3. Write the files. The certificate comes last, so that an interrupted call can simply be repeated.
     _private_directory(target)
     _write(target / CA_FILE, (path / CA_FILE).read_bytes())
     _write(target / KEY_FILE, _key_pem(key))
@@ -190,9 +198,9 @@ def _require_cryptography() -> None:
         raise UsageError("certificates need the package cryptography", hint="pip install cryptography") from None
 
 
-def _days(days: int) -> int:
-    if not 1 <= days <= 36_500:
-        raise UsageError(f"a certificate is valid for 1 to 36500 days, not {days}")
+def _checked_days(days: int) -> int:
+    if not 1 <= days <= DAYS_MAX:
+        raise UsageError(f"a certificate is valid for 1 to {DAYS_MAX} days, not {days}")
     return days
 
 
@@ -232,16 +240,20 @@ def check_host(host: str) -> str:
         return host
 
 
-def _general_name(x509_module: Any, host: str) -> Any:
+def _general_name(host: str) -> x509.GeneralName:
+    from cryptography import x509
+
     name = check_host(host)
     try:
-        return x509_module.IPAddress(ipaddress.ip_address(name))
+        return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
-        return x509_module.DNSName(name)
+        return x509.DNSName(name)
 
 
-def _key_usage(x509_module: Any, *, sign_certificates: bool) -> Any:
-    return x509_module.KeyUsage(
+def _key_usage(*, sign_certificates: bool) -> x509.KeyUsage:
+    from cryptography import x509
+
+    return x509.KeyUsage(
         digital_signature=True,
         content_commitment=False,
         key_encipherment=False,

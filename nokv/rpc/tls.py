@@ -15,14 +15,17 @@ import binascii
 import calendar
 import codecs
 import logging
+import math
 import os
 import re
 import socket
 import ssl
+import stat
 import threading
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from nokv.env.paths import expand_home
 from nokv.errors import NotSupported, NotTrusted, UsageError
@@ -52,7 +55,12 @@ RENEW_DAYS = 30
 """A certificate with fewer days left produces a warning."""
 URGENT_DAYS = 7
 """A certificate with fewer days left is reported as a problem of the cluster."""
+READ_ATTEMPTS = 3
+"""How often the files are read before giving up, if one of them is replaced during the read."""
+HOUR_S, DAY_S = 3600, 86400
 _NOT_BEFORE, _NOT_AFTER = 0, 1  # their positions in the validity of a certificate
+_UTC_TIME, _VERSION_TAG = 0x17, 0xA0  # tags of DER
+_LONG_LENGTH = 0x80  # in DER, a length with this bit gives the number of bytes that hold the real length
 
 logger = logging.getLogger("nokv.tls")
 
@@ -168,7 +176,7 @@ class Tls:
             start = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(material.starts_at_s))
             return f"the certificate {self.files.certificate} is not yet valid: it begins at {start}; check the clocks"
         for path, end_s in ((self.files.certificate, material.expires_at_s), (self.files.ca, material.ca_expires_at_s)):
-            if end_s and end_s - now_s < days * 86400:
+            if end_s and end_s - now_s < days * DAY_S:
                 return f"the certificate {path} {expiry_text(end_s - now_s)}"
         return ""
 
@@ -187,29 +195,32 @@ class Tls:
         return self.material().server
 
     def _file_states(self) -> tuple[tuple[int, int, int], ...]:
-        found = [path.stat() for path in self.files.paths()]
-        return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
+        """Return the inode, the modification time and the size of each file."""
+        statuses = [path.stat() for path in self.files.paths()]
+        return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in statuses)
 
     def _read(self) -> TlsMaterial:
+        """Read and check all files. Raise UsageError if one is unusable, or if they do not fit together."""
         files = self.files
         for path in files.paths():
             if not path.is_file():
                 raise self._missing(path)
             if path.stat().st_size > PEM_BYTES_MAX:
                 raise UsageError(f"{path} is too large for a PEM file")
-        if files.key.stat().st_mode & 0o007:
+        if files.key.stat().st_mode & stat.S_IRWXO:
             if self.directory is not None:
                 raise UsageError(f"{files.key} can be read by others", hint=f"chmod 600 {files.key}")
             logger.warning("every user of this machine can read the private key %s", files.key)
-        for _ in range(3):  # A file may be replaced during the read.
+        for _ in range(READ_ATTEMPTS):
             file_states = self._file_states()
             ca = b"" if files.ca is None else _pem(files.ca, "CERTIFICATE")
             certificate, key = _pem(files.certificate, "CERTIFICATE"), _pem(files.key, "PRIVATE KEY")
-            contexts = client_context(self), server_context(self)
+            client, server = client_context(self), server_context(self)
             if self._file_states() == file_states:
-                ends = min(_times(certificate, _NOT_AFTER), default=0), max(_times(ca, _NOT_AFTER), default=0)
-                start = max(_times(certificate, _NOT_BEFORE), default=0)
-                return TlsMaterial(ca, certificate, key, file_states, *contexts, *ends, start)
+                end_s = min(_times(certificate, _NOT_AFTER), default=0)
+                ca_end_s = max(_times(ca, _NOT_AFTER), default=0)
+                start_s = max(_times(certificate, _NOT_BEFORE), default=0)
+                return TlsMaterial(ca, certificate, key, file_states, client, server, end_s, ca_end_s, start_s)
         raise UsageError(f"{files.certificate} or its key keeps changing")
 
     def _missing(self, path: Path) -> UsageError:
@@ -225,32 +236,49 @@ def expiry_text(left_s: float) -> str:
     """Return words such as "expires in 3 days"."""
     if left_s <= 0:
         return "has expired"
-    count, unit = (round(left_s / 86400), "day") if left_s >= 2 * 86400 else (-int(-left_s // 3600), "hour")
-    return f"expires in {count} {unit}{'s' * (count != 1)}"
+    if left_s >= 2 * DAY_S:
+        return f"expires in {round(left_s / DAY_S)} days"
+    hours = math.ceil(left_s / HOUR_S)
+    return "expires in 1 hour" if hours == 1 else f"expires in {hours} hours"
 
 
 def _times(pem: bytes, which: int) -> list[int]:
     """Return the start or the end of each certificate in `pem`. The `ssl` module has them only after a handshake."""
-    found = []
+    times = []
     for body in re.findall(rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.*?)-----END", pem, re.MULTILINE | re.DOTALL):
-        fields = _der_items(_der_items(_der_items(binascii.a2b_base64(body))[0][1])[0][1])
-        validity = fields[4 if fields[0][0] == 0xA0 else 3][1]  # RFC 5280, 4.1: the version is optional
-        tag, digits = _der_items(validity)[which]
-        if tag == 0x17:  # UTCTime has two digits for the year
+        # RFC 5280, 4.1: the signed part comes first. It has an optional version, and then the serial number, the
+        # algorithm, the issuer and the validity.
+        certificate = _der_items(binascii.a2b_base64(body))[0]
+        signed_part = _der_items(certificate.content)[0]
+        fields = [item for item in _der_items(signed_part.content) if item.tag != _VERSION_TAG]
+        _serial, _algorithm, _issuer, validity, *_ = fields
+
+        tag, digits = _der_items(validity.content)[which]  # YYYYMMDDHHMMSSZ
+        if tag == _UTC_TIME:  # It has only two digits for the year, which is between 1950 and 2049.
             digits = (b"19" if digits[:2] >= b"50" else b"20") + digits
-        found.append(calendar.timegm((int(digits[:4]), *(int(digits[at : at + 2]) for at in range(4, 14, 2)))))
-    return found
+        month_to_second = [int(digits[start : start + 2]) for start in range(4, 14, 2)]
+        times.append(calendar.timegm((int(digits[:4]), *month_to_second)))
+    return times
 
 
-def _der_items(data: bytes) -> list[tuple[int, bytes]]:
-    """Split DER data, which OpenSSL has already validated, into (tag, content) pairs."""
-    items, at = [], 0
-    while at + 2 <= len(data):
-        tag, size, at = data[at], data[at + 1], at + 2
-        if size & 0x80:
-            size, at = int.from_bytes(data[at : at + size - 0x80]), at + size - 0x80
-        items.append((tag, data[at : at + size]))
-        at += size
+class _DerItem(NamedTuple):
+    tag: int
+    content: bytes
+
+
+def _der_items(data: bytes) -> list[_DerItem]:
+    """Split DER data, which OpenSSL has already validated, into its items."""
+    items = []
+    offset = 0
+    while offset + 2 <= len(data):
+        tag, size = data[offset : offset + 2]
+        offset += 2
+        if size & _LONG_LENGTH:
+            length_bytes = size - _LONG_LENGTH
+            size = int.from_bytes(data[offset : offset + length_bytes])
+            offset += length_bytes
+        items.append(_DerItem(tag, data[offset : offset + size]))
+        offset += size
     return items
 
 
@@ -269,7 +297,7 @@ def _pem(path: Path, kind: str) -> bytes:
     hint = f"a line in it begins with -----BEGIN {kind}-----"
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         hint = "it is UTF-16: save it as plain text"
-    elif data.startswith(b"\x30"):
+    elif data.startswith(b"\x30"):  # the tag of a DER sequence
         hint = f"it is in DER form: openssl {tool} -inform der -in {path} -out {path.name}"
     raise UsageError(f"{path} is not a {kind.lower()} in PEM form", hint=hint)
 
@@ -323,7 +351,7 @@ def refusal(address: str, tls: Tls | None, details: str, *, timeout_s: float = P
     gRPC's `details` usually say only "Socket closed", so this performs one handshake of its own if the server can be
     reached. It blocks for up to `timeout_s`.
     """
-    if "failed to connect" not in details or "onnection refused" in details:
+    if "failed to connect" not in details or "connection refused" in details.lower():
         return None
     host, port = split_address(address)
     try:
@@ -331,7 +359,7 @@ def refusal(address: str, tls: Tls | None, details: str, *, timeout_s: float = P
     except OSError:
         return None  # The server is unreachable, which explains the failure.
     with connection:
-        why, hint = _ask_plain(connection) if tls is None else _ask(connection, host, tls)
+        why, hint = _diagnose_without_tls(connection) if tls is None else _diagnose_with_tls(connection, host, tls)
     return NotTrusted(f"{address}: {why}", hint=hint) if why else None
 
 
@@ -348,7 +376,8 @@ def served_expiry_s(address: str, tls: Tls, timeout_s: float) -> float | None:
         return None
 
 
-def _ask_plain(connection: socket.socket) -> tuple[str, str]:
+def _diagnose_without_tls(connection: socket.socket) -> tuple[str, str]:
+    """Return the reason and a hint if the server speaks TLS, and otherwise two empty strings."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # This only detects whether the server speaks TLS, and sends no data.
@@ -363,16 +392,18 @@ def _ask_plain(connection: socket.socket) -> tuple[str, str]:
     return "it speaks TLS and this side does not", "--tls-dir DIR, with a certificate of the cluster's CA"
 
 
-def _ask(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:
-    mine = f"look at {tls.files.certificate}: expired, or from another CA than the server's?"
-    mine = tls.expiry_warning(time.time(), days=0) or mine
+def _diagnose_with_tls(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:
+    """Try a handshake. Return the reason and a hint if TLS is at fault, and otherwise two empty strings."""
+    own_hint = f"look at {tls.files.certificate}: expired, or from another CA than the server's?"
+    own_hint = tls.expiry_warning(time.time(), days=0) or own_hint
     try:
         context = client_context(tls)
     except (UsageError, OSError):
         return "", ""  # The local files are being replaced, so the server cannot be diagnosed.
     try:
         with context.wrap_socket(connection, server_hostname=host) as secured:
-            return ("", "") if secured.recv(1) else ("it does not accept our certificate", mine)
+            # In TLS 1.3 the server refuses a certificate only after the handshake, so its first byte is the proof.
+            return ("", "") if secured.recv(1) else ("it does not accept our certificate", own_hint)
     except ssl.SSLCertVerificationError as error:
         text = error.verify_message
         if "mismatch" in text or "doesn't match" in text or "not valid for" in text:
@@ -383,11 +414,11 @@ def _ask(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:
     except ssl.SSLError as error:
         if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
             return "it speaks plain text, and we insist on TLS", "start it with --tls-dir, or leave --tls-dir out here"
-        return f"it does not accept our certificate: {_reason(error)}", mine
+        return f"it does not accept our certificate: {_reason(error)}", own_hint
     except TimeoutError:
         return "", ""
     except OSError:
-        return "it closed the connection in the handshake: it does not accept our certificate", mine
+        return "it closed the connection in the handshake: it does not accept our certificate", own_hint
 
 
 def _reason(error: ssl.SSLError) -> str:

@@ -18,18 +18,19 @@ from nokv._ext.cluster.protowire import decode_response, encode_request
 from nokv._ext.cluster.transaction import pack_step
 from nokv.errors import Corruption, Indeterminate, KeyLocked, UsageError
 
-cdef enum:
+cdef enum:                      # the values of `CallKind`; the code relies on this order: gets, other reads, writes, steps
     READ, FOLLOWER_READ, SCAN, WRITE, STEP, LONE_STEP
 
 cdef enum:
     STEP_GROUP = 11             # `StepKind.GROUP`; most programs never load the module that defines it
     LEFT_S_MAX = 4000000        # the longest timeout of a request, whose field holds milliseconds in 32 bits
+    OPEN_REQUESTS_MAX = 8       # of one kind that a call may join; callers with many different deadlines must not make the search long
 
 cdef Py_ssize_t BYTES_MAX = 256 << 10   # of a request
 _KNOBS = {"BYTES_MAX": <size_t>&BYTES_MAX}
 
 CALLS_MAX = 128                 # More callers form several requests, so that the store works on one while the client wakes others.
-SCANS_MAX = 8
+SCANS_MAX = 8                   # in one request
 TOGETHER_KEYS_MAX = 512         # in a read that is grouped with other reads
 
 
@@ -61,10 +62,11 @@ cdef class Call:
     cdef public list key_regions    # the region of each key or step, for a call that spans several
     cdef public object waiter       # a future, the queue on which a thread waits, or None for the thread that sends the call
     cdef readonly object result     # what a `CallBatch` has delivered
-    cdef int code
+    cdef int code                   # `kind` as a C number
 
     def __cinit__(self, kind, route, command, Py_ssize_t size, double deadline):
-        self.kind, self.code, self.route, self.command, self.size, self.deadline = kind, kind, route, command, size, deadline
+        self.kind, self.code = kind, kind
+        self.route, self.command, self.size, self.deadline = route, command, size, deadline
         self.queue_key = (route.leader_address, self.code >= WRITE)
 
 
@@ -140,7 +142,7 @@ cdef class Request:
     cdef double latest              # the latest deadline of a call
     cdef int code
     cdef Py_ssize_t size
-    cdef bint spans
+    cdef bint spans                 # its keys are in several regions of the store
     cdef set keys                   # of plain writes, once there are several
 
     def __cinit__(self, Call first not None):
@@ -171,6 +173,7 @@ cdef class Request:
         return True
 
     cpdef bytes commands(self):
+        """Return the packed commands of all calls. Several steps are wrapped in one step of the kind GROUP."""
         cdef Call call
         cdef list commands = []
         for call in self.calls:
@@ -185,7 +188,8 @@ cdef class Request:
         if self.code == SCAN:
             return pack_reads(commands)
         if len(commands) == 1 and not self.spans:
-            return commands[0][1]
+            _, packed_step = commands[0]
+            return packed_step
         return pack_step(STEP_GROUP, False, 1, 0, 0, 0, b"", commands, {})
 
     cpdef tuple key_regions(self):
@@ -214,17 +218,18 @@ cdef class Request:
         return [ALONE] * len(self.calls)
 
     cdef list values(self, packed, bint partial):
+        """Divide the values of a reply among the gets. One with a locked key, or beyond a partial reply, goes on ALONE."""
         cdef Call call
-        cdef Py_ssize_t count = 0, at = 0
+        cdef Py_ssize_t count = 0, index = 0
         cdef list share, results = []
         cdef bint whole
         for call in self.calls:
             count += len(call.command)
-        cdef list found = unpacked(packed, count, partial)
+        cdef list decoded = unpacked(packed, count, partial)
         for call in self.calls:
             count = len(call.command)
-            share = found[at:at + count]
-            at += count
+            share = decoded[index:index + count]
+            index += count
             whole = len(share) == count
             for value in share:
                 whole = whole and (value is None or type(value) is bytes)
@@ -232,28 +237,34 @@ cdef class Request:
         return results
 
     cdef list pages(self, packed):
-        cdef Py_ssize_t at
-        cdef list found = unpacked(packed, len(self.calls), False)
+        """Return the page of each scan, or ALONE if it has met a lock or knows another range of the region."""
+        cdef Py_ssize_t index
+        cdef list decoded = unpacked(packed, len(self.calls), False)
         version = self.route.region.epoch.version   # the store clips a scan to this range, which its caller must know
-        for at in range(len(found)):
-            if type(found[at]) is not tuple or (<Call>self.calls[at]).route.region.epoch.version != version:
-                found[at] = ALONE
-        return found
+        for index in range(len(decoded)):
+            if type(decoded[index]) is not tuple or (<Call>self.calls[index]).route.region.epoch.version != version:
+                decoded[index] = ALONE
+        return decoded
 
     cdef list answers(self, packed):
+        """Divide the answers of a group among its steps. A call that spans regions gets a list."""
         cdef Call call
-        cdef Py_ssize_t count = 0, at = 0
+        cdef Py_ssize_t count = 0, index = 0
         cdef list results = []
         for call in self.calls:
             count += len(call.key_regions) if call.key_regions else 1
-        cdef list found = [
-            one if type(one) is bytes else ALONE if one is None or not self.spans else UNSURE for one in unpacked(packed, count, False)
-        ]
+        cdef list decoded = [self.answer_of(result) for result in unpacked(packed, count, False)]
         for call in self.calls:
             count = len(call.key_regions) if call.key_regions else 1
-            results.append(found[at:at + count] if call.key_regions else found[at])
-            at += count
+            results.append(decoded[index:index + count] if call.key_regions else decoded[index])
+            index += count
         return results
+
+    cdef object answer_of(self, result):
+        """Return the packed answer of one step of a group, or the marker for a step that has none."""
+        if type(result) is bytes:
+            return result
+        return ALONE if result is None or not self.spans else UNSURE
 
     def failed(self, error):
         """Return the result of each call after `error`. An exception among them is for the caller to raise."""
@@ -266,12 +277,12 @@ cdef class Request:
     cpdef deliver(self, list results):
         """Give blocking callers their results."""
         cdef Call call
-        cdef Py_ssize_t at
+        cdef Py_ssize_t index
         if len(results) != len(self.calls):
             raise ValueError(f"{len(results)} results for {len(self.calls)} calls")
-        for at in range(len(self.calls)):
-            call = self.calls[at]
-            call.result = results[at]
+        for index in range(len(self.calls)):
+            call = self.calls[index]
+            call.result = results[index]
             if call.waiter is not None:
                 call.waiter.put(call.result)
 
@@ -297,7 +308,7 @@ cpdef list requests_of(list calls, double now):
             requests.append(request)
             if call.code != LONE_STEP:
                 candidates.append(request)
-                if len(candidates) > 8:     # callers with many different deadlines must not make the search long
+                if len(candidates) > OPEN_REQUESTS_MAX:
                     del candidates[0]
     return requests
 
@@ -311,7 +322,7 @@ cdef class CallBatch:
     cdef readonly double deadline   # the latest one
     cdef readonly Py_ssize_t done   # the number of requests that were answered without an error
     cdef bint write
-    cdef dict pieces
+    cdef dict pieces                # of the replies that are still incomplete, by request number
 
     def __cinit__(self, list calls not None, uint64_t last_id, double now):
         cdef Request request

@@ -5,6 +5,10 @@ It implements framing, flow control in both directions, and the limits that prot
 Events are reported through the `Handler` callbacks in nokv/rpc/http2/core.py. It is not thread-safe. The two classes at
 the end are the parts of its asyncio owners that every message passes through.
 
+The design is that of hyper-h2 and nghttp2, without their priorities and pushes: frames are parsed as they arrive, and
+output collects in one buffer. The peer is not trusted, so everything that it can make this side keep or do has a limit.
+The names follow RFC 9113, except that a send window is called `room`, and a stream id a `number`.
+
 Each message has a five-byte prefix with a compression flag and its length. Compressed messages are accepted but never
 sent. Messages that the application has not read count against the flow-control windows, which bounds the memory that a
 slow reader can use.
@@ -37,7 +41,18 @@ cdef enum:  # error codes
     NO_ERROR = 0, PROTOCOL_ERROR = 1, FLOW_CONTROL_ERROR = 3, STREAM_CLOSED = 5, FRAME_SIZE_ERROR = 6
     REFUSED_STREAM = 7, COMPRESSION_ERROR = 9, ENHANCE_YOUR_CALM = 11
 
+cdef enum:  # the sizes of fixed fields
+    FRAME_HEADER_BYTES = 9  # length (24 bits), type, flags, stream id (32 bits)
+    PREFIX_BYTES = 5  # before a gRPC message: the compression flag, and the length (32 bits)
+    PRIORITY_BYTES = 5
+    SETTING_BYTES = 6
+    PING_BYTES = 8
+    GOAWAY_BYTES = 8  # the last stream id and the error code, before the reason
+
 cdef enum:
+    REASON_BYTES_MAX = 200  # of a GOAWAY, in both directions
+    BURSTS_MIN = 8  # a message is sent in bursts only if it is larger than this many of them
+    CONNECTION_LOST = -1  # in place of an error code, for `on_failure`
     FRAME_BYTES = 64 << 10  # the largest frame that this side accepts
     FRAME_BYTES_MIN = 16 << 10  # the frame size that every implementation must accept
     STREAM_WINDOW = 4 << 20
@@ -69,6 +84,7 @@ cdef inline void _put32(uint8_t* p, uint32_t value) noexcept nogil:
 
 
 cdef bytes _drain(Buffer* buffer):
+    """Return the content of the buffer, and empty it."""
     cdef bytes data = buffer.data[:buffer.size] if buffer.size else b""
     buffer.size = 0
     if buffer.room > KEPT_BYTES_MAX:
@@ -78,6 +94,7 @@ cdef bytes _drain(Buffer* buffer):
 
 
 cdef int _unpad(Reader* payload) except -1:
+    """Remove the length of the padding from the start of a payload, and the padding from its end."""
     cdef uint8_t padding = 0
     if not read_byte(payload, &padding) or padding > left(payload):
         raise _ProtocolError(PROTOCOL_ERROR, "more padding than data")
@@ -103,9 +120,9 @@ cdef class Stream:
     cdef int64_t room  # the send window
     cdef int64_t owed  # received bytes that no WINDOW_UPDATE has returned yet
     cdef int64_t unread  # bytes of messages that the application has not read yet
-    cdef uint8_t prefix[5]  # the prefix of the incoming message
-    cdef int prefix_bytes
-    cdef Buffer part
+    cdef uint8_t prefix[PREFIX_BYTES]  # the prefix of the incoming message
+    cdef int prefix_bytes  # how much of it has arrived
+    cdef Buffer part  # the incoming message so far, if it spans frames
 
     def __dealloc__(self):
         free(self.part.data)
@@ -139,19 +156,23 @@ cdef class Core:
     cdef int64_t _message_bytes_max, _streams_max
     cdef public int64_t burst_bytes  # bytes of a huge message to frame per `take`, or 0 for no limit
     cdef readonly bint throttled  # a message is waiting for `resume_burst`
-    cdef bint _prefaced, _held
-    cdef bint _table_shrunk, _table_update_due
-    cdef bytes _rest
-    cdef int64_t _next  # the stream id of the next outgoing call
-    cdef int64_t _last  # the highest stream id of an incoming call
+    cdef bint _is_server
+    cdef bint _prefaced  # the client's preface has arrived, or this is the client
+    cdef bint _held  # see `hold`
+    cdef bint _table_shrunk, _table_update_due  # the peer has shrunk HPACK's table; the next headers must confirm that
+    cdef bytes _partial_frame  # the beginning of an incomplete frame
+    cdef int64_t _next_number  # the stream id of the next outgoing call
+    cdef int64_t _last_number  # the highest stream id of an incoming call
     cdef int64_t _last_taken  # the highest accepted stream id, which GOAWAY reports
-    cdef int64_t _last_before  # `_last` when the current `receive` began
+    cdef int64_t _last_before_receive  # `_last_number` when the current `receive` began
     cdef Buffer _block  # the header block being received
     cdef uint32_t _block_number  # its stream id, or 0 between blocks
     cdef uint8_t _block_flags
-    cdef int64_t _owed, _unread, _room, _first_room, _frame_bytes
-    cdef dict _blocked
-    cdef int64_t _empty, _rapid_resets
+    cdef int64_t _owed, _unread, _room  # as in `Stream`, for the whole connection
+    cdef int64_t _first_room  # the send window of a new stream
+    cdef int64_t _frame_bytes  # the largest frame that this side sends
+    cdef dict _blocked  # the streams whose `pending` waits for a window, by their id
+    cdef int64_t _empty_frames, _rapid_resets  # these count up to EMPTY_MAX and RAPID_RESETS_MAX
     cdef int64_t _late_resets  # the number of resets that may still arrive for streams that have ended
     cdef int64_t _incomplete, _backlog  # bytes of partly received messages, and of those waiting for a window
     cdef Buffer _out
@@ -162,11 +183,12 @@ cdef class Core:
         self.calls_max = self.header_bytes_max = INT31_MAX
         self._streams_max = streams_max
         self._accept = accept
+        self._is_server = accept is not None
         self._message_bytes_max = message_bytes_max
         self._decode = HeaderDecoder(HEADER_BYTES_MAX).decode
         self._prefaced = accept is None
-        self._rest = b""
-        self._next = 1
+        self._partial_frame = b""
+        self._next_number = 1
         self._room = self._first_room = DEFAULT_WINDOW
         self._frame_bytes = FRAME_BYTES_MIN
         self._blocked = {}
@@ -189,10 +211,10 @@ cdef class Core:
 
     def begin(self, handler, bytes headers not None):
         """Start an outgoing call and return its stream. `headers` must come from `encode_headers`."""
-        cdef Stream stream = self._open(self._next)
+        cdef Stream stream = self._open(self._next_number)
         stream.handler = handler
-        self._next += 2
-        if self._next > INT31_MAX:
+        self._next_number += 2
+        if self._next_number > INT31_MAX:
             self.closing = True
         self._send_headers(stream, headers, False)
         return stream
@@ -243,7 +265,7 @@ cdef class Core:
 
         A client that does not read its responses then reaches its limit on concurrent calls.
         """
-        self._held = held and self._accept is not None
+        self._held = held and self._is_server
         self._push_blocked()
 
     @property
@@ -253,18 +275,18 @@ cdef class Core:
 
     def ping(self):
         """Send a PING frame."""
-        cdef bytes payload = bytes(8)
+        cdef bytes payload = bytes(PING_BYTES)
         self.pinging = True
-        self._send(PING, 0, 0, payload, 8)
+        self._send(PING, 0, 0, payload, PING_BYTES)
 
     def reset_flood_counters(self):
         """Reset the counts of empty frames and resets, so that occasional keepalive pings do not add up to a flood."""
-        self._empty = self._rapid_resets = 0
+        self._empty_frames = self._rapid_resets = 0
         self.near_flood_limit = False
 
     def go_away(self, code=0, str why=""):
         """Send GOAWAY. No new call may start, but running calls continue."""
-        cdef bytes payload = struct.pack(">II", self._last_taken, code) + why.encode()[:200]
+        cdef bytes payload = struct.pack(">II", self._last_taken, code) + why.encode()[:REASON_BYTES_MAX]
         if not self.closing or code:
             self.closing = True
             self._send(GOAWAY, 0, 0, payload, len(payload))
@@ -276,18 +298,18 @@ cdef class Core:
         self.broken = self.broken or why
         for handler in [self._forget(stream) for stream in list(self.streams.values())]:
             if handler is not None:  # None if `accept` raised
-                handler.on_failure(-1, self.broken)
+                handler.on_failure(CONNECTION_LOST, self.broken)
 
     cdef uint8_t* _frame(self, uint8_t kind, uint8_t flags, uint32_t number, size_t size) except NULL:
         """Append a frame header and return a pointer to the payload, which the caller must fill immediately."""
-        if not reserve(&self._out, 9 + size):
+        if not reserve(&self._out, FRAME_HEADER_BYTES + size):
             raise MemoryError
         cdef uint8_t* head = self._out.data + self._out.size
-        self._out.size += 9 + size
+        self._out.size += FRAME_HEADER_BYTES + size
         _put32(head, size << 8 | kind)
         head[4] = flags
         _put32(head + 5, number)
-        return head + 9
+        return head + FRAME_HEADER_BYTES
 
     cdef int _send(self, uint8_t kind, uint8_t flags, uint32_t number, const uint8_t* data, size_t size) except -1:
         memcpy(self._frame(kind, flags, number, size), data, size)
@@ -316,9 +338,11 @@ cdef class Core:
         return 0 if self._held else max(0, min(self._frame_bytes, stream.room, self._room))
 
     cdef int _send_message(self, Stream stream, bytes message, bint last) except -1:
-        cdef int64_t size = len(message) + 5
+        """Return 1 if the whole message was framed, and 0 if a part of it waits for a window."""
+        cdef int64_t size = len(message) + PREFIX_BYTES
         cdef uint8_t* payload
-        self._empty = 0  # gRPC libraries respond to data with a ping, to estimate the bandwidth.
+        self._empty_frames = 0  # gRPC libraries respond to data with a ping, to estimate the bandwidth.
+        # The usual message fits into one frame, and is copied straight to the output. Any other goes through the queue.
         if size > self._sendable(stream) or stream.pending or stream.plain or not stream.open:
             if not stream.plain:
                 stream.queue(struct.pack(">BI", 0, len(message)), False, False)
@@ -326,10 +350,10 @@ cdef class Core:
             return self._push(stream)
         stream.room -= size
         self._room -= size
-        payload = self._frame(DATA, last, stream.number, size)
-        payload[0] = 0
+        payload = self._frame(DATA, END_STREAM if last else 0, stream.number, size)
+        payload[0] = 0  # not compressed
         _put32(payload + 1, len(message))
-        memcpy(payload + 5, <const char*>message, len(message))
+        memcpy(payload + PREFIX_BYTES, <const char*>message, len(message))
         if last:
             self._end_local(stream)
         return 1
@@ -338,7 +362,8 @@ cdef class Core:
         """Send as much as the windows allow. Return 1 if nothing remains queued, and otherwise 0."""
         cdef bytes data
         cdef bint headers, last
-        cdef int64_t size, rest
+        cdef uint8_t flags
+        cdef int64_t size, unsent
         while stream.open and stream.pending:
             data, headers, last = stream.pending[0]
             if headers:
@@ -346,21 +371,22 @@ cdef class Core:
                 stream.waiting -= len(data)
                 self._send_headers(stream, data, last)
                 continue
-            rest = len(data) - stream.sent
-            size = min(rest, self._sendable(stream))
-            if size and 0 < 8 * self.burst_bytes < len(data):
+            unsent = len(data) - stream.sent
+            size = min(unsent, self._sendable(stream))
+            if size and 0 < BURSTS_MIN * self.burst_bytes < len(data):
                 size = min(size, max(0, self.burst_bytes - <int64_t>self._out.size))
                 self.throttled = self.throttled or not size
-            if rest and not size:
+            if unsent and not size:
                 self._blocked[stream.number] = stream
                 self._backlog += stream.waiting - stream.counted
                 stream.counted = stream.waiting
                 return 0
-            self._send(DATA, last and size == rest, stream.number, <const uint8_t*>data + stream.sent, size)
+            flags = END_STREAM if last and size == unsent else 0
+            self._send(DATA, flags, stream.number, <const uint8_t*>data + stream.sent, size)
             stream.room -= size
             self._room -= size
             stream.sent += size
-            if size == rest:
+            if size == unsent:
                 stream.pending.popleft()
                 stream.sent = 0
                 stream.waiting -= len(data)
@@ -399,8 +425,9 @@ cdef class Core:
         return stream
 
     cdef int _end_local(self, Stream stream) except -1:
+        """Note that this side has sent END_STREAM. On a server, that ends the call."""
         stream.local_ended = True
-        if self._accept is not None:
+        if self._is_server:
             self._rapid_resets = 0
             self._expect_late_reset()
             if not stream.remote_ended:  # The response is complete, so the rest of the request is not needed.
@@ -411,15 +438,17 @@ cdef class Core:
         return 0
 
     cdef void _expect_late_reset(self) noexcept:
+        """Allow one more reset that crosses the end of its stream, so that it does not count as a flood."""
         self._late_resets = min(self._late_resets + 1, self._streams_max)
 
     cdef int _end_remote(self, Stream stream) except -1:
+        """Handle the peer's END_STREAM. On a client, that ends the call."""
         stream.remote_ended = True
         if stream.prefix_bytes:
             return self._fail(stream, "a message ends half-way")
         handler = self._forget(stream) if stream.local_ended else stream.handler
         handler.on_end()
-        if self._accept is None and stream.open:  # A server that has responded reads nothing more.
+        if not self._is_server and stream.open:  # A server that has responded reads nothing more.
             self.reset(stream, NO_ERROR)
         return 0
 
@@ -445,7 +474,11 @@ cdef class Core:
         return handler
 
     cdef int _update_windows(self, Stream stream) except -1:
-        """Send WINDOW_UPDATE frames for data that has been read."""
+        """Send WINDOW_UPDATE frames for data that has been read.
+
+        An update waits until a quarter of the window is owed, which saves frames. It is withheld while unread messages
+        fill more than half of the window, which slows the peer down to the pace of the application.
+        """
         if stream is not None and stream.open and not stream.remote_ended:
             if stream.owed >= STREAM_WINDOW // 4 and stream.unread <= STREAM_WINDOW // 2:
                 _put32(self._frame(WINDOW, 0, stream.number, 4), stream.owed)
@@ -462,9 +495,9 @@ cdef class Core:
             raise TypeError("receive takes bytes, not None")
         if self.broken:
             return
-        self._last_before = self._last
+        self._last_before_receive = self._last_number
         try:
-            self._rest = self._read(self._rest + data if self._rest else data)
+            self._partial_frame = self._read(self._partial_frame + data if self._partial_frame else data)
         except _ProtocolError as error:
             self.go_away(*error.args)
             self.lost(error.args[1])
@@ -480,14 +513,14 @@ cdef class Core:
             if take(&r, len(PREFACE)) == NULL:
                 return data
             self._prefaced = True
-        while left(&r) >= 9:
+        while left(&r) >= FRAME_HEADER_BYTES:
             size = _get32(r.pos) >> 8
             if size > FRAME_BYTES:
                 raise _ProtocolError(FRAME_SIZE_ERROR, f"a frame of {size} bytes")
-            head = take(&r, 9 + size)
+            head = take(&r, FRAME_HEADER_BYTES + size)
             if head == NULL:
                 break
-            self._on_frame(head[3], head[4], _get32(head + 5) & INT31_MAX, reader(head + 9, size))
+            self._on_frame(head[3], head[4], _get32(head + 5) & INT31_MAX, reader(head + FRAME_HEADER_BYTES, size))
         return r.pos[:left(&r)]
 
     cdef int _on_frame(self, uint8_t kind, uint8_t flags, uint32_t number, Reader payload) except -1:
@@ -500,7 +533,7 @@ cdef class Core:
         if kind == HEADERS:
             if flags & PADDED:
                 _unpad(&payload)
-            if not number or (flags & WITH_PRIORITY and take(&payload, 5) == NULL):
+            if not number or (flags & WITH_PRIORITY and take(&payload, PRIORITY_BYTES) == NULL):
                 raise _ProtocolError(PROTOCOL_ERROR, "malformed headers")
             self._block_number, self._block_flags = number, flags
             return self._join_headers(flags, payload)
@@ -521,26 +554,28 @@ cdef class Core:
         if kind == PUSH:
             raise _ProtocolError(PROTOCOL_ERROR, "a push, although pushes are disabled")
         if kind == PING:
-            if left(&payload) != 8 or number:
+            if left(&payload) != PING_BYTES or number:
                 raise _ProtocolError(PROTOCOL_ERROR if number else FRAME_SIZE_ERROR, "a malformed ping")
             if not flags & ACK:
-                self._send(PING, ACK, 0, payload.pos, 8)
+                self._send(PING, ACK, 0, payload.pos, PING_BYTES)
             elif self.pinging:
                 self.pinging = False
                 return 0
-        elif kind == PRIORITY and (left(&payload) != 5 or not number):
+        elif kind == PRIORITY and (left(&payload) != PRIORITY_BYTES or not number):
             raise _ProtocolError(FRAME_SIZE_ERROR if number else PROTOCOL_ERROR, "a malformed priority")
         return self._note_empty()  # This also covers PRIORITY and unknown frame types.
 
     cdef int _note_empty(self) except -1:
-        self._empty += 1
-        self.near_flood_limit |= self._empty > EMPTY_MAX // 2
-        if self._empty > EMPTY_MAX:
+        """Count a frame that costs work and carries no message. A flood of them ends the connection."""
+        self._empty_frames += 1
+        self.near_flood_limit |= self._empty_frames > EMPTY_MAX // 2
+        if self._empty_frames > EMPTY_MAX:
             raise _ProtocolError(ENHANCE_YOUR_CALM, "too many frames that carry nothing")
         return 0
 
     cdef int _check_began(self, uint32_t number) except -1:
-        if not number or number > max(self._last, self._next - 2):
+        """Raise unless this stream has existed. Frames for one that has ended may still be in flight, and are ignored."""
+        if not number or number > max(self._last_number, self._next_number - 2):
             raise _ProtocolError(PROTOCOL_ERROR, f"a frame of call {number}, which never began")
         return 0
 
@@ -572,21 +607,23 @@ cdef class Core:
         return self._update_windows(stream)
 
     cdef int _deliver(self, Stream stream, bytes message) except -1:
-        self._empty = 0
+        self._empty_frames = 0
         stream.unread += len(message)
         self._unread += len(message)
         stream.handler.on_message(message)
         return 0
 
     cdef int _take_messages(self, Stream stream, Reader r) except -1:
+        """Deliver the messages that a DATA payload completes. A message, and even its prefix, may span frames."""
         cdef size_t length, size
         cdef bytes message
         while stream.open:
-            while stream.prefix_bytes < 5:
+            while stream.prefix_bytes < PREFIX_BYTES:
                 if not read_byte(&r, &stream.prefix[stream.prefix_bytes]):
                     return 0
                 stream.prefix_bytes += 1
-            if stream.prefix[0] > (stream.window_bits != 0):
+            # The flag is 0, or 1 for a compressed message. That needs an encoding.
+            if stream.prefix[0] > (1 if stream.window_bits else 0):
                 return self._fail(stream, "a message is compressed, and no known grpc-encoding was announced")
             length = _get32(&stream.prefix[1])
             if <int64_t>length > stream.message_bytes_max:
@@ -595,7 +632,7 @@ cdef class Core:
             size = min(length - stream.part.size, left(&r))
             if self._incomplete + self._unread > BUFFERED_BYTES_MAX:
                 return self._fail(stream, "too many bytes of this connection wait to be read", ENHANCE_YOUR_CALM)
-            if size == length:
+            if size == length:  # The whole message is in this frame.
                 message = take(&r, size)[:size]
             else:
                 if not append(&stream.part, take(&r, size), size):
@@ -627,6 +664,7 @@ cdef class Core:
         return self._deliver(stream, message)
 
     cdef int _join_headers(self, uint8_t flags, Reader payload) except -1:
+        """Add a fragment to the header block. After the last one, start a call or pass the headers to its handler."""
         cdef uint32_t number = self._block_number
         if self._block.size + left(&payload) > 2 * HEADER_BYTES_MAX:
             raise _ProtocolError(ENHANCE_YOUR_CALM, "headers are too long")
@@ -640,8 +678,10 @@ cdef class Core:
         except ValueError as error:
             raise _ProtocolError(COMPRESSION_ERROR, f"headers cannot be read: {error}") from None
         cdef Stream stream = self.streams.get(number)
-        if stream is None and self._accept is not None and number % 2 and number > self._last:
-            self._last = number
+        # A client's streams have odd, rising ids. Headers for a stream that is gone had to be decoded all the same,
+        # because they change HPACK's table.
+        if stream is None and self._is_server and number % 2 and number > self._last_number:
+            self._last_number = number
             stream = self._accept_call(number, headers)
         elif stream is not None and not stream.remote_ended:
             stream.handler.on_headers(headers)
@@ -654,6 +694,7 @@ cdef class Core:
         return 0
 
     cdef Stream _accept_call(self, uint32_t number, list headers):
+        """Open the stream of an incoming call. Return None if it was refused, in which case the client may resend it."""
         if self.closing or len(self.streams) >= self._streams_max:
             if not self.closing:  # After GOAWAY, any number of calls may still be in flight.
                 self._note_empty()
@@ -689,14 +730,14 @@ cdef class Core:
         cdef Stream stream = self.streams.get(number)
         if stream is None:
             self._check_began(number)
-            if self._accept is None:  # A server may reset each call after its response.
+            if not self._is_server:  # A server may reset each call after its response.
                 return 0
             if not self._late_resets:
                 return self._note_empty()
             self._late_resets -= 1
             return 0
         # Cancelling many long-running calls is not a flood.
-        if self._accept is not None and number > self._last_before:
+        if self._is_server and number > self._last_before_receive:
             self._rapid_resets += 1
             self.near_flood_limit |= self._rapid_resets > RAPID_RESETS_MAX // 2
             if self._rapid_resets > RAPID_RESETS_MAX:
@@ -707,20 +748,20 @@ cdef class Core:
     cdef int _on_settings(self, uint32_t number, uint8_t flags, Reader payload) except -1:
         cdef Stream stream
         cdef int64_t key, value, first_room = self._first_room
-        if number or left(&payload) % 6 or (flags & ACK and left(&payload)):
+        if number or left(&payload) % SETTING_BYTES or (flags & ACK and left(&payload)):
             raise _ProtocolError(PROTOCOL_ERROR if number else FRAME_SIZE_ERROR, "malformed settings")
         if flags & ACK:
             return 0
         self.settings_received = self.changed = True
         self._note_empty()
         for key, value in struct.iter_unpack(">HI", payload.pos[:left(&payload)]):
-            if key == STREAMS_MAX and self._accept is None:
+            if key == STREAMS_MAX and not self._is_server:
                 self.calls_max = value
             elif key == HEADER_TABLE and value < HEADER_TABLE_BYTES and not self._table_shrunk:
                 self._table_shrunk = self._table_update_due = True
             elif key == HEADER_LIST_MAX:
                 self.header_bytes_max = value
-            elif key == ENABLE_PUSH and value > (self._accept is not None):
+            elif key == ENABLE_PUSH and value > (1 if self._is_server else 0):  # Only a client may enable them.
                 raise _ProtocolError(PROTOCOL_ERROR, "an invalid setting for pushes")
             elif key == FIRST_WINDOW:
                 if value > INT31_MAX:
@@ -730,7 +771,7 @@ cdef class Core:
                 if not FRAME_BYTES_MIN <= value < 1 << 24:
                     raise _ProtocolError(PROTOCOL_ERROR, "a frame size out of range")
                 self._frame_bytes = min(value, FRAME_BYTES)
-        for stream in self.streams.values():
+        for stream in self.streams.values():  # A new initial window also changes those of open streams (RFC 9113, 6.9.2).
             stream.room += first_room - self._first_room
             if stream.room > INT31_MAX:
                 raise _ProtocolError(FLOW_CONTROL_ERROR, "a window is too large")
@@ -740,12 +781,13 @@ cdef class Core:
 
     cdef int _on_go_away(self, uint32_t number, Reader payload) except -1:
         cdef Stream stream
-        if left(&payload) < 8 or number:
+        if left(&payload) < GOAWAY_BYTES or number:
             raise _ProtocolError(PROTOCOL_ERROR if number else FRAME_SIZE_ERROR, "a malformed GOAWAY")
         self.closing = self.changed = True
-        reason = payload.pos[8:min(<int64_t>left(&payload), 208)].decode("ascii", "replace")
+        cdef int64_t reason_end = min(<int64_t>left(&payload), GOAWAY_BYTES + REASON_BYTES_MAX)
+        reason = payload.pos[GOAWAY_BYTES:reason_end].decode("ascii", "replace")
         self.goaway_reason = reason if reason.isprintable() else ascii(reason)
-        if self._accept is None:
+        if not self._is_server:
             for stream in list(self.streams.values()):
                 if stream.open and stream.number > _get32(payload.pos) & INT31_MAX:
                     self._forget(stream).on_failure(REFUSED_STREAM, "the server is going away")

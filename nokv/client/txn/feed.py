@@ -355,7 +355,7 @@ class ChangeFeed:
         if self._released_ts > released_ts:  # every region has answered, so the routes are known
             self._page_bytes = max(PAGE_BYTES_MIN, PAGES_BYTES // len(self._by_region(self._ranges)))
             self._advances += 1
-        elif page.resolved_ts == INDEXING and page.end == high:  # the store is still working on the request
+        elif page.resolved_ts == INDEXING and page.end == high:  # the store is still indexing the range
             self._advances += 1
 
         # These changes can be released only after a round up to their timestamp.

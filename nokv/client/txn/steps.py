@@ -345,7 +345,8 @@ class Steps:
     async def parallel_status(self, step: CheckStatus, answer: Answer, deadline: float) -> Answer:
         """Return the status of a parallel commit, whose pending outcome is in the `answer` to `step`."""
         keys = [step.first_key(b""), *decode_pending(answer.lock)]
-        status = await self.decide(keys, step.start_ts, deadline, expired=bool(answer.version))
+        expired = bool(answer.version)  # the answer to a CheckStatus carries that flag in this field
+        status = await self.decide(keys, step.start_ts, deadline, expired=expired)
         if status.outcome is Outcome.ALIVE:
             status.ts = step.now_ts + 1  # the missing lock will be dated after the check that missed it
         return status

@@ -1,6 +1,11 @@
 """The server side of a call, which runs either as a task (`TaskCall`) or as a single callback (`UnaryCall`).
 
-An unexpected exception in a service is logged, and the client gets the status UNKNOWN.
+A call is the `Handler` of its HTTP/2 stream, and also the object through which the service answers. `TaskCall` has the
+interface of grpcio's context, so that services are written as for grpc.aio. `UnaryCall` is for small, frequent
+requests, where a task would cost more than the work itself.
+
+The client may go away or reach its deadline at any time. `over` is then set, and nothing more is sent. An unexpected
+exception in a service is logged, and the client gets the status UNKNOWN.
 """
 
 from __future__ import annotations
@@ -26,10 +31,10 @@ __all__ = ["Call", "Method", "TaskCall", "UnaryCall"]
 logger = logging.getLogger("nokv.rpc")
 
 _OPENING: Headers = [(":status", "200"), ("content-type", "application/grpc")]
-_ANSWER = encode_headers(_OPENING)
+_ENCODED_OPENING = encode_headers(_OPENING)
 _OPENING_BYTES = list_bytes(_OPENING)
-_OK = encode_headers([("grpc-status", "0")])
-_SUBJECT = {"commonName": "x509_common_name", "organizationalUnitName": "x509_organizational_unit"}
+_ENCODED_OK = encode_headers([("grpc-status", "0")])
+_AUTH_CONTEXT_KEYS = {"commonName": "x509_common_name", "organizationalUnitName": "x509_organizational_unit"}
 
 
 def _identity(message: Any) -> Any:
@@ -38,6 +43,8 @@ def _identity(message: Any) -> Any:
 
 
 class _Abort(Exception):
+    """Ends the service's coroutine, and the call with this status."""
+
     def __init__(self, code: StatusCode, details: str, metadata: Metadata) -> None:
         super().__init__(details)
         self.code = code
@@ -47,6 +54,8 @@ class _Abort(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Method:
+    """A registered method: the service's function, the kind of its call, and the codecs of its messages."""
+
     behavior: Callable[[Any, Any], Any]
     request_streaming: bool
     response_streaming: bool
@@ -74,7 +83,7 @@ class CallOwner(Protocol):
 class Call:
     """The base class for the handler of an incoming call. It is used directly for a call that is refused."""
 
-    _opened = False
+    _opened = False  # True once the headers of the response have been sent
 
     def __init__(self, server: CallOwner, conn: Connection, stream: Stream, metadata: Metadata) -> None:
         self.over = False
@@ -100,12 +109,12 @@ class Call:
 
     def auth_context(self) -> dict[str, list[bytes]]:
         """Return the common name and organizational units of the client's certificate, in grpcio's format."""
-        found: dict[str, list[bytes]] = {}
-        for part in self._conn.peer_certificate.get("subject", ()):
-            for key, value in part:
-                if key in _SUBJECT:
-                    found.setdefault(_SUBJECT[key], []).append(value.encode())
-        return found
+        context: dict[str, list[bytes]] = {}
+        for attributes in self._conn.peer_certificate.get("subject", ()):
+            for key, value in attributes:
+                if key in _AUTH_CONTEXT_KEYS:
+                    context.setdefault(_AUTH_CONTEXT_KEYS[key], []).append(value.encode())
+        return context
 
     def fail(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
         """End the call with this status, unless it has already ended."""
@@ -113,10 +122,11 @@ class Call:
             return
         self.over = True
         try:
-            last = status_headers(code, details, metadata, self._conn.core.header_bytes_max - _OPENING_BYTES)
+            trailers = status_headers(code, details, metadata, self._conn.core.header_bytes_max - _OPENING_BYTES)
         except ValueError as error:
-            last = status_headers(StatusCode.INTERNAL, str(error))
-        self._conn.core.send_headers(self._stream, encode_headers(last if self._opened else _OPENING + last), last=True)
+            trailers = status_headers(StatusCode.INTERNAL, str(error))
+        headers = trailers if self._opened else _OPENING + trailers  # the latter is gRPC's "Trailers-Only" response
+        self._conn.core.send_headers(self._stream, encode_headers(headers), last=True)
         self._conn.flush_soon()
 
     def abandon(self, code: StatusCode, details: str) -> None:
@@ -150,14 +160,14 @@ class UnaryCall(Call):
     on_gone: Callable[[], object] | None = None
     """Called if the client cancels, disconnects or reaches its deadline before the response."""
     _request: bytes | None = None
-    _began_s = 0.0
+    _began_s = 0.0  # when the handler was called; 0 before that, and once the latency has been recorded
     _sent: asyncio.Event | None = None
     _timer: asyncio.TimerHandle | None = None
 
     def answer(self, message: bytes) -> None:
         """Send the response, unless the call has ended. The responses of one loop iteration share one write."""
         if not self.over:
-            self._conn.core.answer(self._stream, _ANSWER, message, _OK)
+            self._conn.core.answer(self._stream, _ENCODED_OPENING, message, _ENCODED_OK)
             self.over = True
             if self._conn.core.streams:
                 self._conn.flush_soon()
@@ -176,6 +186,7 @@ class UnaryCall(Call):
             self._sent.set()
 
     def _ended(self) -> None:
+        """Record the latency, and release the timer and the server's reference. Calling it again is harmless."""
         self.on_gone = None
         if self._began_s:
             request_ended(self.path, self._began_s)
@@ -201,6 +212,7 @@ class UnaryCall(Call):
         self._conn.core.consumed(self._stream, len(message))
 
     def on_end(self) -> None:
+        """Run the handler, because the request is complete."""
         if self.over:
             return
         if self._request is None:
@@ -219,7 +231,7 @@ class UnaryCall(Call):
             )
 
     def on_failure(self, code: int, why: str) -> None:
-        self.over = True
+        self.over = True  # The stream is gone, so `abandon` must send nothing.
         self.abandon(StatusCode.CANCELLED, why)
         self.on_drained()
 
@@ -253,7 +265,7 @@ class TaskCall(RequestTaker, Call):
         super().__init__(server, conn, stream, metadata)
         self._core = conn.core
         self._requests: deque[bytes] = deque()
-        self._complete = False  # True once the client has ended its side
+        self._requests_ended = False  # True once the client has ended its side
         self._drained: asyncio.Future[None] | None = None
         self._trailers: Metadata = ()
         self._deadline: float | None = None
@@ -261,6 +273,7 @@ class TaskCall(RequestTaker, Call):
         self._task: asyncio.Task[None] | None = None
 
     def begin(self, method: Method, path: str, timeout_s: float | None) -> None:
+        """Start the task that serves the call, and the timer for the client's timeout."""
         loop = asyncio.get_running_loop()
         if timeout_s is not None:
             self._deadline = loop.time() + timeout_s
@@ -270,6 +283,7 @@ class TaskCall(RequestTaker, Call):
 
     # -- running the service -------------------------------------------------------------------------------------------
     async def _serve(self, method: Method, path: str) -> None:
+        """Run the service, and end the call with the status that its result or its exception stands for."""
         code, details, trailers = StatusCode.OK, "", self._trailers
         began_s = perf_counter()
         try:
@@ -287,6 +301,7 @@ class TaskCall(RequestTaker, Call):
             request_ended(path, began_s)
 
     async def _answer(self, method: Method) -> None:
+        """Call the service's function with the requests, and send its responses."""
         self._deserialize = method.deserialize or _identity
         requests: Any = _Requests(self, self._deserialize)
         if not method.request_streaming:
@@ -296,7 +311,7 @@ class TaskCall(RequestTaker, Call):
         self._serializer = method.serialize or _identity
         if method.response_streaming:
             answers = method.behavior(requests, self)
-            if not hasattr(answers, "__aiter__"):
+            if not hasattr(answers, "__aiter__"):  # It is no generator, and calls `write` itself.
                 await answers
                 return
             async with contextlib.aclosing(answers):
@@ -311,7 +326,7 @@ class TaskCall(RequestTaker, Call):
     async def next_request(self) -> bytes | None:
         """Return the next request, or None after the last."""
         while not self._requests:
-            if self._complete:
+            if self._requests_ended:
                 return None
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
@@ -321,9 +336,10 @@ class TaskCall(RequestTaker, Call):
         return data
 
     def _open(self) -> None:
+        """Send the headers of the response, unless they have been sent."""
         if not self._opened:
             self._opened = True
-            self._core.send_headers(self._stream, _ANSWER)
+            self._core.send_headers(self._stream, _ENCODED_OPENING)
 
     def _finish(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
         """Send the final status of the call."""
@@ -334,7 +350,7 @@ class TaskCall(RequestTaker, Call):
         if code is StatusCode.OK and not details and not metadata:
             self.over = True
             self._open()
-            self._core.send_headers(self._stream, _OK, last=True)
+            self._core.send_headers(self._stream, _ENCODED_OK, last=True)
         else:
             self.fail(code, details, metadata)
         self._conn.flush()
@@ -354,7 +370,7 @@ class TaskCall(RequestTaker, Call):
         self._wake()
 
     def on_end(self) -> None:
-        self._complete = True
+        self._requests_ended = True
         self._wake()
 
     def on_drained(self) -> None:

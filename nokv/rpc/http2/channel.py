@@ -14,7 +14,7 @@ import random
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from nokv.rpc.http2.connection import PING_S, Connection
 from nokv.rpc.http2.core import ErrorCode, Headers, Stream, encode_headers
@@ -37,6 +37,7 @@ READY, IDLE = Connectivity.READY, Connectivity.IDLE
 CONNECTING, FAILED = Connectivity.CONNECTING, Connectivity.TRANSIENT_FAILURE
 SHUTDOWN = Connectivity.SHUTDOWN
 CONNECT_S = 20.0
+"""The timeout of one connection attempt."""
 PAUSE_S, PAUSE_S_MAX = 0.05, 1.0
 """The initial and maximum backoff after a failed connection attempt. Each failure doubles it."""
 RESENDS_MAX = 8
@@ -44,14 +45,17 @@ RESENDS_MAX = 8
 RESEND_PAUSE_S = 0.01
 REPLAY_BYTES_MAX = 256 << 10
 """A streaming call keeps its first messages, up to this size, so that it can be resent."""
+REPLAY_MESSAGE_BYTES = 64
+"""A kept message counts with this much more than its size, which also bounds the number of empty ones."""
 OPENING_BYTES = 512
 """An upper estimate of the size of the headers that every call has."""
 _CODES = {
     ErrorCode.REFUSED_STREAM: StatusCode.UNAVAILABLE,
     ErrorCode.CANCEL: StatusCode.CANCELLED,
     ErrorCode.ENHANCE_YOUR_CALM: StatusCode.RESOURCE_EXHAUSTED,
-    -1: StatusCode.UNAVAILABLE,
+    -1: StatusCode.UNAVAILABLE,  # the connection was lost; see `Handler.on_failure`
 }
+"""The status of a call whose stream was reset with this HTTP/2 error code. Any other code gives INTERNAL."""
 
 
 class Channel:
@@ -74,20 +78,21 @@ class Channel:
         self._dialling: asyncio.Task[Connection] | None = None
         self._state = IDLE
         self._changed = asyncio.Event()
-        self._failure: tuple[float, str] = (0.0, "")
+        self._backoff_until_s = 0.0  # until then, calls fail at once with `_failure`
+        self._failure = ""  # the reason why the last connection attempt has failed
         self._pause_s = PAUSE_S
         self._ping_s = PING_S
-        self._prefixes: dict[str, bytes] = {}
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._openings: dict[str, bytes] = {}
+        self._waiting: deque[asyncio.Future[None]] = deque()  # calls beyond the server's limit on concurrent calls
 
     # -- the interface of generated stubs ------------------------------------------------------------------------------
     def unary_unary(
         self, path: str, request_serializer: Any = None, response_deserializer: Any = None, **_: Any
     ) -> Any:
         def call(request: Any, *, timeout: float | None = None, metadata: Any = None) -> _Call:
-            made = _Call(self, path, request_serializer, response_deserializer, timeout, metadata)
-            made.send(request, last=True)
-            return made
+            started = _Call(self, path, request_serializer, response_deserializer, timeout, metadata)
+            started.send(request, last=True)
+            return started
 
         return call
 
@@ -97,9 +102,9 @@ class Channel:
         self, path: str, request_serializer: Any = None, response_deserializer: Any = None, **_: Any
     ) -> Any:
         def call(*, timeout: float | None = None, metadata: Any = None) -> _Call:
-            made = _Call(self, path, request_serializer, response_deserializer, timeout, metadata)
-            made.flush()  # The server may send first.
-            return made
+            started = _Call(self, path, request_serializer, response_deserializer, timeout, metadata)
+            started.flush()  # The server may send first.
+            return started
 
         return call
 
@@ -128,7 +133,7 @@ class Channel:
 
     async def close(self, grace: float | None = None) -> None:
         """Close the channel, and cancel the calls in progress."""
-        self._set(SHUTDOWN)
+        self._set_state(SHUTDOWN)
         if self._dialling is not None:
             self._dialling.cancel()
             await asyncio.gather(self._dialling, return_exceptions=True)
@@ -147,7 +152,7 @@ class Channel:
         await self.close()
 
     # -- the connection -----------------------------------------------------------------------------------------------
-    def _set(self, state: Connectivity) -> None:
+    def _set_state(self, state: Connectivity) -> None:
         if self._state is not SHUTDOWN:
             self._state = state
             self._changed.set()
@@ -159,7 +164,7 @@ class Channel:
             self._conn = None
             self._old.add(conn)
             self._close_if_idle(conn)
-            self._set(IDLE)
+            self._set_state(IDLE)
             return None
         return conn
 
@@ -171,9 +176,8 @@ class Channel:
     def ended(self, conn: Connection | None) -> None:
         """Note that a call has ended, so that the next waiting call may start."""
         if conn is not None and conn in self._old:
-            asyncio.get_running_loop().call_soon(
-                self._close_if_idle, conn
-            )  # By then the call's stream has been removed.
+            # The call's stream is removed only after this callback, so the check has to wait.
+            asyncio.get_running_loop().call_soon(self._close_if_idle, conn)
         self._wake_next()
 
     def _wake_next(self) -> None:
@@ -203,13 +207,13 @@ class Channel:
             return conn
         if self._state is SHUTDOWN:
             raise RpcError(StatusCode.CANCELLED, "the channel was closed", unprocessed=True)
-        until, why = self._failure
-        if self._dialling is None and asyncio.get_running_loop().time() < until:
-            raise RpcError(StatusCode.UNAVAILABLE, why, unprocessed=True)
+        if self._dialling is None and asyncio.get_running_loop().time() < self._backoff_until_s:
+            raise RpcError(StatusCode.UNAVAILABLE, self._failure, unprocessed=True)
+        # All waiting calls share one attempt, so the cancellation of one must not end it.
         return await asyncio.shield(self._dialling or self._dial())
 
     def _dial(self) -> asyncio.Task[Connection]:
-        self._set(CONNECTING)
+        self._set_state(CONNECTING)
         self._dialling = asyncio.get_running_loop().create_task(self._connect())
         self._dialling.add_done_callback(self._dialled)
         return self._dialling
@@ -227,23 +231,23 @@ class Channel:
                 context = None if self._context is None else self._context()
                 conn = await dial(self.address, context, self.message_bytes_max, self._lost)
         except (OSError, TimeoutError) as error:
-            why = f"failed to connect to {host}:{port}: {_reason(error)}"
-            self._failure = loop.time() + self._pause_s * random.uniform(0.8, 1.2), why
+            self._failure = f"failed to connect to {host}:{port}: {_reason(error)}"
+            self._backoff_until_s = loop.time() + self._pause_s * random.uniform(0.8, 1.2)  # gRPC's jitter
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
-            self._set(FAILED)
-            raise RpcError(StatusCode.UNAVAILABLE, why, unprocessed=True) from error
+            self._set_state(FAILED)
+            raise RpcError(StatusCode.UNAVAILABLE, self._failure, unprocessed=True) from error
         self._pause_s = PAUSE_S
         conn.on_change, conn.ping_s = self._on_peer_change, self._ping_s
         conn.on_round_trip = self.on_round_trip
         self._conn = conn
-        self._set(READY)
+        self._set_state(READY)
         return conn
 
     def _on_peer_change(self, conn: Connection) -> None:
         """Handle a GOAWAY, or a change in the server's limit on concurrent calls."""
         if conn.core.goaway_reason == "too_many_pings" and conn.ping_s is not None:
             self._ping_s = 2 * conn.ping_s  # as gRPC's keepalive rules require
-        self.live()
+        self.live()  # retires the connection after a GOAWAY
         self._wake_all()
 
     def _close_if_idle(self, conn: Connection) -> None:
@@ -255,7 +259,7 @@ class Channel:
         self._old.discard(conn)
         if self._conn is conn:
             self._conn = None
-            self._set(IDLE)
+            self._set_state(IDLE)
         self._wake_all()
 
     def _wake_all(self) -> None:
@@ -266,10 +270,10 @@ class Channel:
 
     def opening(self, path: str) -> bytes:
         """Return the encoded headers with which every call of the method starts."""
-        found = self._prefixes.get(path)
-        if found is None:
-            found = self._prefixes[path] = opening(self.address, path, secure=self._context is not None)
-        return found
+        encoded = self._openings.get(path)
+        if encoded is None:
+            encoded = self._openings[path] = opening(self.address, path, secure=self._context is not None)
+        return encoded
 
 
 def _reason(error: BaseException) -> str:
@@ -278,8 +282,19 @@ def _reason(error: BaseException) -> str:
     return str(getattr(error, "strerror", None) or error).lower()
 
 
+class _Outcome(NamedTuple):
+    code: StatusCode
+    details: str
+    trailers: Any
+
+
 class _Call:
-    """An outgoing call of any kind. Await it for a single response, or use `read`, `write` and `async for`."""
+    """An outgoing call of any kind. Await it for a single response, or use `read`, `write` and `async for`.
+
+    A call has no stream while it waits for a connection, and loses its stream again if the server refuses that. So it
+    keeps its messages in `_replay` until the server's headers show that it was accepted. Every way to end, from a
+    status to a lost connection, goes through `_end`, and only the first one counts.
+    """
 
     def __init__(
         self,
@@ -301,18 +316,22 @@ class _Call:
         self._conn: Connection | None = None
         self._stream: Stream | None = None
         self._answers: deque[bytes] = deque()
-        self._waiter: asyncio.Future[None] | None = None
-        self._drained: asyncio.Future[None] | None = None
-        self._first: asyncio.Future[Any] = self._loop.create_future()  # initial metadata
-        self._over: asyncio.Future[tuple[StatusCode, str, Any]] = self._loop.create_future()
-        self._status: tuple[StatusCode, str] | None = None
-        self._last: Any = ()
+        self._waiter: asyncio.Future[None] | None = None  # a reader that waits for a response
+        self._drained: asyncio.Future[None] | None = None  # a writer that waits for flow control
+        self._initial_metadata: asyncio.Future[Any] = self._loop.create_future()
+        self._over: asyncio.Future[_Outcome] = self._loop.create_future()
+        self._status: tuple[StatusCode, str] | None = None  # from the trailers, until the stream ends
+        self._trailers: Any = ()
         self._connecting: asyncio.Task[None] | None = None
         self._replay: list[tuple[bytes | None, bool]] | None = []
-        """The (message, is_last) pairs to send on a new stream, or None once the call can no longer be resent."""
+        """The (message, is_last) pairs to send on a new stream, or None once the call can no longer be resent.
+
+        A message of None only ends the stream.
+        """
         self._replay_bytes = 0
         self._resends = 0
-        self._unprocessed = True
+        self._unprocessed = True  # the server has surely not executed the call
+        self._cancelled_here = False
         self._take: Callable[[Any], bool] | None = None
         conn = channel.available()
         if conn is not None:
@@ -337,6 +356,7 @@ class _Call:
             conn.flush()
 
     def _begin(self, conn: Connection) -> None:
+        """Open a stream on `conn`, and send the messages that have been kept for it."""
         headers = self._metadata
         if self._deadline is not None:
             headers = [("grpc-timeout", timeout_header(self._deadline - self._loop.time())), *headers]
@@ -363,9 +383,10 @@ class _Call:
         self._connecting = self._loop.create_task(self._connect())
 
     def _keep(self, message: bytes) -> None:
+        """Keep a message for a resend, or give resending up if too much has been sent."""
         assert self._replay is not None
         self._replay.append((message, False))
-        self._replay_bytes += len(message) + 64
+        self._replay_bytes += len(message) + REPLAY_MESSAGE_BYTES
         if self._replay_bytes > REPLAY_BYTES_MAX:
             self._replay = None
 
@@ -457,9 +478,9 @@ class _Call:
             yield answer
 
     def __await__(self) -> Any:
-        return self._only().__await__()
+        return self._only_response().__await__()
 
-    async def _only(self) -> Any:
+    async def _only_response(self) -> Any:
         answer = await self.read()
         if answer is EOF:
             raise RpcError(StatusCode.INTERNAL, "the answer is missing")
@@ -478,23 +499,22 @@ class _Call:
     # -- ending the call -----------------------------------------------------------------------------------------------
     def _raise_if_failed(self) -> None:
         if self._over.done():
-            code, details, last = self._over.result()
+            code, details, trailers = self._over.result()
             if code is StatusCode.CANCELLED and self._cancelled_here:
                 raise asyncio.CancelledError
             if code is not StatusCode.OK:
-                raise RpcError(code, details, last, unprocessed=self._unprocessed or UNPROCESSED in last)
+                raise RpcError(code, details, trailers, unprocessed=self._unprocessed or UNPROCESSED in trailers)
 
-    _cancelled_here = False
-
-    def _end(self, code: StatusCode, details: str, last: Any = ()) -> None:
+    def _end(self, code: StatusCode, details: str, trailers: Any = ()) -> None:
+        """Record the outcome of the call, unless it has one, and wake its reader and its writer."""
         if self._over.done():
             return
         if self._timer is not None:
             self._timer.cancel()
         self._replay = None
-        self._over.set_result((code, details, last))
-        if not self._first.done():
-            self._first.set_result(())
+        self._over.set_result(_Outcome(code, details, trailers))
+        if not self._initial_metadata.done():
+            self._initial_metadata.set_result(())
         self._channel.ended(self._conn)
         for waiter in (self._waiter, self._drained):
             if waiter is not None and not waiter.done():
@@ -504,6 +524,7 @@ class _Call:
         self._give_up(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
 
     def _give_up(self, code: StatusCode, details: str) -> None:
+        """End the call from this side, and reset its stream so that the server stops working on it."""
         self._end(code, details)
         if self._connecting is not None:
             self._connecting.cancel()
@@ -522,16 +543,16 @@ class _Call:
         self._over.add_done_callback(lambda _: callback(self))
 
     async def code(self) -> StatusCode:
-        return (await asyncio.shield(self._over))[0]
+        return (await asyncio.shield(self._over)).code
 
     async def details(self) -> str:
-        return (await asyncio.shield(self._over))[1]
+        return (await asyncio.shield(self._over)).details
 
     async def initial_metadata(self) -> Any:
-        return await asyncio.shield(self._first)
+        return await asyncio.shield(self._initial_metadata)
 
     async def trailing_metadata(self) -> Any:
-        return (await asyncio.shield(self._over))[2]
+        return (await asyncio.shield(self._over)).trailers
 
     # -- stream callbacks ----------------------------------------------------------------------------------------------
     def on_headers(self, headers: Headers) -> None:
@@ -541,23 +562,25 @@ class _Call:
             self._give_up(StatusCode.INTERNAL, str(error))
             return
         status = status_of(headers)
-        if not self._first.done():
+        if not self._initial_metadata.done():
             fields = dict(headers)
             if fields.get(":status", "").startswith("1"):  # An informational response precedes the real one.
                 return
-            self._replay = None
-            if status is None and (other := status_of_other_answer(headers)) is not None:
-                self._give_up(*other)
+            self._replay = None  # The server has accepted the call.
+            if status is None and (http_status := status_of_other_answer(headers)) is not None:
+                self._give_up(*http_status)
                 return
             if "grpc-encoding" in fields and self._stream is not None:
                 self._stream.window_bits = WINDOW_BITS.get(fields["grpc-encoding"], 0)
-            self._first.set_result(() if status is not None else metadata)
+            # First headers with a status are gRPC's "Trailers-Only" response, whose metadata are the trailers.
+            self._initial_metadata.set_result(() if status is not None else metadata)
         if status is not None:
-            self._status, self._last = status, metadata
+            self._status, self._trailers = status, metadata
 
     def on_message(self, message: bytes) -> None:
-        waits = self._take is not None and self._waiter is not None and not self._waiter.done()
-        if waits and self._take(self._deserialize(message)):  # type: ignore[misc]
+        # Only a reader that waits has no earlier message left, so `_take` cannot get one out of order.
+        reader_waits = self._waiter is not None and not self._waiter.done()
+        if reader_waits and self._take is not None and self._take(self._deserialize(message)):
             assert self._conn is not None and self._stream is not None
             self._conn.core.consumed(self._stream, len(message))
             return
@@ -567,7 +590,7 @@ class _Call:
 
     def on_end(self) -> None:
         code, details = self._status or (StatusCode.UNKNOWN, "the call ended without a status")
-        self._end(code, details, self._last)
+        self._end(code, details, self._trailers)
 
     def on_oversize(self, size: int) -> None:
         limit = self._channel.message_bytes_max
@@ -581,7 +604,7 @@ class _Call:
         if self._status is not None:  # A server may reset a call that it has already answered.
             self.on_end()
             return
-        if code == ErrorCode.REFUSED_STREAM and not self._first.done():
+        if code == ErrorCode.REFUSED_STREAM and not self._initial_metadata.done():
             self._unprocessed = True
             if self._replay is not None and self._resends < RESENDS_MAX:
                 self._resend()

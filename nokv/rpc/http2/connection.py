@@ -1,4 +1,9 @@
-"""Runs the HTTP/2 state machine of one connection on an asyncio socket."""
+"""Runs the HTTP/2 state machine of one connection on an asyncio socket.
+
+`Core` does no IO, so this class moves its bytes, passes back-pressure on, and notices a peer that has died without
+closing the connection. The path that every message takes is compiled, in the base class `ConnectionBase`, which also
+has the fields `core`, `full`, `_transport` and `_checking`. It calls the methods here for the rare cases.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ __all__ = ["CLOSE_TIMEOUT_S", "Connection"]
 CLOSE_TIMEOUT_S = 1.0
 WRITE_BUFFER_BYTES = 256 << 10
 UNREAD_BYTES = 64 << 10
+"""The size of one read in `take_unread`."""
 FLOOD_WINDOW_S = 1.0
 """Empty frames and resets count as a flood only if half of their limit is reached within this time."""
 PING_S = 10.0
@@ -56,14 +62,14 @@ class Connection(ConnectionBase, asyncio.Protocol):
         """If set, a client with open calls pings every `ping_s` and passes the round-trip time in seconds to this."""
         self.read_slots = asyncio.Semaphore(READ_SLOTS)
         """A unary read holds one until its response is sent, which bounds the memory that a slow reader costs."""
-        self._checks = 0
+        self._checks_since_ping = 0
         self._on_lost = on_lost
         self._socket: Any = None
-        self._overflow = 0
-        self._lent = False
-        self._room: asyncio.Future[None] | None = None
+        self._overflow_bytes = 0
+        self._lent = False  # see `lend_socket`
+        self._room: asyncio.Future[None] | None = None  # set while the socket is full, and done when it has room
         self._otherwise = otherwise  # None once the connection is known to be HTTP/2
-        self._first = b""
+        self._partial_preface = b""
         self.flush_planned = self._burst_planned = False
         self._loop = asyncio.get_running_loop()
         self._flood_reset_at = self._loop.time()
@@ -87,6 +93,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
             self.core.reset_flood_counters()
 
     def _report_control_frames(self) -> None:
+        """Tell the owner about the answer to a ping, and about new SETTINGS or a GOAWAY."""
         if self._pinged_at_s and not self.core.pinging:
             if self.on_round_trip is not None:
                 self.on_round_trip(time.perf_counter() - self._pinged_at_s)
@@ -97,12 +104,13 @@ class Connection(ConnectionBase, asyncio.Protocol):
                 self.on_change(self)
 
     def _detect_protocol(self, data: bytes, otherwise: Callable[[Connection], asyncio.Protocol]) -> None:
-        data, self._first = self._first + data, b""
+        """Pass `data` to HTTP/2 or to the other protocol, or keep it while it is too short to tell them apart."""
+        data, self._partial_preface = self._partial_preface + data, b""
         if self.other is not None or not PREFACE.startswith(data[: len(PREFACE)]):
             self.other = self.other or otherwise(self)
             self.other.data_received(data)
         elif len(data) < len(PREFACE):
-            self._first = data
+            self._partial_preface = data
         else:
             self._otherwise = None
             self.data_received(data)
@@ -144,7 +152,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def resume_writing(self) -> None:
         room, self._room, self.full = self._room, None, False
-        self._overflow = 0
+        self._overflow_bytes = 0
         if room is not None and not room.done():
             room.set_result(None)
             self.core.hold(False)
@@ -159,20 +167,21 @@ class Connection(ConnectionBase, asyncio.Protocol):
         self._checking = None
         if self._lent:
             return
-        ping_s = self.ping_s if self.core.streams else None
+        ping_s = self.ping_s if self.core.streams else None  # Only a client with open calls pings.
         self._silent_checks = 0 if ping_s is None else self._silent_checks + 1
         if is_unreachable(self._socket):
             self._give_up("the other machine acknowledges nothing")
             return
         if ping_s is not None:
+            # The ping is due after `ping_s` of silence. This is the time since then, and negative before.
             unanswered_s = (self._silent_checks - round(ping_s / CHECK_S)) * CHECK_S
             if unanswered_s >= GIVE_UP_S:
                 self._give_up("the server does not answer a ping")
                 return
-            self._checks += 1
-            measures = self.on_round_trip is not None and self._checks * CHECK_S >= ping_s
+            self._checks_since_ping += 1
+            measures = self.on_round_trip is not None and self._checks_since_ping * CHECK_S >= ping_s
             if (unanswered_s == 0 or measures) and not self.core.pinging:
-                self._pinged_at_s, self._checks = time.perf_counter(), 0
+                self._pinged_at_s, self._checks_since_ping = time.perf_counter(), 0
                 self.core.ping()
             elif unanswered_s >= RETIRE_S and not self.core.closing and self.on_change is not None:
                 self.core.go_away()
@@ -197,14 +206,16 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def _overflows(self, size: int) -> bool:
         """Count output for a full socket. A server that has queued too much disconnects, and returns True."""
-        if self.ping_s is None:
-            self._overflow += size
-            if self._overflow > OVERFLOW_BYTES_MAX:
+        is_server = self.ping_s is None
+        if is_server:
+            self._overflow_bytes += size
+            if self._overflow_bytes > OVERFLOW_BYTES_MAX:
                 self.abort()
                 return True
         return False
 
     def _schedule_after_write(self) -> None:
+        """Start the checks of the peer, and plan the next burst of a very large message."""
         if self._checking is None:
             self._checking = self._loop.call_later(CHECK_S, self._check)
         if self.core.throttled and not self._burst_planned:

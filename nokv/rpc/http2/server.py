@@ -1,7 +1,12 @@
 """A server for generated gRPC services. It replaces `grpc.aio.server`, and runs entirely on the event loop.
 
-Pass it to the generated `add_..._to_server` functions. Each such call runs as a task, with a context like grpcio's. A
-method that is registered with `add_unary` costs only a callback.
+grpcio serves on threads of its own, which compete with the event loop for the GIL. This server has none. Pass it to the
+generated `add_..._to_server` functions. Each such call runs as a task, with a context like grpcio's. A method that is
+registered with `add_unary` costs only a callback.
+
+This file accepts connections, enforces the limits, and turns each new stream into a call (`calls.py`). A graceful stop
+has three stages: `announce_stop` asks the clients to go elsewhere, `drain` waits for them, and `stop` ends what is
+left.
 """
 
 from __future__ import annotations
@@ -46,13 +51,16 @@ BURST_BYTES = 512 << 10
 A client may open its window for the whole response, and copying all of it at once would delay Raft.
 """
 HANDSHAKE_S = 10.0
+"""A new connection is closed unless it has finished its handshakes within this time."""
 NOTICE_S = 0.5
 """A draining server accepts calls for this long, because they may have been sent before its notice arrived."""
 ACCEPTS_IN_A_ROW = 64
+"""After this many new connections, the event loop gets to do other work."""
 WARN_S = 10.0
 """The minimum interval between log messages about limits."""
 PAUSE_S = 0.1
 """The delay before accepting again when the process is out of file descriptors."""
+_SETTING_MAX = (1 << 31) - 1
 
 Refusal = tuple[StatusCode, str, Metadata]
 """The status, details and trailers with which a call is refused."""
@@ -117,11 +125,12 @@ class Server:
 
     def method(self, path: str, metadata: Metadata) -> Any:
         """Return the handler for `path`, or None if there is none."""
-        found = self._methods.get(path)
-        if found is None:
-            details = _Details(path, metadata)
-            found = next((h for h in (generic.service(details) for generic in self._generic) if h is not None), None)
-        return found
+        if path in self._methods:
+            return self._methods[path]
+        for generic in self._generic:
+            if (handler := generic.service(_Details(path, metadata))) is not None:
+                return handler
+        return None
 
     # -- direct registration -------------------------------------------------------------------------------------------
     def add_unary(self, path: str, handler: Callable[[bytes, UnaryCall], None]) -> None:
@@ -202,13 +211,14 @@ class Server:
             conn.flush()
 
     async def _accept(self, listener: socket.socket, context: Callable[[], ssl.SSLContext] | None) -> None:
+        """Accept the connections of one listener, and start the handshake of each, until the task is cancelled."""
         loop = asyncio.get_running_loop()
         for accepted in itertools.count(1):
             if accepted % ACCEPTS_IN_A_ROW == 0 or self._surplus:
                 await asyncio.sleep(0)  # `sock_accept` does not yield while connections are waiting
             try:
                 fill_standard_descriptors()
-                connection, peer = await loop.sock_accept(listener)
+                accepted_socket, peer = await loop.sock_accept(listener)
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                     self._warn("no connection can be accepted: %s", error)
@@ -217,13 +227,13 @@ class Server:
                 if error.errno in (errno.EBADF, errno.EINVAL, errno.ENOTSOCK):
                     raise
                 continue  # accept(2) also reports the network errors of the new connection
-            full = self.limits.connections >= self.limits.connections_max
-            if full and not self._make_surplus_room():
-                connection.close()
+            is_surplus = self.limits.connections >= self.limits.connections_max
+            if is_surplus and not self._make_surplus_room():
+                accepted_socket.close()
                 continue
-            conn = self._new_connection(surplus=full)
-            handshake_task = self._handshakes[conn] = loop.create_task(self._handshake(conn, connection, context))
-            handshake_task.add_done_callback(partial(self._handshake_done, conn, connection, peer))
+            conn = self._new_connection(surplus=is_surplus)
+            handshake_task = self._handshakes[conn] = loop.create_task(self._handshake(conn, accepted_socket, context))
+            handshake_task.add_done_callback(partial(self._handshake_done, conn, accepted_socket, peer))
 
     def _make_surplus_room(self) -> bool:
         """Close the oldest surplus connection if that is needed. Return False if all of them are vital."""
@@ -242,33 +252,39 @@ class Server:
         return oldest is not None
 
     def _warn(self, message: str, *values: object) -> None:
+        """Log a warning, unless the same one was logged within WARN_S."""
         now = asyncio.get_running_loop().time()
         if now >= self._warned_at.get(message, -WARN_S) + WARN_S:
             self._warned_at[message] = now
             logger.warning(message, *values)
 
     async def _handshake(
-        self, conn: Connection, connection: socket.socket, context: Callable[[], ssl.SSLContext] | None
+        self, conn: Connection, accepted_socket: socket.socket, context: Callable[[], ssl.SSLContext] | None
     ) -> None:
         loop = asyncio.get_running_loop()
         loop.call_later(HANDSHAKE_S, self._close_if_silent, conn)
         if context is None:
-            await loop.connect_accepted_socket(lambda: conn, connection)
+            await loop.connect_accepted_socket(lambda: conn, accepted_socket)
         else:
             async with asyncio.timeout(HANDSHAKE_S):
                 await wait_for_handshake(
-                    loop.connect_accepted_socket(lambda: TlsTransport(conn, context()), connection)
+                    loop.connect_accepted_socket(lambda: TlsTransport(conn, context()), accepted_socket)
                 )
             note_client(conn.peer_certificate, conn.peer)
 
     def _handshake_done(
-        self, conn: Connection, connection: socket.socket, peer: tuple[Any, ...], handshake_task: asyncio.Task[None]
+        self,
+        conn: Connection,
+        accepted_socket: socket.socket,
+        peer: tuple[Any, ...],
+        handshake_task: asyncio.Task[None],
     ) -> None:
+        """Give up a connection whose handshake has failed or was cancelled."""
         del self._handshakes[conn]
         error = None if handshake_task.cancelled() else handshake_task.exception()
         if handshake_task.cancelled() or error is not None:
             self._forget(conn)
-            connection.close()
+            accepted_socket.close()
         if isinstance(error, ssl.SSLError):
             self._warn("the TLS handshake with %s port %d failed: %s", *peer[:2], error)
         elif isinstance(error, OSError):
@@ -278,7 +294,9 @@ class Server:
 
     def _close_if_silent(self, conn: Connection) -> None:
         """Close a connection that has sent nothing, or a surplus one that has made no vital call."""
-        if (not conn.core.settings_received and conn.other is None) or self._surplus.get(conn) is False:
+        is_silent = not conn.core.settings_received and conn.other is None
+        is_needless_surplus = conn in self._surplus and not self._surplus[conn]
+        if is_silent or is_needless_surplus:
             conn.core.go_away()
             conn.flush()
             conn.abort()
@@ -287,7 +305,7 @@ class Server:
         def accept(stream: Stream, headers: Headers) -> Handler:
             return self._begin(conn, stream, headers)
 
-        streams_max = min(self.limits.streams_max + SPARE_STREAMS, (1 << 31) - 1)
+        streams_max = min(self.limits.streams_max + SPARE_STREAMS, _SETTING_MAX)
         core = Core(accept, message_bytes_max=self.message_bytes_max, streams_max=streams_max)
         core.burst_bytes = BURST_BYTES
         conn = Connection(core, self._forget, None if self.site is None else self._http1)
@@ -305,14 +323,14 @@ class Server:
     def _forget(self, conn: Connection) -> None:
         if conn in self._conns:
             self._conns.remove(conn)
-            if self._surplus.pop(conn, None) is None:
+            if self._surplus.pop(conn, None) is None:  # A surplus connection was never counted.
                 self.limits.connections -= 1
 
     def _limit_reached(self, conn: Connection, path: str) -> str:
         """Return a description of the limit that prevents a new call, or "" if there is none."""
         limits = self.limits
         if conn in self._surplus:
-            if limits.connections < limits.connections_max:
+            if limits.connections < limits.connections_max:  # There is room now, so it becomes an ordinary one.
                 del self._surplus[conn]
                 limits.connections += 1
             elif self.is_vital(path):
@@ -325,27 +343,31 @@ class Server:
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def _begin(self, conn: Connection, stream: Stream, headers: Headers) -> Handler:
+        """Return the handler for a new stream: a call, a web request, or a call that has been refused."""
         fields = dict(headers)
         path = fields.get(":path", "")
-        if reached := self._limit_reached(conn, path):
+        if limit_reached := self._limit_reached(conn, path):
             self.limits.refused_calls += 1
-            self._warn(f"a call of {conn.peer} was refused: {reached}")
+            self._warn(f"a call of {conn.peer} was refused: {limit_reached}")
+
+        # 1. Leave a request that is not gRPC to the site. Without one, answer with an HTTP status.
         if fields.get(":method") != "POST" or not fields.get("content-type", "").startswith("application/grpc"):
             if not path or ":method" not in fields:
                 conn.core.reset(stream, ErrorCode.PROTOCOL_ERROR)
-            elif self.site is not None and not reached:
+            elif self.site is not None and not limit_reached:
                 return self.site.http2(conn, stream, headers)
-            conn.core.send_headers(stream, encode_headers([(":status", "503" if reached else "415")]), last=True)
+            conn.core.send_headers(stream, encode_headers([(":status", "503" if limit_reached else "415")]), last=True)
             return Call(self, conn, stream, ())
-        if reached:
-            return self._refuse(conn, stream, (StatusCode.RESOURCE_EXHAUSTED, reached, (UNPROCESSED,)))
+
+        # 2. Refuse a call that exceeds a limit, that cannot be decoded, or that the owner does not allow.
+        if limit_reached:
+            return self._refuse(conn, stream, (StatusCode.RESOURCE_EXHAUSTED, limit_reached, (UNPROCESSED,)))
         if "grpc-encoding" in fields:
             if (encoding := fields["grpc-encoding"]) not in WINDOW_BITS:
                 unknown = f"the compression {encoding[:64]!r} is not supported"
                 return self._refuse(conn, stream, (StatusCode.UNIMPLEMENTED, unknown, (ACCEPT_ENCODING,)))
             stream.window_bits = WINDOW_BITS[encoding]
         stream.message_bytes_max = self.bytes_max_of(path)
-        handler = self._unary.get(path)
         try:
             metadata = from_headers(headers)
             left_s = timeout_s(fields["grpc-timeout"]) if "grpc-timeout" in fields else None
@@ -354,8 +376,10 @@ class Server:
         refusal = self.refuses(path, metadata)
         if refusal is not None:
             return self._refuse(conn, stream, refusal)
+
+        # 3. Start it.
         call: UnaryCall | TaskCall
-        if handler is not None:
+        if (handler := self._unary.get(path)) is not None:
             call = UnaryCall(self, conn, stream, metadata)
             call.handler, call.path, call.left_s = handler, path, left_s
         elif (method := self.method(path, metadata)) is not None:
