@@ -362,7 +362,7 @@ class Form:
 
     path: str
     name: str
-    protocols: str
+    protocols: str  # "Keyspace.ttl" stands for one method of a protocol
     write: Callable[[Method], list[str]]
     inherited: str = ""  # methods that a base class has
 
@@ -372,20 +372,22 @@ def _of(path: str) -> Callable[[Method], list[str]]:
 
 
 _async_view = functools.partial(typed_view, awaited=True)
+AWAITED_IN_TRANSACTIONS = "pop popitem setdefault ttl increment touch"
+"""The methods beyond those of a reader that both asyncio views inherit from `_AsyncView`."""
 FORMS = [
     Form(PROTOCOLS, "AsyncReader", "Reader", asyncio_protocol),
     Form(PROTOCOLS, "AsyncKeyspace", "Keyspace", asyncio_protocol),
     Form(PROTOCOLS, "AsyncTransaction", "Transaction", functools.partial(asyncio_protocol, collects=True)),
     Form(PROTOCOLS, "AsyncStore", "Store", asyncio_protocol),
     Form("nokv/api/typed.py", "Typed", "Reader Keyspace", typed_view),
-    Form("nokv/api/async_typed.py", "_AsyncView", "Reader", _async_view),
-    Form("nokv/api/async_typed.py", "AsyncTyped", "Keyspace", _async_view, "pop popitem setdefault"),
+    Form("nokv/api/async_typed.py", "_AsyncView", "Reader Keyspace.ttl Keyspace.increment Keyspace.touch", _async_view),
+    Form("nokv/api/async_typed.py", "AsyncTyped", "Keyspace", _async_view, AWAITED_IN_TRANSACTIONS),
     Form(
         "nokv/api/async_typed.py",
         "TransactionTyped",
         "Transaction",
         functools.partial(_async_view, collects=True),
-        "commit rollback pop popitem setdefault",  # a view does not end its transaction
+        f"commit rollback {AWAITED_IN_TRANSACTIONS}",  # a view does not end its transaction
     ),
     Form("nokv/aio/handles.py", "Reads", "Reader", threaded),
     Form("nokv/aio/handles.py", "Writes", "Keyspace", threaded),
@@ -407,9 +409,10 @@ FORMS = [
 def _section(form: Form, written: ast.ClassDef, protocols: str) -> Iterator[str]:
     assigned = (_text(node.targets[0]) for node in written.body if isinstance(node, ast.Assign))
     present = {*_methods(written), *assigned, *form.inherited.split()}
-    for protocol in form.protocols.split():
+    for wanted in form.protocols.split():
+        protocol, _, only = wanted.partition(".")
         for name, method in _methods(_classes(protocols)[protocol]).items():
-            if name not in present:
+            if name not in present and only in ("", name):
                 yield from form.write(method)
 
 
