@@ -78,7 +78,8 @@ def in_area(raw: bytes) -> bool:
 
 def intersection(low: bytes, high: bytes, start: bytes, end: bytes) -> KeyRange | None:
     """Return the keys that [low, high) and [start, end) have in common, or None if there are none."""
-    low, high = max(low, start), min(high, end) if high and end else high or end
+    low = max(low, start)
+    high = min(high, end) if high and end else high or end
     return (low, high) if not high or low < high else None
 
 
@@ -98,12 +99,15 @@ def own_ranges(low: bytes, high: bytes) -> list[KeyRange]:
 def disjoint(ranges: list[KeyRange]) -> list[KeyRange]:
     """Return the same keys as sorted ranges that do not touch each other."""
     merged: list[KeyRange] = []
-    for low, high in sorted(part for part in ranges if not part[1] or part[0] < part[1]):
-        if merged and (not merged[-1][1] or low <= merged[-1][1]):
-            first, last = merged[-1]
-            merged[-1] = first, max(last, high) if last and high else b""
-        else:
-            merged.append((low, high))
+    for low, high in sorted(ranges):
+        if high and high <= low:
+            continue  # an empty range
+        if merged:
+            last_low, last_high = merged[-1]
+            if not last_high or low <= last_high:  # It overlaps or touches the last one, and so extends it.
+                merged[-1] = last_low, (max(last_high, high) if last_high and high else b"")
+                continue
+        merged.append((low, high))
     return merged
 
 
@@ -175,8 +179,8 @@ UNESCAPED: Keyspace = _Unescaped(PLAIN_NAME, 0)
 
 # -- the catalog ------------------------------------------------------------------------------------------------------
 _VERSION = 1
-_HEAD = struct.Struct("<BIH")
-_ENTRY = struct.Struct("<IB")
+_HEAD = struct.Struct("<BIH")  # the version, the next id, and the number of families
+_ENTRY = struct.Struct("<IB")  # the id of a family, and the length of the name that follows
 _CRC = struct.Struct("<I")
 
 
@@ -243,14 +247,15 @@ def _parse_catalog(data: bytes) -> Catalog:
         raise ValueError(f"unknown version {version}")
     if count > FAMILIES_MAX or not FIRST_CREATED_ID <= next_id <= ID_MAX:
         raise ValueError("too many families, or an impossible next id")
-    catalog, at = Catalog(next_id=next_id), _HEAD.size
+    catalog = Catalog(next_id=next_id)
+    offset = _HEAD.size
     for _ in range(count):
-        family_id, size = _ENTRY.unpack_from(body, at)
-        at += _ENTRY.size + size
-        name = body[at - size : at].decode()
+        family_id, size = _ENTRY.unpack_from(body, offset)
+        offset += _ENTRY.size + size
+        name = body[offset - size : offset].decode()
         if name in ("", PLAIN_NAME) or not FIRST_PROMOTED_ID <= family_id < next_id:
             raise ValueError("an impossible name or id")
         catalog.ids[name] = family_id
-    if at != len(body) or len(set(catalog.ids.values())) != count:
+    if offset != len(body) or len(set(catalog.ids.values())) != count:
         raise ValueError("a wrong length, or a name or id twice")
     return catalog

@@ -52,8 +52,10 @@ _CALL = rf"(?:UUID|datetime|date)\({_STRING}\)"
 _PART = rf"(?:{_CALL}|{_UUID}|b?{_STRING}|True|False|-?inf|-?[0-9]++(?:\.[0-9]++)?(?:e[-+]?[0-9]++)?)"
 _TYPED = rf"{_CALL}|(?:int|cache|redis)?\(\s*+{_PART}(?:\s*+,\s*+{_PART})*+\s*+,?\s*+\)"
 _BEGINNINGS = ("(", "UUID(", "date(", "datetime(", "int(", "cache(", "redis(")
-_CACHE_ENTRY = rb"(?s)([^/]*)/es(.*)"
-_REDIS_KEY = rb"(?s)d(.{4})k(.*)"
+_CACHE_ENTRY = rb"(?s)([^/]*)/es(.*)"  # after the mark: the namespace and the key
+_REDIS_KEY = rb"(?s)d(.{4})k(.*)"  # after the mark: the space and the key
+_WORD = rb"(?s).[^:/|#\x00-\x1f]*+[:/|#\0]|.[^-_. \x00-\x1f]*+[-_. ]|[A-Za-z]++"
+"""Text up to a strong separator such as `:`, or else up to a weak one such as `-`, or else a run of letters."""
 
 
 def format_key(key: bytes, *, limit: int = 0) -> str:
@@ -64,6 +66,7 @@ def format_key(key: bytes, *, limit: int = 0) -> str:
             return f"{typed[: 2 * limit]}... ({len(key):,} bytes)"
         return typed
     literal = format_literal(key, limit=limit)
+    # Text that looks like a typed key is quoted, so that it parses as text again.
     return f'"{literal}"' if typed_end(literal) == len(literal) else literal
 
 
@@ -98,17 +101,18 @@ def typed_text(key: bytes) -> str | None:
     if is_text(key):
         return None
     if key.startswith(CACHE_MARK):
-        rest = key[len(CACHE_MARK) :]
-        entry = re.fullmatch(_CACHE_ENTRY, rest)
-        return f"cache({_string(entry[1])}, {_string(entry[2])})" if entry else f"cache({_string(rest)})"
+        row = key[len(CACHE_MARK) :]
+        entry = re.fullmatch(_CACHE_ENTRY, row)
+        return f"cache({_string(entry[1])}, {_string(entry[2])})" if entry else f"cache({_string(row)})"
     if key.startswith(REDIS_MARK):
-        rest = key[len(REDIS_MARK) :]
-        head = re.fullmatch(_REDIS_KEY, rest)
-        return f"redis({int.from_bytes(head[1])}, {_string(head[2])})" if head else f"redis({_string(rest)})"
+        row = key[len(REDIS_MARK) :]
+        head = re.fullmatch(_REDIS_KEY, row)
+        return f"redis({int.from_bytes(head[1])}, {_string(head[2])})" if head else f"redis({_string(row)})"
     if len(key) == 8 and key[0] in _INT_HEADS:
         return f"int({key_codec(int).decode(key)})"
     parts = leading_parts(key)
-    if not parts or parts[-1][1] != len(key):
+    parsed_bytes = max((end for _, end in parts), default=0)
+    if not parts or parsed_bytes != len(key):
         return None
     texts = [_part_text(part) for part, _ in parts]
     if len(texts) > 1:
@@ -147,7 +151,7 @@ def next_prefix(key: bytes, known: int) -> bytes:
     else:
         if typed_text(key) is not None:
             return next((key[:end] for _, end in leading_parts(key) if end > known), key)
-    word = re.compile(rb"(?s).[^:/|#\x00-\x1f]*+[:/|#\0]|.[^-_. \x00-\x1f]*+[-_. ]|[A-Za-z]++").match(key, known)
+    word = re.compile(_WORD).match(key, known)
     return key[: word.end() if word else known + 1]
 
 
@@ -183,15 +187,18 @@ def unfinished_prefix(text: str) -> bytes:
     """Return a prefix of all keys that begin with this unfinished notation, such as `("ada", UUID("6f`."""
     name = text.partition("(")[0]
     if name in ("cache", "redis"):
+        # Close the text if it has reached its second part, so that it parses as a key.
         endings = ('")', ")") if "," in text else ()
         whole = next((text + end for end in endings if typed_end(text + end) and text[-1] not in ", "), "")
         return parse_typed(whole) or (CACHE_MARK if name == "cache" else REDIS_MARK)
     finished = re.match(rf"\((?:\s*{_PART}\s*,)*\s*|", text)
     assert finished is not None, "the pattern matches the empty string"
-    prefix, rest = parse_typed(finished[0] + ")") or b"", text[finished.end() :]
-    if digits := re.match(r'UUID\("?((?:[0-9a-f]{2}-?)*)', rest):
+    prefix = parse_typed(finished[0] + ")") or b""
+    last_part = text[finished.end() :]
+    # An unfinished UUID or string adds its tag and the bytes that have been typed so far.
+    if digits := re.match(r'UUID\("?((?:[0-9a-f]{2}-?)*)', last_part):
         return prefix + b"u" + bytes.fromhex(digits[1].replace("-", ""))
-    if letters := re.match(r'"([^"\\]*)', rest):
+    if letters := re.match(r'"([^"\\]*)', last_part):
         return prefix + b"s" + letters[1].encode("utf-8", "surrogateescape")
     return prefix
 

@@ -30,6 +30,7 @@ _Entry = tuple[tuple[bytes, bytes], int | None]
 
 CHUNK_FIRST = 32
 CHUNK_MAX = 512
+"""The number of items in a chunk begins small, because a program may leave a scan early, and grows up to this."""
 MEASURED_ITEMS = 16
 """If the host limits the bytes of a chunk, its size is checked after this many items."""
 AHEAD_BYTES = 256 << 10
@@ -47,7 +48,7 @@ class AsyncScan(Generic[T]):
         self._size = CHUNK_FIRST
         self._pending: concurrent.futures.Future[tuple[list[T], bool]] | None = None
         self._ended = False
-        self._failed = ""
+        self._failed = ""  # describes the error that has ended the scan
 
     def __aiter__(self) -> AsyncScan[T]:
         return self
@@ -56,33 +57,33 @@ class AsyncScan(Generic[T]):
         while not self._chunk:
             if self._ended:
                 raise StopAsyncIteration
-            await self._more()
+            await self._next_chunk()
         return self._chunk.popleft()
 
-    async def _more(self) -> None:
+    async def _next_chunk(self) -> None:
         if self._failed:
             raise UsageError(f"the scan ended with an error before ({self._failed})", hint="begin a new scan")
         if self._pending is None:
             self._pending = self._host.submit(_fetch_chunk, self._fetch, self._size, self._host.scan_bytes_max)
         pending, size = self._pending, self._size
         try:
-            found, ended = await outcome(pending)
+            items, ended = await outcome(pending)
         except asyncio.CancelledError:
             raise  # the fetch continues, and the next call takes its chunk
         except BaseException as error:
             self._pending = None
             self._failed = f"{type(error).__name__}: {error}"
             raise
-        if self._pending is pending and not self._ended:
+        if self._pending is pending and not self._ended:  # The scan may have been closed meanwhile.
             self._pending = None
             self._ended = ended
             self._size = min(size * 4, CHUNK_MAX)
-            self._chunk.extend(found)
+            self._chunk.extend(items)
 
     async def fetch(self, count: int) -> list[T]:
         """Return the next `count` items, or fewer at the end of the scan."""
         while len(self._chunk) < count and not self._ended:
-            await self._more()
+            await self._next_chunk()
         return [self._chunk.popleft() for _ in range(min(count, len(self._chunk)))]
 
     async def close(self) -> None:
@@ -107,17 +108,17 @@ class AsyncScan(Generic[T]):
 def _fetch_chunk(fetch: Callable[[int], list[Any]], count: int, bytes_max: int) -> tuple[list[Any], bool]:
     """Return the next items, and whether the scan has ended. A `bytes_max` of 0 means that only `count` limits them."""
     if not bytes_max:
-        found = fetch(count)
-        return found, len(found) < count
-    found = []
+        chunk = fetch(count)
+        return chunk, len(chunk) < count
+    chunk = []
     size = 0
-    while len(found) < count and size < bytes_max:
+    while len(chunk) < count and size < bytes_max:
         items = fetch(MEASURED_ITEMS)
-        found += items
+        chunk += items
         if len(items) < MEASURED_ITEMS:
-            return found, True
+            return chunk, True
         size += sum(map(len, chain.from_iterable(items) if isinstance(items[0], tuple) else items))
-    return found, False
+    return chunk, False
 
 
 class AsyncIterator:
@@ -140,7 +141,8 @@ class AsyncIterator:
             if not move():
                 return deque()
             entries = deque([(inner.item, inner.expires_at_ms)])
-            size = len(entries[0][0][1])
+            (_, value), _ = entries[0]
+            size = len(value)
             with suppress(NoKVError, OSError):  # `inner` raises it again, after the readable entries are taken.
                 while len(entries) <= ahead_max and size < AHEAD_BYTES and step():
                     key, value = inner.item
@@ -172,8 +174,11 @@ class AsyncIterator:
         return True
 
     async def _step(self, *, reverse: bool) -> bool:
-        inner, key = self._inner, self.key if self.valid else None
-        step, count = inner.prev if reverse else inner.next, self._ahead_max if reverse == self._reverse else 0
+        """Step on a thread, and read ahead. `inner` may have run ahead before, so it first returns to this entry."""
+        inner = self._inner
+        key = self.key if self.valid else None
+        step = inner.prev if reverse else inner.next
+        count = self._ahead_max if reverse == self._reverse else 0
 
         def move() -> bool:
             if key is not None and not (inner.valid and inner.key == key):

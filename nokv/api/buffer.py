@@ -40,7 +40,7 @@ class PendingWrites:
         self.expiries: dict[bytes, int] = {}  # in Unix ms
         self.erased: list[Range] = []
         self._keys: list[bytes] = []  # of `values`, in order, without those in `_fresh`
-        self._fresh: list[bytes] = []
+        self._fresh: list[bytes] = []  # the keys that were added since the last sort
         self._walks: list[weakref.ref[Walk]] = []
 
     def get(self, key: bytes) -> bytes | None:
@@ -51,6 +51,7 @@ class PendingWrites:
         return value
 
     def write(self, key: bytes, value: bytes | None, expires_at_ms: int | None = None) -> None:
+        """Put a value, or delete the key if `value` is None."""
         old = self.values.get(key, ABSENT)
         if self._walks:
             for walk in self._open_walks():
@@ -65,7 +66,8 @@ class PendingWrites:
 
     def erase(self, first: bytes, last: bytes | None) -> None:
         """Delete first <= key < last. None as `last` means no upper bound."""
-        self._settle()
+        self._sort_fresh_keys()
+        # 1. Drop the pending writes of the range.
         walks = self._open_walks()
         if walks:  # running scans keep their old lists
             self._keys, self.erased = list(self._keys), list(self.erased)
@@ -77,19 +79,22 @@ class PendingWrites:
             del self.values[key]
             self.expiries.pop(key, None)
         del keys[inside]
+
+        # 2. Insert the range in place of erased[low:high], which are those that it overlaps or touches.
         low = bisect_left(erased, first, key=_FIRST)
         high = len(erased) if last is None else bisect_right(erased, last, key=_FIRST)
-        if low and ((end := erased[low - 1][1]) is None or end >= first):
-            low -= 1
-            first = erased[low][0]
+        if low:
+            start, end = erased[low - 1]
+            if end is None or end >= first:
+                low, first = low - 1, start
         if low < high and last is not None:
-            end = erased[high - 1][1]
+            _, end = erased[high - 1]
             last = None if end is None else max(last, end)
         erased[low:high] = [(first, last)]
 
     def walk(self, first: bytes, last: bytes | None, reverse: bool) -> Walk:
         """Return the writes up to now in first <= key < last (None: open)."""
-        self._settle()
+        self._sort_fresh_keys()
         walk = Walk(self._keys, self.values, self.erased, (first, last), reverse)
         self._walks = [*map(weakref.ref, self._open_walks()), weakref.ref(walk)]
         return walk
@@ -100,7 +105,7 @@ class PendingWrites:
             self._walks = []
         return walks
 
-    def _settle(self) -> None:
+    def _sort_fresh_keys(self) -> None:
         if len(self._fresh) > INSERTS_MAX:
             self._keys.extend(self._fresh)
             self._keys.sort()
@@ -132,15 +137,15 @@ class Walk:
         """
         keys, (first, last) = self._keys, self._range
         if self._reverse:
-            at = (len(keys) if last is None else bisect_left(keys, last)) - 1
+            index = (len(keys) if last is None else bisect_left(keys, last)) - 1
         else:
-            at = bisect_left(keys, first)
-        while 0 <= at < len(keys) and (key := keys[at]) >= first and (last is None or key < last):
+            index = bisect_left(keys, first)
+        while 0 <= index < len(keys) and (key := keys[index]) >= first and (last is None or key < last):
             value = self._values.get(key, ABSENT)
             value = self.before.get(key, value)
             if value is not ABSENT:
                 yield key, value
-            at = bisect_left(keys, key) - 1 if self._reverse else bisect_right(keys, key)
+            index = bisect_left(keys, key) - 1 if self._reverse else bisect_right(keys, key)
 
     def erased_around(self, key: bytes) -> Range | None:
         """Return the deleted range that holds `key`, or None."""
@@ -151,11 +156,11 @@ _FIRST = itemgetter(0)
 
 
 def _covering(ranges: list[Range], key: bytes) -> Range | None:
-    at = bisect_right(ranges, key, key=_FIRST) - 1
-    if at < 0:
+    index = bisect_right(ranges, key, key=_FIRST) - 1
+    if index < 0:
         return None
-    end = ranges[at][1]
-    return ranges[at] if end is None or key < end else None
+    _, end = ranges[index]
+    return ranges[index] if end is None or key < end else None
 
 
 def merge(

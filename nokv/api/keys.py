@@ -15,6 +15,8 @@ from typing import Any
 __all__ = ["Parts", "begins_with_tag", "exact_int", "is_part", "leading_parts"]
 
 INT_BYTES_MAX = 127
+_ZERO_LENGTH = 0x80  # the length byte of the integer 0
+UUID_BYTES = 16
 _DOUBLE = struct.Struct(">d")
 _SIGN = 1 << 63
 _ONES = (1 << 64) - 1
@@ -40,13 +42,14 @@ def exact_int(item: Any) -> int:
     return number
 
 
-def _take(data: bytes, at: int, size: int) -> bytes:
-    if size > len(data) - at:
+def _take(data: bytes, offset: int, size: int) -> bytes:
+    if size > len(data) - offset:
         raise ValueError("it ends inside a part")
-    return data[at : at + size]
+    return data[offset : offset + size]
 
 
 def _escaped(data: bytes) -> bytes:
+    """Return `data` with a zero byte at its end, and none before. The escapes for 0 and 1 keep the order."""
     return data.replace(b"\1", b"\1\2").replace(b"\0", b"\1\1") + b"\0"
 
 
@@ -56,16 +59,16 @@ def _encode_bytes(item: Any) -> bytes:
     return b"b" + _escaped(bytes(item))
 
 
-def _decode_bytes(data: bytes, at: int) -> tuple[bytes, int]:
-    end = data.find(b"\0", at)
+def _decode_bytes(data: bytes, offset: int) -> tuple[bytes, int]:
+    end = data.find(b"\0", offset)
     if end < 0:
         raise ValueError("it ends inside a part")
-    found = data[at:end]
-    if b"\1" in found:
-        found = found.replace(b"\1\1", b"\0").replace(b"\1\2", b"\1")
-        if _escaped(found) != data[at : end + 1]:
+    content = data[offset:end]
+    if b"\1" in content:
+        content = content.replace(b"\1\1", b"\0").replace(b"\1\2", b"\1")
+        if _escaped(content) != data[offset : end + 1]:
             raise ValueError("it has an unknown escape")
-    return found, end + 1
+    return content, end + 1
 
 
 def _encode_text(item: Any) -> bytes:
@@ -73,29 +76,33 @@ def _encode_text(item: Any) -> bytes:
     return b"s" + _escaped(item.encode())
 
 
-def _decode_text(data: bytes, at: int) -> tuple[str, int]:
-    found, at = _decode_bytes(data, at)
-    return found.decode(), at
+def _decode_text(data: bytes, offset: int) -> tuple[str, int]:
+    content, offset = _decode_bytes(data, offset)
+    return content.decode(), offset
 
 
 def _number(number: int) -> bytes:
+    """Encode an integer as its signed length and its digits, so that a longer one sorts further from zero.
+
+    A negative number is stored as its ones' complement, so that a larger magnitude sorts first.
+    """
     size = (number.bit_length() + 7) // 8
     if size > INT_BYTES_MAX:
         raise OverflowError(f"an integer has at most {INT_BYTES_MAX} bytes")
     if number >= 0:
-        return bytes((0x80 + size,)) + number.to_bytes(size)
-    return bytes((0x80 - size,)) + (number + (1 << 8 * size) - 1).to_bytes(size)
+        return bytes((_ZERO_LENGTH + size,)) + number.to_bytes(size)
+    return bytes((_ZERO_LENGTH - size,)) + (number + (1 << 8 * size) - 1).to_bytes(size)
 
 
-def _decode_int(data: bytes, at: int) -> tuple[int, int]:
-    signed_size = _take(data, at, 1)[0] - 0x80
+def _decode_int(data: bytes, offset: int) -> tuple[int, int]:
+    signed_size = _take(data, offset, 1)[0] - _ZERO_LENGTH
     size = abs(signed_size)
-    number = int.from_bytes(_take(data, at + 1, size))
+    number = int.from_bytes(_take(data, offset + 1, size))
     if signed_size < 0:
         number -= (1 << 8 * size) - 1
     if size > INT_BYTES_MAX or (number.bit_length() + 7) // 8 != size:
         raise ValueError("an integer is not in its shortest form")
-    return number, at + 1 + size
+    return number, offset + 1 + size
 
 
 def _encode_bool(item: Any) -> bytes:
@@ -104,11 +111,11 @@ def _encode_bool(item: Any) -> bytes:
     return b"?\1" if item else b"?\0"
 
 
-def _decode_bool(data: bytes, at: int) -> tuple[bool, int]:
-    (byte,) = _take(data, at, 1)
+def _decode_bool(data: bytes, offset: int) -> tuple[bool, int]:
+    (byte,) = _take(data, offset, 1)
     if byte > 1:
         raise ValueError("a bool is neither 0 nor 1")
-    return bool(byte), at + 1
+    return bool(byte), offset + 1
 
 
 def _encode_float(item: Any) -> bytes:
@@ -118,15 +125,16 @@ def _encode_float(item: Any) -> bytes:
     if number != item:
         raise ValueError("NaN has no place in an order" if number != number else "no float is equal to it")
     bits = int.from_bytes(_DOUBLE.pack(number))
+    # IEEE 754 sorts as bytes once the sign of a positive number, and every bit of a negative one, is inverted.
     return b"f" + (bits ^ (_ONES if bits & _SIGN else _SIGN)).to_bytes(8)
 
 
-def _decode_float(data: bytes, at: int) -> tuple[float, int]:
-    bits = int.from_bytes(_take(data, at, 8))
+def _decode_float(data: bytes, offset: int) -> tuple[float, int]:
+    bits = int.from_bytes(_take(data, offset, 8))
     (number,) = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ONES)).to_bytes(8))
-    if number != number or bits == _SIGN - 1:
+    if number != number or bits == _SIGN - 1:  # the latter would be the encoding of -0.0
         raise ValueError("a float is NaN or -0.0")
-    return number, at + 8
+    return number, offset + 8
 
 
 def _encode_date(item: Any) -> bytes:
@@ -136,9 +144,9 @@ def _encode_date(item: Any) -> bytes:
     return b"d" + _number(item.toordinal())
 
 
-def _decode_date(data: bytes, at: int) -> tuple[date, int]:
-    day, at = _decode_int(data, at)
-    return date.fromordinal(day), at
+def _decode_date(data: bytes, offset: int) -> tuple[date, int]:
+    day, offset = _decode_int(data, offset)
+    return date.fromordinal(day), offset
 
 
 def _encode_datetime(item: Any) -> bytes:
@@ -151,10 +159,10 @@ def _encode_datetime(item: Any) -> bytes:
     return tag + _number(microseconds)
 
 
-def _decode_datetime(data: bytes, at: int) -> tuple[datetime, int]:
-    epoch = _EPOCH if data[at - 1 : at] == b"n" else _EPOCH_UTC
-    microseconds, at = _decode_int(data, at)
-    return epoch + microseconds * _MICROSECOND, at
+def _decode_datetime(data: bytes, offset: int) -> tuple[datetime, int]:
+    epoch = _EPOCH if data[offset - 1 : offset] == b"n" else _EPOCH_UTC
+    microseconds, offset = _decode_int(data, offset)
+    return epoch + microseconds * _MICROSECOND, offset
 
 
 _PARTS: dict[type, tuple[bytes, Encoder, Decoder]] = {
@@ -169,13 +177,13 @@ _PARTS: dict[type, tuple[bytes, Encoder, Decoder]] = {
 
 
 def _uuid_part(kind: type) -> tuple[bytes, Encoder, Decoder]:
-    """The caller passes the class, because importing `uuid` takes as long as opening a directory."""
+    """Return the codec of UUIDs. The caller passes the class, because importing `uuid` is slow."""
 
     def encode(item: Any) -> bytes:
         _require(item, kind)
         return b"u" + bytes(item.bytes)
 
-    return b"u", encode, lambda data, at: (kind(bytes=_take(data, at, 16)), at + 16)
+    return b"u", encode, lambda data, offset: (kind(bytes=_take(data, offset, UUID_BYTES)), offset + UUID_BYTES)
 
 
 def is_part(kind: object) -> bool:
@@ -195,16 +203,16 @@ def leading_parts(data: bytes) -> list[tuple[Any, int]]:
     """Decode a key of unknown types by its tags, as far as it is valid. Return each part with the offset after it."""
     from uuid import UUID
 
-    found: list[tuple[Any, int]] = []
-    at = 0
-    while at < len(data):
+    parts: list[tuple[Any, int]] = []
+    offset = 0
+    while offset < len(data):
         try:
-            decode = _uuid_part(UUID)[2] if data[at] == ord("u") else _DECODERS[data[at]]
-            item, at = decode(data, at + 1)
+            decode = _uuid_part(UUID)[2] if data[offset] == ord("u") else _DECODERS[data[offset]]
+            item, offset = decode(data, offset + 1)
         except (KeyError, ValueError, OverflowError):
             break
-        found.append((item, at))
-    return found
+        parts.append((item, offset))
+    return parts
 
 
 class Parts:
@@ -227,15 +235,15 @@ class Parts:
         return b"".join([encode(item) for (_, encode, _), item in zip(self._parts, items, strict=False)])
 
     def decode(self, data: bytes) -> tuple[Any, ...]:
-        items, at = [], 0
+        items, offset = [], 0
         for tags, _, decode in self._parts:
-            if at == len(data) or data[at] not in tags:
+            if offset == len(data) or data[offset] not in tags:
                 raise ValueError(f"its parts are not ({self._names})")
             try:
-                item, at = decode(data, at + 1)
+                item, offset = decode(data, offset + 1)
             except OverflowError as error:
                 raise ValueError(f"a date is out of range: {error}") from None
             items.append(item)
-        if at != len(data):
+        if offset != len(data):
             raise ValueError(f"it has more parts than ({self._names})")
         return tuple(items)

@@ -63,6 +63,8 @@ STOP_GRACE_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class _Unary:
+    """A unary method: the role that it needs, the parser of its request, and the function that serves it."""
+
     name: str
     role: Role
     parse: Callable[[bytes], Any]
@@ -100,7 +102,7 @@ class DataServer:
         self._streams = 0
         self._watches: set[TaskCall] = set()
         self._scan_slots = asyncio.Semaphore(SERVER_STREAMS_MAX)
-        self._turn = asyncio.Lock()
+        self._large_response_lock = asyncio.Lock()
         self._failures: Counter[str] = Counter()
         self._is_draining = False  # New watches are refused.
         self._stopping = False  # All new calls are refused.
@@ -151,7 +153,8 @@ class DataServer:
         """Answer /readyz, by reading from the database."""
         assert self._health is not None
         problem = await self._health.check()
-        return 503 if problem else 200, "text/plain", f"{problem or 'ok'}\n".encode()
+        status = 503 if problem else 200
+        return status, "text/plain", f"{problem or 'ok'}\n".encode()
 
     def _admit(self, call: Call, name: str, role: Role) -> _Client:
         """Return the client that makes this call, or raise the reason why it is refused."""
@@ -253,5 +256,5 @@ class DataServer:
         iterations, and would otherwise wait in each of them for a page of every scan.
         """
         await call.write(response)
-        async with self._turn if len(response) > SMALL_RESPONSE_BYTES else nullcontext():
+        async with self._large_response_lock if len(response) > SMALL_RESPONSE_BYTES else nullcontext():
             await asyncio.sleep(0)

@@ -26,7 +26,9 @@ from nokv.pb import data_pb2 as pb
 __all__ = ["DataService", "TooLarge"]
 
 READS_MAX = 1024
+"""Maximum number of keys in a Get, and of conditions in a Txn."""
 WRITES_MAX = 4096
+"""Maximum number of writes in a Txn."""
 READ_BYTES_MAX = 64 << 20
 """Maximum size of the values that one Get or Txn reads."""
 FIRST_READ_KEYS = 16
@@ -36,6 +38,7 @@ PAGE_BYTES = 128 << 10
 ITEM_BYTES = 64
 """An item counts this much beyond its key and value, which bounds the work for a response of tiny items."""
 PROGRESS_S = 5.0
+"""A watch without changes reports its position at this interval."""
 ATTEMPTS_MAX = 100
 
 _KINDS = {"put": pb.CHANGE_KIND_PUT, "delete": pb.CHANGE_KIND_DELETE, "delete_range": pb.CHANGE_KIND_DELETE_RANGE}
@@ -109,7 +112,8 @@ class DataService:
         return pb.DeleteResponse()
 
     async def DeleteRange(self, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-        if bool(request.start_key or request.end_key) + bool(request.prefix) + request.all != 1:
+        selectors = [bool(request.start_key or request.end_key), bool(request.prefix), request.all]
+        if selectors.count(True) != 1:
             raise UsageError("DeleteRange needs either start_key and end_key, or prefix, or all")
         family = await self._families.find(request.family)
         await family.delete_range(request.start_key or None, request.end_key or None, prefix=request.prefix or None)
@@ -174,8 +178,8 @@ class DataService:
             values = await family.get_many(list(keys))
         else:
             wanted = [(name, key) for key in keys]
-            found = await self._store.run(lambda txn: self._read(txn, wanted), attempts_max=ATTEMPTS_MAX)
-            values = [found[each] for each in wanted]
+            by_key = await self._store.run(lambda txn: self._read(txn, wanted), attempts_max=ATTEMPTS_MAX)
+            values = [by_key[family_key] for family_key in wanted]
         _check_size(_size_of(values))  # A key may be named several times.
         return values
 
@@ -184,7 +188,7 @@ class DataService:
         by_family: defaultdict[str, list[bytes]] = defaultdict(list)
         for name, key in dict.fromkeys(wanted):
             by_family[name].append(key)
-        found: _Values = {}
+        by_key: _Values = {}
         size = 0
         for name, keys in by_family.items():
             family = await self._families.argument(name)
@@ -192,13 +196,13 @@ class DataService:
             while keys:
                 page, keys = keys[:count], keys[count:]
                 values = await txn.get_many(page, family=family)
-                found.update(((name, key), value) for key, value in zip(page, values, strict=True))
+                by_key.update(((name, key), value) for key, value in zip(page, values, strict=True))
                 page_bytes = _size_of(values)
                 size += page_bytes
                 _check_size(size)
                 if page_bytes < PAGE_BYTES:
                     count *= 2
-        return found
+        return by_key
 
 
 async def _collect_changes(watcher: AsyncWatcher, responses: list[pb.WatchResponse]) -> None:
@@ -232,19 +236,19 @@ def _check_txn(request: pb.TxnRequest) -> None:
     """Refuse a malformed transaction. A check or an operation that a later release adds looks like a missing one."""
     _check_count("conditions", request.conditions, READS_MAX)
     _check_count("writes", request.writes, WRITES_MAX)
-    for at, condition in enumerate(request.conditions):
+    for index, condition in enumerate(request.conditions):
         if condition.WhichOneof("check") is None:
-            raise UsageError(f"condition {at} needs value_equals, exists or version_equals")
-    for at, write in enumerate(request.writes):
+            raise UsageError(f"condition {index} needs value_equals, exists or version_equals")
+    for index, write in enumerate(request.writes):
         if not write.HasField("put") and (not write.delete or write.ttl_ms or write.keep_ttl):
-            raise UsageError(f"write {at} must be a put, or a delete without a time to live")
+            raise UsageError(f"write {index} must be a put, or a delete without a time to live")
         if write.keep_ttl and write.ttl_ms:
             raise UsageError("a put has either ttl_ms or keep_ttl")
 
 
-def _check_count(field: str, items: Sequence[object], most: int) -> None:
-    if len(items) > most:
-        raise UsageError(f"a request has at most {most:,} {field}, not {len(items):,}")
+def _check_count(field: str, items: Sequence[object], count_max: int) -> None:
+    if len(items) > count_max:
+        raise UsageError(f"a request has at most {count_max:,} {field}, not {len(items):,}")
 
 
 def _size_of(values: list[bytes | None]) -> int:

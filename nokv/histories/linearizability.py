@@ -101,9 +101,10 @@ class _Done:
                 known += 1
         self.first = 0  # all operations of a lower rank are placed
         self.bits = 0  # the placed operations from rank `first` on
-        self.open_bits = 0
+        self.open_bits = 0  # the placed operations that have no return
 
     def with_(self, number: int) -> tuple[int, int, int]:
+        """Return (`first`, `bits`, `open_bits`) for the set with this operation added."""
         rank = self.ranks[number]
         if rank < 0:
             return self.first, self.bits, self.open_bits | 1 << -rank
@@ -128,10 +129,10 @@ def find_violation(history: Sequence[Operation], step: Step, initial: Hashable) 
 
 def search(history: Sequence[Operation], step: Step, initial: Hashable) -> Stuck | None:
     """Search for a valid order. Return None if there is one, and otherwise where the search got stuck."""
-    head, tail = _Node(-1), _link(history)
-    head.next = tail
-    if tail is not None:
-        tail.previous = head
+    head = _Node(-1)
+    head.next = _link(history)
+    if head.next is not None:
+        head.next.previous = head
     state = initial
     done = _Done(history)
     stack: list[tuple[_Node, Hashable, tuple[int, int, int]]] = []
@@ -141,17 +142,17 @@ def search(history: Sequence[Operation], step: Step, initial: Hashable) -> Stuck
     furthest: _Node | None = None
     entry = head.next
     while missing:
-        if entry is not None and entry.match is not None:
+        if entry is not None and entry.match is not None:  # a call: try to place its operation next
             operation = history[entry.number]
             returned = operation.ret is not None
             known = returned or operation.result is not None
             possible, after = step(state, operation.argument, operation.result, known)
-            now = done.with_(entry.number) if possible else (0, 0, 0)
-            if possible and (now, after) not in seen:
-                seen.add((now, after))
+            placed = done.with_(entry.number) if possible else (0, 0, 0)
+            if possible and (placed, after) not in seen:
+                seen.add((placed, after))
                 stack.append((entry, state, (done.first, done.bits, done.open_bits)))
                 state = after
-                done.first, done.bits, done.open_bits = now
+                done.first, done.bits, done.open_bits = placed
                 missing -= returned
                 deepest = max(deepest, len(stack))
                 _lift(entry)
@@ -172,6 +173,7 @@ def search(history: Sequence[Operation], step: Step, initial: Hashable) -> Stuck
 
 
 def _link(history: Sequence[Operation]) -> _Node | None:
+    """Link the calls and returns in order of time, and return the first node."""
     events: list[tuple[float, int, int, _Node]] = []
     for number, operation in enumerate(history):
         call, ret = _Node(number), _Node(number)
@@ -180,7 +182,7 @@ def _link(history: Sequence[Operation]) -> _Node | None:
         events.append((operation.call, 0, number, call))
         events.append((float("inf") if operation.ret is None else operation.ret, 1, number, ret))
     events.sort(key=lambda event: event[:3])
-    nodes = [event[3] for event in events]
+    nodes = [node for _, _, _, node in events]
     for place, node in enumerate(nodes):
         node.place = place
     for left, right in itertools.pairwise(nodes):
@@ -189,6 +191,7 @@ def _link(history: Sequence[Operation]) -> _Node | None:
 
 
 def _lift(entry: _Node) -> None:
+    """Take a call and its return out of the list. They keep their own links, as in Knuth's dancing links."""
     for node in (entry, entry.match):
         assert node is not None and node.previous is not None
         node.previous.next = node.next
@@ -197,6 +200,7 @@ def _lift(entry: _Node) -> None:
 
 
 def _unlift(entry: _Node) -> None:
+    """Undo the latest `_lift`."""
     for node in (entry.match, entry):
         assert node is not None and node.previous is not None
         node.previous.next = node

@@ -41,18 +41,17 @@ class _Transaction:
 
 
 def check(records: list[Record], *, serializable: bool = False) -> Finding | None:
+    """Return the first anomaly in the history, or None if it has none."""
     writers: dict[tuple[Hashable, Any], Record] = {}
     transactions = []
     for record in records:
-        transactions.append(transaction := _Transaction(record))
+        transaction = _Transaction(record)
+        transactions.append(transaction)
         for kind, key, value in _operations(record):
             if kind == "append":
-                if (
-                    earlier := writers.setdefault((key, value), record)
-                ) is not record or value in transaction.appends.get(key, ()):
-                    malformed(
-                        record, f"{json.dumps(value)} is appended to {json.dumps(key)} in line {earlier.line}, too"
-                    )
+                first = writers.setdefault((key, value), record)
+                if first is not record or value in transaction.appends.get(key, ()):
+                    malformed(record, f"{json.dumps(value)} is appended to {json.dumps(key)} in line {first.line}, too")
                 transaction.appends.setdefault(key, []).append(value)
     for transaction in transactions:
         if transaction.record.ret is not None and not transaction.record.failed:
@@ -64,17 +63,19 @@ def check(records: list[Record], *, serializable: bool = False) -> Finding | Non
 
 
 def _operations(record: Record) -> list[tuple[str, Hashable, Any]]:
+    """Return the operations of a record as (kind, key, value), after checking their form."""
     operations = needed(record, "txn")
     if not isinstance(operations, list):
         malformed(record, '"txn" is a list of ["append", key, value] and ["r", key, list]')
-    for each in operations:
-        if not (isinstance(each, list) and len(each) == 3 and each[0] in ("append", "r")):
-            malformed(record, f'{json.dumps(each)} is neither ["append", key, value] nor ["r", key, list]')
-        if not isinstance(each[1], (str, int)) or (each[0] == "append" and isinstance(each[2], (list, dict))):
-            malformed(record, f"{json.dumps(each)}: keys are texts or numbers, and so are values")
-        seen = each[2] if each[0] == "r" and each[2] is not None else []
-        if not isinstance(seen, list) or any(isinstance(value, (list, dict)) for value in seen):
-            malformed(record, f"{json.dumps(each)}: what was read is a list of texts and numbers, or null")
+    for operation in operations:
+        if not (isinstance(operation, list) and len(operation) == 3 and operation[0] in ("append", "r")):
+            malformed(record, f'{json.dumps(operation)} is neither ["append", key, value] nor ["r", key, list]')
+        kind, key, value = operation
+        if not isinstance(key, (str, int)) or (kind == "append" and isinstance(value, (list, dict))):
+            malformed(record, f"{json.dumps(operation)}: keys are texts or numbers, and so are values")
+        seen = value if kind == "r" and value is not None else []
+        if not isinstance(seen, list) or any(isinstance(item, (list, dict)) for item in seen):
+            malformed(record, f"{json.dumps(operation)}: what was read is a list of texts and numbers, or null")
     return [(kind, key, value) for kind, key, value in operations]
 
 
@@ -131,90 +132,90 @@ def _cycle(
 
     Nodes 2n and 2n + 1 are the read point and the commit point of transaction n. Later nodes are points in real time.
     """
-    place = {key: {value: at for at, value in enumerate(order)} for key, order in orders.items()}
-    there = [t for t in transactions if not t.record.failed and (t.record.ret is not None or _was_seen(t, place))]
-    number = {id(each.record): at for at, each in enumerate(there)}
-    edges: list[dict[int, str]] = [{} for _ in range(2 * len(there))]
-    for at in range(len(there)):
-        edges[2 * at][2 * at + 1] = ""
+    # A transaction without an answer counts as committed if another one has seen an append of it.
+    positions = {key: {value: index for index, value in enumerate(order)} for key, order in orders.items()}
+    committed = [
+        t for t in transactions if not t.record.failed and (t.record.ret is not None or _was_seen(t, positions))
+    ]
+    number = {id(each.record): index for index, each in enumerate(committed)}
+    edges: list[dict[int, str]] = [{} for _ in range(2 * len(committed))]
+    for index in range(len(committed)):
+        edges[2 * index][2 * index + 1] = ""
 
     def after(first: int, second: int, why: str) -> None:
         """Add the constraint that `first` commits before `second` reads."""
         if first != second:
             edges[2 * first + 1].setdefault(2 * second, why)
 
+    # 1. The appends to a list are ordered as the longest read shows them, and those that no read has seen follow.
     unseen: dict[Hashable, list[int]] = {}
-    for at, transaction in enumerate(there):
+    for index, transaction in enumerate(committed):
         for key, values in transaction.appends.items():
-            known = place.get(key, {})
+            known = positions.get(key, {})
             if any(value not in known for value in values):
-                unseen.setdefault(key, []).append(at)
+                unseen.setdefault(key, []).append(index)
     for key, order in orders.items():
         chain = [number[id(writers[key, value])] for value in order]
         for first, second in pairwise(chain):
             after(first, second, f"appended to {json.dumps(key)} before")
         if chain:
-            for at in unseen.get(key, ()):
-                after(chain[-1], at, f"appended to {json.dumps(key)} before")
-    for at, transaction in enumerate(there):
+            for index in unseen.get(key, ()):
+                after(chain[-1], index, f"appended to {json.dumps(key)} before")
+
+    # 2. A read follows the last append that it has seen, and precedes the next.
+    for index, transaction in enumerate(committed):
         for key, seen in transaction.reads.items():
             order = orders[key]
             if seen:
-                after(number[id(writers[key, seen[-1]])], at, f"appended {json.dumps(seen[-1])}, which was read by")
-            end = place[key][seen[-1]] + 1 if seen else 0
+                after(number[id(writers[key, seen[-1]])], index, f"appended {json.dumps(seen[-1])}, which was read by")
+            end = positions[key][seen[-1]] + 1 if seen else 0
             following = [number[id(writers[key, order[end]])]] if end < len(order) else unseen.get(key, ())
             for other in following:
                 why = f"read {json.dumps(key)} without the append of"
                 if serializable:
-                    after(at, other, why)
-                elif other != at:
-                    edges[2 * at].setdefault(2 * other + 1, why)
-    _add_time(there, edges)
-    found = cycle(edges)
-    return None if found is None else _explained(there, edges, found, serializable)
+                    after(index, other, why)
+                elif other != index:
+                    edges[2 * index].setdefault(2 * other + 1, why)
+
+    # 3. A transaction precedes those that were called after its return.
+    _add_time(committed, edges)
+    nodes = cycle(edges)
+    return None if nodes is None else _explained(committed, edges, nodes, serializable)
 
 
-def _was_seen(transaction: _Transaction, place: dict[Hashable, dict[Any, int]]) -> bool:
-    return any(value in place.get(key, {}) for key, values in transaction.appends.items() for value in values)
+def _was_seen(transaction: _Transaction, positions: dict[Hashable, dict[Any, int]]) -> bool:
+    return any(value in positions.get(key, {}) for key, values in transaction.appends.items() for value in values)
 
 
-def _add_time(there: list[_Transaction], edges: list[dict[int, str]]) -> None:
+def _add_time(committed: list[_Transaction], edges: list[dict[int, str]]) -> None:
     """Add the real-time order with few edges, by using a chain of nodes that has one for each return."""
-    events = [(each.record.call, 0, at) for at, each in enumerate(there)]
-    events += [(each.record.ret, 1, at) for at, each in enumerate(there) if each.record.ret is not None]
+    events = [(each.record.call, 0, index) for index, each in enumerate(committed)]
+    events += [(each.record.ret, 1, index) for index, each in enumerate(committed) if each.record.ret is not None]
     now = -1
-    for _, returns, at in sorted(events):  # at equal times calls come first, so both overlap
+    for _, returns, index in sorted(events):  # at equal times calls come first, so both overlap
         if returns:
             edges.append({})
             if now >= 0:
                 edges[now][len(edges) - 1] = ""
             now = len(edges) - 1
-            edges[2 * at + 1].setdefault(now, "")
+            edges[2 * index + 1].setdefault(now, "")
         elif now >= 0:
-            edges[now].setdefault(2 * at, "")
+            edges[now].setdefault(2 * index, "")
 
 
-def _explained(there: list[_Transaction], edges: list[dict[int, str]], found: list[int], serializable: bool) -> Finding:
+def _explained(
+    committed: list[_Transaction], edges: list[dict[int, str]], nodes: list[int], serializable: bool
+) -> Finding:
     """Describe a cycle in words: each of its transactions, and why it precedes the next."""
     parts: list[str] = []
-    near: dict[int, tuple[int, str]] = {}
-    last = -1
-    for at, node in enumerate(found):
-        why = edges[node][found[(at + 1) % len(found)]]
-        if node >= 2 * len(there):
-            continue
-        record = there[node // 2].record
-        near[record.line] = said(record)
-        following = found[(at + 1) % len(found)]
-        if following // 2 == node // 2 and following < 2 * len(there):
-            continue
-        last = record.line
-        parts.append(f"line {record.line} {why or 'returned before the call of'}")
-    first = there[next(node for node in found if node < 2 * len(there)) // 2].record.line
-    model = "serializable" if serializable else "snapshot isolation"
-    text = (
-        f"no {model}: {', '.join(parts)} line {first}"
-        if not serializable
-        else f"not {model}: {', '.join(parts)} line {first}"
-    )
-    return Finding(max(near, default=last), text, sorted(near.values()))
+    records: list[Record] = []
+    for node, following in pairwise([*nodes, nodes[0]]):
+        if node >= 2 * len(committed):
+            continue  # a point in real time
+        record = committed[node // 2].record
+        records.append(record)
+        if following // 2 != node // 2:  # An edge between the two points of one transaction needs no words.
+            parts.append(f"line {record.line} {edges[node][following] or 'returned before the call of'}")
+    verdict = "not serializable" if serializable else "no snapshot isolation"
+    near = {record.line: said(record) for record in records}
+    return Finding(max(near), f"{verdict}: {', '.join(parts)} line {records[0].line}", sorted(near.values()))

@@ -40,9 +40,11 @@ class _Operation:
     deadline: float
     """The time by which the operation must have happened, or NEVER if it need not happen at all."""
     token: int
+    """Its share in the identity of a search state (see `_token`)."""
 
 
 def check(records: list[Record]) -> Finding | None:
+    """Return the operation at which the history stops being strictly serializable, or None if it is."""
     operations = [
         _Operation(
             record,
@@ -83,12 +85,14 @@ def _relevant(operations: list[_Operation]) -> list[_Operation]:
     certain = [each for each in operations if each.deadline < NEVER]
     for reader in certain:  # the list grows
         for cell in reader.reads:
-            found = writers.get(cell, ())
-            if len(found) == 1 and cell[1] != ABSENT and found[0].record.ret is None:
-                deadline = max(reader.deadline, found[0].record.call)
-                if deadline < found[0].deadline:
-                    found[0].deadline = deadline
-                    certain.append(found[0])
+            _, value = cell
+            if value == ABSENT or len(writers.get(cell, ())) != 1:
+                continue  # The read does not prove which operation has written the value.
+            (writer,) = writers[cell]
+            deadline = max(reader.deadline, writer.record.call)
+            if writer.record.ret is None and deadline < writer.deadline:
+                writer.deadline = deadline
+                certain.append(writer)
     read = {cell for each in operations for cell in each.reads}
     kept = [each for each in operations if each.deadline < NEVER or not read.isdisjoint(each.writes)]
     return sorted(kept, key=lambda each: each.record.call)
@@ -101,6 +105,8 @@ class _Search:
         self._operations = operations
         self._called = 0  # this many operations are placed or pending
         self._pending: list[_Operation] = []  # any of these may be placed next
+        # Among the operations that are not placed yet: the number that must happen, and for each value the numbers that
+        # read it, that read it and must happen, and that write it.
         self._left = sum(each.deadline < NEVER for each in operations)
         self._wanted = Counter(cell for each in operations for cell in each.reads)
         self._needed = Counter(cell for each in operations if each.deadline < NEVER for cell in each.reads)
@@ -108,7 +114,8 @@ class _Search:
         self._tokens = {cell: _token(cell) for cell in self._wanted}
         # The value of each key, or None if no remaining operation reads that value.
         self._values: dict[str, Cell | None] = {cell[0]: cell for cell in self._wanted if cell[1] == ABSENT}
-        self._identity = 0
+        self._identity = 0  # a hash of the placed operations and of `_values`
+        # For each placed operation, what `_undo` restores: the old values, `_pending`, `_called` and `_identity`.
         self._trail: list[tuple[_Operation, list[tuple[str, Cell | None]], list[_Operation], int, int]] = []
 
     def run(self) -> Record | None:
@@ -143,14 +150,17 @@ class _Search:
             self._place(choices[-1][1].pop())
 
     def _admit(self) -> None:
-        operations, limit = self._operations, min((each.deadline for each in self._pending), default=NEVER)
+        """Make the operations pending that were called before the earliest deadline among the pending ones."""
+        operations = self._operations
+        limit = min((each.deadline for each in self._pending), default=NEVER)
         while self._called < len(operations) and operations[self._called].record.call <= limit:
             self._pending.append(operations[self._called])
             limit = min(limit, operations[self._called].deadline)
             self._called += 1
 
     def _matches(self, operation: _Operation) -> bool:
-        return all(self._values.get(cell[0]) == cell for cell in operation.reads)
+        """Return True if the keys have the values that the operation has read."""
+        return all(self._values.get(key) == (key, value) for key, value in operation.reads)
 
     def _place_harmless(self) -> None:
         """Place the operations that change nothing that is read later. Waiting could not help them."""
@@ -167,7 +177,7 @@ class _Search:
     def _candidates(self) -> list[_Operation]:
         """Return the operations that may be placed next, the most urgent one last."""
         missing = {cell for each in self._pending for cell in each.reads if self._values.get(cell[0]) != cell}
-        found = []
+        candidates = []
         for operation in self._pending:
             if not self._matches(operation) or self._loses_a_value(operation):
                 continue
@@ -175,8 +185,8 @@ class _Search:
                 if operation.writes[0] not in missing:
                     continue  # it can just as well happen later
                 missing.remove(operation.writes[0])  # operations like it are interchangeable
-            found.append(operation)
-        return sorted(found, key=lambda each: -each.deadline)
+            candidates.append(operation)
+        return sorted(candidates, key=lambda each: -each.deadline)
 
     def _loses_a_value(self, operation: _Operation) -> bool:
         """Return True if the operation overwrites a value that must still be read and is never written again."""
@@ -194,9 +204,11 @@ class _Search:
         self._count(operation, -1)
         self._identity ^= operation.token
         for cell in cells:
-            old, new = self._values.get(cell[0]), cell if self._wanted[cell] else None
+            key, _ = cell
+            old = self._values.get(key)
+            new = cell if self._wanted[cell] else None
             if old != new:
-                self._values[cell[0]] = new
+                self._values[key] = new
                 self._identity ^= (self._tokens[old] if old else 0) ^ (self._tokens[new] if new else 0)
         self._pending = [each for each in self._pending if each is not operation]
         self._admit()
@@ -207,6 +219,7 @@ class _Search:
         self._count(operation, 1)
 
     def _count(self, operation: _Operation, change: int) -> None:
+        """Add the operation to the counts of those that are not placed, or remove it if `change` is -1."""
         required = change if operation.deadline < NEVER else 0
         self._left += required
         for cell in operation.reads:

@@ -32,8 +32,10 @@ __all__ = [
 
 MESSAGE_BYTES_MAX = 64 << 20
 ATTEMPT_S_MAX = 0.8
+"""The timeout of one attempt of a `Redirector`."""
 PAUSE_S_MIN = 0.01
 PAUSE_S_MAX = 0.25
+"""The pause after a round in which no server has answered. It doubles from the first to the second of these."""
 log = logging.getLogger("nokv.rpc")
 
 T = TypeVar("T")
@@ -130,27 +132,35 @@ class Failover:
         While an attempt is open, those that have refused are asked again, because one of them may have taken over.
         A `patient` call asks no other server until the preferred one has failed.
         """
-        one_at_a_time, todo = self._hedge_s == math.inf, self._order()
+        one_at_a_time = self._hedge_s == math.inf
+        todo = self._order()
         now = time.monotonic if one_at_a_time else asyncio.get_running_loop().time
-        deadline, hedge_s = now() + timeout_s, min(self._hedge_s, timeout_s / (2 * len(todo)))
+        deadline = now() + timeout_s
+        hedge_s = min(self._hedge_s, timeout_s / (2 * len(todo)))  # so that all are asked in the first half
         begins_alone = len(todo) == 1 or (patient and bool(self.preferred))
         refusals: dict[str, NoKVError] = {}
         may_be_elected: set[str] = set()  # A blocking call is not repeated, so it asks these again if they are named.
         attempts: dict[asyncio.Future[T | NoKVError], str] = {}
         try:
             while attempts or (todo and now() < deadline):
+                # 1. Ask the next server.
                 ended = []
                 if todo and (left_s := deadline - now()) > 0:
-                    address, is_first = todo.pop(0), not (attempts or refusals)
+                    address = todo.pop(0)
+                    is_first = not (attempts or refusals)
                     if one_at_a_time or (is_first and begins_alone):  # This needs no task.
                         ended.append((address, await ask(address, left_s, is_first)))
                     else:
                         attempts[asyncio.ensure_future(ask(address, left_s, is_first))] = address
+
+                # 2. Wait a little for the open attempts. If all are silent, the others get another turn.
                 if attempts:
                     done, _ = await asyncio.wait(attempts, timeout=hedge_s, return_when=asyncio.FIRST_COMPLETED)
-                    ended = [(attempts.pop(one), one.result()) for one in list(attempts) if one in done]
+                    ended = [(attempts.pop(task), task.result()) for task in list(attempts) if task in done]
                     if not (ended or todo):
                         todo = [address for address in refusals if address not in attempts.values()]
+
+                # 3. Return an answer. After a refusal that names a leader, ask that one next.
                 for address, outcome in ended:
                     if not isinstance(outcome, NoKVError):
                         self.preferred = address
@@ -215,21 +225,23 @@ class Redirector(Generic[S]):
         self._closed = False
 
     def stub(self, address: str) -> S:
+        """Return the stub for a server. A channel that has been replaced gets a new one."""
         if self._closed:
             raise Unavailable(f"the {self._what} client is closed")
         channel = self._channels.get(address)
-        known = self._stubs.get(address)
-        if known is None or known[0] is not channel:
-            known = self._stubs[address] = (channel, self._make_stub(channel))
-        return known[1]
+        its_channel, stub = self._stubs.get(address, (None, None))
+        if stub is None or its_channel is not channel:
+            stub = self._make_stub(channel)
+            self._stubs[address] = (channel, stub)
+        return stub
 
     async def untrusted(self, address: str, error: RpcError) -> NotTrusted | None:
         """Return the certificate problem that caused a call to fail, if any. Each new problem is logged once."""
-        found = await self._channels.refusal(address, error)
-        if found is not None and str(found) != self._last_logged:
-            self._last_logged = str(found)
-            log.warning("%s %s; %s", self._what, found, found.hint)
-        return found
+        problem = await self._channels.refusal(address, error)
+        if problem is not None and str(problem) != self._last_logged:
+            self._last_logged = str(problem)
+            log.warning("%s %s; %s", self._what, problem, problem.hint)
+        return problem
 
     def pause_s(self, attempt: int) -> float:
         return self._rng.uniform(0.5, 1.0) * min(PAUSE_S_MAX, PAUSE_S_MIN * (1 << min(attempt, 8)))
@@ -244,7 +256,7 @@ class Redirector(Generic[S]):
         """
         now = asyncio.get_running_loop().time
         deadline = now() + (self._timeout_s if timeout_s is None else timeout_s)
-        unknown = False  # True if some attempt may have taken effect
+        may_have_happened = False
         last: NoKVError | None = None
 
         async def ask(address: str, left_s: float, _is_first: bool) -> T | NoKVError:
@@ -255,7 +267,9 @@ class Redirector(Generic[S]):
                 last = await self.untrusted(address, error) or error_from_rpc(error)
                 if not isinstance(last, (NotLeader, Unavailable, Busy)):
                     raise last from None
-                unknown |= isinstance(last, Unavailable) and not isinstance(last, NotTrusted) and not error.unprocessed
+                may_have_happened |= (
+                    isinstance(last, Unavailable) and not isinstance(last, NotTrusted) and not error.unprocessed
+                )
                 return last
 
         rounds = 0
@@ -264,14 +278,14 @@ class Redirector(Generic[S]):
                 return await self._failover.first_answer(ask, deadline - now(), patient=True)
             except NoAnswer as failed:
                 untrusted = [error for error in failed.refusals if isinstance(error, NotTrusted)]
-                if len(untrusted) >= len(self.addresses) and not unknown:
+                if len(untrusted) >= len(self.addresses) and not may_have_happened:
                     raise untrusted[-1] from None  # Every server has a certificate problem, so waiting will not help.
             await asyncio.sleep(min(self.pause_s(rounds), max(0.0, deadline - now())))
             rounds += 1
         text = f"no {self._what} answered in time; the last one said: {last}"
         if not write:
             raise DeadlineExceeded(text)
-        raise Indeterminate(text) if unknown else Unavailable(text)
+        raise Indeterminate(text) if may_have_happened else Unavailable(text)
 
     async def at(self, address: str, send: Callable[[S, float], Awaitable[T]], timeout_s: float | None = None) -> T:
         """Call `send(stub, seconds)` once, on the server at `address`."""

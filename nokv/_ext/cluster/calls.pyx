@@ -264,6 +264,7 @@ cdef class Request:
         """Return the packed answer of one step of a group, or the marker for a step that has none."""
         if type(result) is bytes:
             return result
+        # The store has left out a step that is absent. Across regions, another result says that the outcome is unknown.
         return ALONE if result is None or not self.spans else UNSURE
 
     def failed(self, error):

@@ -26,8 +26,11 @@ __all__ = ["AnswerTooLarge", "EngineBackend", "Entry", "now_ms"]
 FIRST_PAGE_ROWS = 32
 PAGE_ROWS_MAX = 8192
 PAGE_BYTES = 2 << 20
+"""The pages of a scan grow from FIRST_PAGE_ROWS, at most fourfold each time, until they reach one of these limits."""
 REVERSED_AT_ONCE = 128
+"""A reverse scan reads this many rows forwards, and then yields them backwards."""
 GROUP_BYTES = 1 << 20
+"""Maximum size of the writes in one request, unless it has only one."""
 
 _T = TypeVar("_T")
 Entry = tuple[bytes, bytes, int]
@@ -43,6 +46,8 @@ def now_ms() -> int:
 
 
 class EngineBackend(Backend):
+    """A backend for another database. A subclass supplies the single requests at the end of this class."""
+
     group_keys: ClassVar[int]
     """Maximum number of keys that one request reads or writes."""
 
@@ -59,7 +64,7 @@ class EngineBackend(Backend):
     async def timestamp(self, deadline: float) -> int:
         return (await self.hold(deadline)).timestamp
 
-    # -- rows with expiry times, for transfer--------------------------------------------------------------------------
+    # -- rows with expiry times, for transfer -------------------------------------------------------------------------
     async def rows(self, low: bytes, high: bytes, timestamp: int) -> AsyncIterator[list[Row]]:
         """Yield pages of (key, value, expires_at_ms). No page is empty."""
         async for page in self._forwards(Scan(low, high), timestamp, None):
@@ -67,39 +72,41 @@ class EngineBackend(Backend):
             yield [(key, value, ends.get(lease)) for key, value, lease in page]
 
     async def expiries(self, low: bytes, high: bytes, hold: Hold, deadline: float) -> dict[bytes, int]:
-        found: dict[bytes, int] = {}
+        expiries: dict[bytes, int] = {}
         if self.keeps_ttl:
             async for page in self._forwards(Scan(low, high, values=False), hold.timestamp, None):
                 ends = await self._lease_ends({lease for _, _, lease in page if lease}, hold.timestamp)
-                found.update((key, ends[lease]) for key, _, lease in page if lease)
-        return found
+                expiries.update((key, ends[lease]) for key, _, lease in page if lease)
+        return expiries
 
     async def expiring(self, low: bytes, high: bytes) -> bool:
+        """Return True if a key of [low, high) has a time to live."""
         if self.keeps_ttl:
-            async for page in self._forwards(
-                Scan(low, high, values=False), await self.timestamp(self.deadlines.deadline(None)), None
-            ):
+            timestamp = await self.timestamp(self.deadlines.deadline(None))
+            async for page in self._forwards(Scan(low, high, values=False), timestamp, None):
                 if any(lease for _, _, lease in page):
                     return True
         return False
 
     def check_rows(self, rows: Sequence[Row]) -> None:
-        self._check([row[:2] for row in rows], _expiries(rows))
+        """Raise NotSupported for a row that the server cannot store."""
+        self._check([(key, value) for key, value, _ in rows], _expiries(rows))
 
     async def put_rows(self, rows: Sequence[Row]) -> None:
         """Write the rows in groups. The client's timeout bounds each group."""
         self.check_rows(rows)
         expiries = _expiries(rows)
-        for group in self._groups([row[:2] for row in rows]):
+        for group in self._groups([(key, value) for key, value, _ in rows]):
             await self._write_group(group, expiries, self.deadlines.deadline(None))
 
     # -- reads --------------------------------------------------------------------------------------------------------
     async def read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
-        wanted = [key for key in dict.fromkeys(keys) if key]
-        found: dict[bytes, bytes] = {}
-        at, count = 0, self.group_keys
-        while at < len(wanted):
-            group = wanted[at : at + count]
+        wanted = [key for key in dict.fromkeys(keys) if key]  # These servers refuse the empty key, and never have it.
+        values: dict[bytes, bytes] = {}
+        done = 0
+        count = self.group_keys  # falls if the values are too large for one answer
+        while done < len(wanted):
+            group = wanted[done : done + count]
             try:
                 pairs, read_ts = await self._read_group(group, read_ts, deadline)
             except AnswerTooLarge:
@@ -107,14 +114,14 @@ class EngineBackend(Backend):
                     raise
                 count = max(1, len(group) // 4)
                 continue
-            found.update(pairs)
-            at += len(group)
-        return [found.get(key) for key in keys]
+            values.update(pairs)
+            done += len(group)
+        return [values.get(key) for key in keys]
 
     async def pages(self, scan: Scan, hold: Hold, timeout_s: Timeout) -> AsyncIterator[list[Pair]]:
         walk = self._backwards if scan.reverse else self._forwards
         async for page in walk(scan, hold.timestamp, timeout_s):
-            yield [entry[:2] for entry in page]
+            yield [(key, value) for key, value, _ in page]
 
     async def _forwards(self, scan: Scan, timestamp: int, timeout_s: Timeout) -> AsyncIterator[list[Entry]]:
         """Yield pages in key order.
@@ -145,7 +152,7 @@ class EngineBackend(Backend):
         """
         starts: list[bytes] = []
         async for page in self._forwards(Scan(scan.low, scan.high, values=False), timestamp, timeout_s):
-            starts += [entry[0] for entry in page[::REVERSED_AT_ONCE]]
+            starts += [key for key, _, _ in page[::REVERSED_AT_ONCE]]
         high = scan.high
         for low in reversed(starts):
             part = Scan(low, high, limit=REVERSED_AT_ONCE + 1, values=scan.values)
@@ -187,12 +194,12 @@ class EngineBackend(Backend):
         group: list[Write] = []
         size = 0
         for key, value in dict(writes).items():
-            more = len(key) + len(value or b"")
-            if group and (len(group) == self.group_keys or size + more > GROUP_BYTES):
+            write_bytes = len(key) + len(value or b"")
+            if group and (len(group) == self.group_keys or size + write_bytes > GROUP_BYTES):
                 yield group
                 group, size = [], 0
             group.append((key, value))
-            size += more
+            size += write_bytes
         if group:
             yield group
 
@@ -238,5 +245,6 @@ class EngineBackend(Backend):
 
 
 def _expiries(rows: Sequence[Row]) -> dict[bytes, int]:
+    """Return the expiry time of each key whose last row has one."""
     last = {key: expires_at_ms for key, _, expires_at_ms in rows}
     return {key: expires_at_ms for key, expires_at_ms in last.items() if expires_at_ms is not None}

@@ -38,7 +38,8 @@ class EtcdBackend(EngineBackend):
         self.tls = load_tls(tls_dir)
         self._members = Members(address, self.tls)
         self._granted: dict[int, int] = {}  # a Unix second -> the lease of the values that expire in it
-        self._ends: tuple[int, dict[int, int]] = (0, {})  # a revision, and the ends of the leases seen at it
+        self._ends: dict[int, int] = {}  # lease -> the Unix time in milliseconds at which it ends
+        self._ends_revision = 0  # the revision at which those leases were seen
 
     def _unconnected(self) -> EtcdBackend:
         return EtcdBackend(self._address, self.deadlines.timeout_s, self.tls)
@@ -63,15 +64,16 @@ class EtcdBackend(EngineBackend):
         return Hold(answer.header.revision, now_ms())
 
     async def _read_group(self, keys: list[bytes], read_ts: int, deadline: float) -> tuple[list[Pair], int]:
-        found, revision = await self._records(keys, read_ts, deadline)
-        return [(record.key, record.value) for record in found], revision
+        records, revision = await self._records(keys, read_ts, deadline)
+        return [(record.key, record.value) for record in records], revision
 
     async def _records(
         self, keys: Sequence[bytes], revision: int, deadline: float, *, keys_only: bool = False
     ) -> tuple[list[pb.KeyValue], int]:
+        """Return the records of those keys that exist, and the revision they were read at. 0 means the present."""
         reads = [_read(key, revision=min(revision, REVISION_MAX), keys_only=keys_only) for key in keys]
         answer = await self._ask("Txn", pb.TxnRequest(success=reads), deadline)
-        return _found(answer), revision or answer.header.revision
+        return _records_in(answer), revision or answer.header.revision
 
     async def _read_range(self, scan: Scan, read_ts: int, deadline: float) -> list[Entry]:
         if scan.high == OPEN:  # only the empty key is below it
@@ -87,8 +89,8 @@ class EtcdBackend(EngineBackend):
         return [(record.key, record.value, record.lease) for record in answer.kvs]
 
     async def get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]:
-        found, _ = await self._records([key] if key else [], 0, deadline)
-        return (found[0].value, self._version(found[0])) if found else (None, 0)
+        records, _ = await self._records([key] if key else [], 0, deadline)
+        return (records[0].value, self._version(records[0])) if records else (None, 0)
 
     def _version(self, record: pb.KeyValue) -> int:
         return record.mod_revision if self.unique_versions else record.version
@@ -98,9 +100,9 @@ class EtcdBackend(EngineBackend):
 
         The times are cached per revision, so a keep-alive cannot make two scans differ.
         """
-        if self._ends[0] != timestamp or len(self._ends[1]) > LEASES_MAX:
-            self._ends = timestamp, {}
-        ends = self._ends[1]
+        if self._ends_revision != timestamp or len(self._ends) > LEASES_MAX:
+            self._ends_revision, self._ends = timestamp, {}
+        ends = self._ends  # A scan at another revision may replace the dict meanwhile.
         for lease in leases.difference(ends):
             answer = await self._ask(
                 "LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=lease), self.deadlines.deadline(None)
@@ -118,17 +120,17 @@ class EtcdBackend(EngineBackend):
         # "Not changed after the snapshot" would also hold for a deleted key, so the exact revisions are compared.
         before = dict.fromkeys(keys, 0)
         try:
-            for at in range(0, len(keys), self.group_keys):
-                group = keys[at : at + self.group_keys]
-                found, _ = await self._records(group, commit.hold.timestamp, deadline, keys_only=True)
-                before.update((record.key, record.mod_revision) for record in found)
+            for start in range(0, len(keys), self.group_keys):
+                group = keys[start : start + self.group_keys]
+                records, _ = await self._records(group, commit.hold.timestamp, deadline, keys_only=True)
+                before.update((record.key, record.mod_revision) for record in records)
         except PreconditionFailed:
             raise Conflict("etcd was compacted since this transaction began", hint=RUN_AGAIN) from None
         unchanged = [pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=mod) for key, mod in before.items()]
         answer = await self._write_if(unchanged, commit.writes, commit.expiries, deadline)
         if not answer.succeeded:
-            now = {record.key: record.mod_revision for record in _found(answer)}
-            key = next(key for key in keys if now.get(key, 0) != before[key])
+            current = {record.key: record.mod_revision for record in _records_in(answer)}
+            key = next(key for key in keys if current.get(key, 0) != before[key])
             message = f"{key[:64]!r} was written since this transaction began"
             raise Conflict(message, first=key, end=key + b"\0", hint=RUN_AGAIN)
 
@@ -143,7 +145,7 @@ class EtcdBackend(EngineBackend):
             condition = pb.Compare(key=key, target=pb.Compare.VERSION, version=expected)
         answer = await self._write_if([condition], [(key, value)], expiries, deadline)
         if not answer.succeeded:
-            raise wrong_version(key, next(map(self._version, _found(answer)), 0), expected)
+            raise wrong_version(key, next(map(self._version, _records_in(answer)), 0), expected)
         if value is None:
             return 0
         return answer.header.revision if self.unique_versions else expected + 1
@@ -177,6 +179,7 @@ class EtcdBackend(EngineBackend):
     async def _operation(
         self, key: bytes, value: bytes | None, expires_ms: int | None, deadline: float
     ) -> pb.RequestOp:
+        """Return etcd's operation for one write. A value that has expired already is a delete."""
         if value is None or (expires_ms is not None and expires_ms <= now_ms()):
             return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))
         lease = 0 if expires_ms is None else await self._lease(math.ceil(expires_ms / 1000), deadline)
@@ -196,5 +199,5 @@ def _read(key: bytes, **options: Any) -> pb.RequestOp:
     return pb.RequestOp(request_range=pb.RangeRequest(key=key, **options))
 
 
-def _found(answer: pb.TxnResponse) -> list[pb.KeyValue]:
+def _records_in(answer: pb.TxnResponse) -> list[pb.KeyValue]:
     return [record for response in answer.responses for record in response.response_range.kvs]

@@ -34,12 +34,14 @@ KEY_BYTES_MAX = 4096
 VALUE_BYTES_MAX = 4_000_000
 """The package accepts no answer above 4 MiB, so a larger value could be written but never read."""
 MESSAGE_CHARS_MAX = 300
+"""The errors of the package are cut to this length."""
 EXIT_WAIT_S = 2.0
-_LOST = ("WriteConflict", "Failed to resolve lock")
+"""Maximum time for which an exiting program waits for the threads of the package."""
+_CONFLICT_TEXTS = ("WriteConflict", "Failed to resolve lock")
 """These errors come from the first phase of a commit, so nothing was committed."""
 
 _started_in: set[int] = set()  # the process in which the threads of the package run
-_rolling_back: set[int] = set()  # the ids of the package's transactions
+_rolling_back: set[int] = set()  # the ids of the package's transactions whose rollback is under way
 _exiting = threading.Event()
 
 
@@ -117,13 +119,13 @@ class TikvBackend(EngineBackend):
                     return await call(tikv)
             except Exception as error:
                 if "message length too large" in str(error):
-                    raise AnswerTooLarge(_said(error)) from None
-                self._give_up(tikv)
-                raise Again(Unavailable(_said(error))) from None
+                    raise AnswerTooLarge(_message_of(error)) from None
+                self._drop_client(tikv)
+                raise Again(Unavailable(_message_of(error))) from None
 
         return await self._repeating(attempt, deadline)
 
-    def _give_up(self, tikv: Any) -> None:
+    def _drop_client(self, tikv: Any) -> None:
         """Connect again after this client has failed, because the package never looks up a store's address twice."""
         if self._tikv is tikv:
             self._tikv = None
@@ -192,6 +194,7 @@ class TikvBackend(EngineBackend):
         return begun
 
     def _abandon(self, transaction: Any) -> None:
+        """Roll back a transaction of the package in the background, unless it has been used for a commit."""
         if transaction in self._unused:
             self._unused.remove(transaction)
             self._finishing.start(self._roll_back(transaction))
@@ -205,7 +208,7 @@ class TikvBackend(EngineBackend):
             async with asyncio.timeout(self.deadlines.timeout_s):
                 await transaction.rollback()
         except Exception as error:  # its locks expire by themselves
-            raise Unavailable(_said(error)) from None
+            raise Unavailable(_message_of(error)) from None
         finally:
             _rolling_back.discard(id(transaction))
 
@@ -224,6 +227,7 @@ class TikvBackend(EngineBackend):
         await self._send(commit.hold, commit.writes, deadline)
 
     async def _send(self, begun: _Begun, writes: Sequence[Write], deadline: float) -> None:
+        """Commit the writes in the package's transaction. Raise Conflict or Indeterminate if that fails."""
         transaction = begun.transaction
         self.deadlines.check_open()
         self._unused.remove(transaction)
@@ -238,14 +242,14 @@ class TikvBackend(EngineBackend):
             async with asyncio.timeout_at(deadline):
                 await asyncio.shield(transaction.commit())
         except Exception as error:
-            if not any(words in str(error) for words in _LOST):
-                self._give_up(begun.tikv)
+            if not any(words in str(error) for words in _CONFLICT_TEXTS):
+                self._drop_client(begun.tikv)
                 # Do not roll back. If the primary key is committed, that would remove the writes to the other keys.
-                raise unanswered(_said(error)) from None
+                raise unanswered(_message_of(error)) from None
             self._finishing.start(self._roll_back(transaction))
             message = "one of its keys was written since this transaction began"
             raise Conflict(message, first=writes[0][0], end=writes[-1][0] + b"\0", hint=RUN_AGAIN) from None
 
 
-def _said(error: Exception) -> str:
+def _message_of(error: Exception) -> str:
     return f"tikv: {str(error)[:MESSAGE_CHARS_MAX] or 'no answer'}"

@@ -119,7 +119,8 @@ class Coordinators:
                 await asyncio.wait([refresh])
         await self._channels.close()
         while self._streams:
-            await self._streams.popitem()[1].close()
+            _, stream = self._streams.popitem()
+            await stream.close()
 
     async def _call(self, name: str, request: Any, timeout_s: float) -> Any:
         """Return the first answer of any coordinator, or None if that answer is NOT_FOUND.
@@ -153,6 +154,7 @@ class Coordinators:
                 logger.warning("%s", error)
 
     def _plan_refresh(self) -> None:
+        """Call `_ask_again` after REFRESH_S."""
         loop, reference = asyncio.get_running_loop(), weakref.ref(self)  # A dropped client must not be kept alive.
 
         def begin() -> None:
@@ -162,6 +164,7 @@ class Coordinators:
         self._refresh = loop.call_later(REFRESH_S, begin)
 
     async def _ask_again(self) -> None:
+        """Make the smallest call whose answer names the coordinators, and plan the next one."""
         try:
             if self._tls is not None and (certificate := self._tls.material().certificate) != self._certificate:
                 # The coordinators warn of the old certificate until a new connection shows them the renewed one.
@@ -175,6 +178,7 @@ class Coordinators:
         self._plan_refresh()
 
     def _error_of(self, refusals: list[NoKVError], timeout_s: float) -> NoKVError:
+        """Return the error of a call that no coordinator has answered."""
         hint = "" if self._folder is None else self._folder.silence_hint
         if not refusals:
             addresses = ", ".join(self._failover.addresses)
@@ -203,15 +207,16 @@ class Coordinators:
         except RpcError as error:
             if error.code() is StatusCode.NOT_FOUND:
                 return None
-            if (found := await self._channels.refusal(address, error)) is not None:
-                return found
-            said = short_details(error.details() or "")
+            if (untrusted := await self._channels.refusal(address, error)) is not None:
+                return untrusted
+            details = short_details(error.details() or "")
             failure = error_from_rpc(error, address)
             if error.code() is StatusCode.PERMISSION_DENIED or isinstance(failure, UsageError):
                 raise failure from None  # Every coordinator would refuse this request, however often it is asked.
             if isinstance(failure, WrongCluster):
-                return self._of_another_cluster(f"{address}: {said}")
-            reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {said}"
+                return self._of_another_cluster(f"{address}: {details}")
+            # Any other failure sends `Failover` on to the next coordinator, or to the one that this has named.
+            reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {details}"
             return NotLeader(reason, address=trailers(error).get("nokv-leader", ""))
         try:
             self._cluster.learn(answer.view.cluster_id if hasattr(answer, "view") else "")

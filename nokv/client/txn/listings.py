@@ -30,11 +30,11 @@ async def read_expiries(sender: Sender, low: bytes, high: bytes, read_ts: int, d
 
     The times are in Unix milliseconds.
     """
-    found, low = await first_expiries(sender, low, high, read_ts, deadline)
+    expiries, low = await first_expiries(sender, low, high, read_ts, deadline)
     while _goes_on(low, high):
         more, low = await first_expiries(sender, low, high, read_ts, deadline)
-        found |= more
-    return found
+        expiries |= more
+    return expiries
 
 
 async def first_expiries(
@@ -48,24 +48,24 @@ async def first_expiries(
 
 async def expiries_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadline: float) -> dict[bytes, int]:
     """Like `read_expiries` for single keys, with one request to each region."""
-    found: dict[bytes, int] = {}
-    ignored: list[bytes] = []
+    expiries: dict[bytes, int] = {}
+    ignored: list[bytes] = []  # the keys that a store before release 0.8.0 has left out
 
     async def ask(route: Route, positions: list[int]) -> None:
-        key, *more = (keys[at] for at in positions)
+        key, *more = (keys[position] for position in positions)
         request = admin_pb2.ExpiriesRequest(start_key=key, end_key=key + b"\0", read_ts=read_ts, more_keys=more)
         answer = await _expiries_call(sender, deadline, request)(route)
-        found.update((expiry.key, expiry.expires_at_ms) for expiry in answer.found)
+        expiries.update((expiry.key, expiry.expires_at_ms) for expiry in answer.found)
         if not answer.covers_more_keys:
             ignored.extend(more)
 
     await sender.everywhere([(key, None) for key in keys], ask, deadline, read_ts=read_ts)
-    for at in range(0, len(ignored), SINGLE_REQUESTS_MAX):
-        part = ignored[at : at + SINGLE_REQUESTS_MAX]
+    for start in range(0, len(ignored), SINGLE_REQUESTS_MAX):
+        part = ignored[start : start + SINGLE_REQUESTS_MAX]
         reads = (read_expiries(sender, key, key + b"\0", read_ts, deadline) for key in part)
-        for expiries in await asyncio.gather(*reads):
-            found |= expiries
-    return found
+        for single in await asyncio.gather(*reads):
+            expiries |= single
+    return expiries
 
 
 class _SharedRequest:
@@ -163,25 +163,28 @@ def _goes_on(next_key: bytes, high: bytes) -> bool:
 def _expiries_call(sender: Sender, deadline: float, request: Any) -> Callable[[Route], Awaitable[Any]]:
     """Return a function that sends this request once to the leader of a region, and raises Again if it may repeat."""
     read_ts = request.read_ts
+    silence_s = sender.deadlines.left(deadline) / 2  # leaves time to find another leader
 
     async def ask(route: Route) -> Any:
-        request.region_id, failure = route.region.region_id, None
+        request.region_id = route.region.region_id
+        failure = None
         try:
             if not (stores := route.candidates()):
                 raise Unavailable("the region has no known store")
             timeout_s = min(sender.deadlines.left(deadline), silence_s)
-            answer = await sender.pool.call(stores[0][1], "Expiries", request, timeout_s)
+            _, address = stores[0]
+            answer = await sender.pool.call(address, "Expiries", request, timeout_s)
         except NoKVError as error:
             # Admin reports a changed range as a plain NoKVError.
-            is_passing = isinstance(error, (RetryError, Unavailable)) or type(error) is NoKVError
-            failure = Again(error) if is_passing else error
+            is_transient = isinstance(error, (RetryError, Unavailable)) or type(error) is NoKVError
+            failure = Again(error) if is_transient else error
         # The request has no epoch. An ordinary read proves that the region is unchanged, or else updates the route. It
         # also proves that the versions at `read_ts` had not been collected.
         commands = pack_scan(request.start_key, request.start_key + b"\0", 1, keys_only=True)
-        results_of((await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline))[1], 1)
+        _, packed = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
+        results_of(packed, 1)  # This raises Again if a lock is in the way.
         if failure is not None:
             raise failure
         return answer
 
-    silence_s = sender.deadlines.left(deadline) / 2  # leaves time to find another leader
     return ask

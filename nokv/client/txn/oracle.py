@@ -25,6 +25,7 @@ __all__ = ["AHEAD", "FOR_LONG", "IDS_S", "UNREAD_MS", "Oracle"]
 AHEAD = 1024
 """More than the writes that one region can acknowledge within a millisecond of the coordinator's clock."""
 TOGETHER_MAX = 4096
+"""Maximum number of callers that share one request."""
 FOR_LONG = 0
 """A value of `hold_ms` that means ten minutes, for a timestamp that the program may store and read at later."""
 UNREAD_MS = 1
@@ -33,6 +34,9 @@ IDS_S = 2.0
 """How long the timestamps of one range serve as ids. It bounds the versions that a store searches for a commit."""
 IDS_MIN, IDS_MAX = 256, 32_768
 """The size of such a range. It doubles whenever one is used up in time."""
+
+_Callers = list[tuple[asyncio.Future[int], float]]
+"""The callers that share one request, each with its future and its deadline."""
 
 
 class Oracle:
@@ -87,12 +91,13 @@ class Oracle:
             except TimeoutError:
                 raise DeadlineExceeded("the deadline passed while a coordinator was asked for timestamps") from None
             try:
-                if self._ids is stock:
+                if self._ids is stock:  # Otherwise another caller has fetched a new range meanwhile.
                     return await self._refill(deadline, used_up=fresh)
             finally:
                 self._refilling.release()
 
     async def _refill(self, deadline: float, *, used_up: bool) -> tuple[Hold, float]:
+        """Fetch a new range of ids, and return the first as `commit_id` does."""
         count = self._ids_count = min(2 * self._ids_count, IDS_MAX) if used_up else self._ids_count
         requested_s = 0.0
 
@@ -107,6 +112,7 @@ class Oracle:
         return Hold(first), requested_s
 
     async def _retried(self, ask: Callable[[float], Awaitable[int]], deadline: float) -> int:
+        """Repeat `ask(seconds)` until a coordinator answers or the deadline has passed."""
         backoff = self._deadlines.backoff()
         while True:
             try:
@@ -131,7 +137,7 @@ class Timestamps:
 
     def __init__(self, control: Coordinators) -> None:
         self._control = control
-        self._open: dict[int, list[tuple[asyncio.Future[int], float]]] = {}  # the waiting callers, by `hold_ms`
+        self._open: dict[int, _Callers] = {}  # the requests that have not been sent, by `hold_ms`
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def take(self, timeout_s: float, hold_ms: int) -> int:
@@ -155,30 +161,26 @@ class Timestamps:
         waiting.append((future, deadline))
         return await future
 
-    def _send(self, hold_ms: int, waiting: list[tuple[asyncio.Future[int], float]]) -> None:
+    def _send(self, hold_ms: int, waiting: _Callers) -> None:
         if self._open.get(hold_ms) is waiting:
             del self._open[hold_ms]
         task = asyncio.get_running_loop().create_task(self._ask(hold_ms, waiting))
         self._tasks.add(task)
         task.add_done_callback(partial(self._ended, waiting))
 
-    def _ended(self, waiting: list[tuple[asyncio.Future[int], float]], task: asyncio.Task[None]) -> None:
+    def _ended(self, waiting: _Callers, task: asyncio.Task[None]) -> None:
         """Leave no caller waiting. Only a close cancels the task, possibly before it has begun."""
         self._tasks.discard(task)
         error = Closed("the client is closed") if task.cancelled() else task.exception()
         if error is not None:
-            for future, _ in waiting:
-                if not future.done():
-                    future.set_exception(copy.copy(error))
+            _fail_all(waiting, error)
 
-    async def _ask(self, hold_ms: int, waiting: list[tuple[asyncio.Future[int], float]]) -> None:
+    async def _ask(self, hold_ms: int, waiting: _Callers) -> None:
         timeout_s = min(deadline for _, deadline in waiting) - asyncio.get_running_loop().time()
         try:
             first = await self._control.timestamps(len(waiting) + AHEAD, timeout_s, hold_ms)
         except NoKVError as error:
-            for future, _ in waiting:
-                if not future.done():
-                    future.set_exception(copy.copy(error))  # each caller adds a traceback
+            _fail_all(waiting, error)
             return
         for number, (future, _) in enumerate(waiting):
             if not future.done():
@@ -188,6 +190,12 @@ class Timestamps:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def _fail_all(waiting: _Callers, error: BaseException) -> None:
+    for future, _ in waiting:
+        if not future.done():
+            future.set_exception(copy.copy(error))  # each caller adds a traceback
 
 
 class Holds:
@@ -205,7 +213,7 @@ class Holds:
             self._renewing = asyncio.get_running_loop().create_task(self._renew())
 
     async def _renew(self) -> None:
-        pause_s = HOLD_MS / 3000
+        pause_s = HOLD_MS / 1000 / 3  # so a hold survives a renewal that fails
         while True:
             await asyncio.sleep(pause_s)
             timestamps = {(hold.timestamp, hold.renew_ms) for hold in self._holds if not hold.released}

@@ -26,6 +26,7 @@ COMMIT_BYTES_MAX = 8 << 20
 """A commit whose changes take more memory than this is released in parts."""
 
 _UNWATCHED = 1 << 64
+"""The resolved timestamp of keys outside the watched ranges. It is above all others, so they keep nothing back."""
 
 
 @dataclass(slots=True)
@@ -41,44 +42,45 @@ class ChangeOrder:
     def __init__(self, ranges: list[KeyRange], after_ts: int) -> None:
         self.released_ts = after_ts
         """Every change up to this timestamp has been released."""
-        self._starts, self._resolved = [b""], [_UNWATCHED]  # a step function from keys to timestamps
+        # The key space is divided into segments. Each has its first key, and the timestamp up to which it is resolved.
+        self._starts, self._resolved = [b""], [_UNWATCHED]
         self._commits: dict[int, _Commit] = {}  # by timestamp, all above `released_ts`
         self._timestamps: list[int] = []  # the keys of `_commits`, as a heap
         for low, high in ranges:
-            for at in self._steps(low, high):
-                self._resolved[at] = after_ts
+            for index in self._segments(low, high):
+                self._resolved[index] = after_ts
 
     def add(self, low: bytes, high: bytes, page: ChangePage) -> list[RawChange]:
         """Add the answer for the range [low, high), and return the changes that it releases, in order."""
-        steps = self._steps(low, page.end)
+        segments = self._segments(low, page.end)
         for change in page.changes:
             if change.commit_ts <= page.resolved_ts:  # a later one comes again
-                self._add_if_new(change, steps)
+                self._add_if_new(change, segments)
         if page.end != high and page.resolved_ts > self.released_ts:
             self._commit_at(page.resolved_ts)  # so that the rest of the range is asked for next
-        for at in steps:
-            self._resolved[at] = max(self._resolved[at], page.resolved_ts)
+        for index in segments:
+            self._resolved[index] = max(self._resolved[index], page.resolved_ts)
         released: list[RawChange] = []
         if (resolved_ts := min(self._resolved)) > self.released_ts:
             self.released_ts = resolved_ts
-            self._join_steps()
+            self._join_segments()
             while self._timestamps and self._timestamps[0] <= resolved_ts:
                 released += _one_commit(self._commits.pop(heappop(self._timestamps)).changes)
         if self.is_within_large_commit:
-            self._join_steps()
+            self._join_segments()
             released += self._release_first_keys()
         return released
 
-    def _add_if_new(self, change: RawChange, steps: range) -> None:
+    def _add_if_new(self, change: RawChange, segments: range) -> None:
         """Keep the change, or those parts of a range delete, whose keys are not resolved up to it yet."""
         if change.end is None:
             if self._resolved[bisect_right(self._starts, change.key) - 1] < change.commit_ts:
                 self._keep(change)
             return
-        for at in steps:
-            end = self._starts[at + 1] if at + 1 < len(self._starts) else b""
-            common = intersection(self._starts[at], end, change.key, change.end)
-            if common and self._resolved[at] < change.commit_ts:
+        for index in segments:
+            end = self._starts[index + 1] if index + 1 < len(self._starts) else b""
+            common = intersection(self._starts[index], end, change.key, change.end)
+            if common and self._resolved[index] < change.commit_ts:
                 self._keep(RawChange(change.commit_ts, common[0], None, common[1]))
 
     def _keep(self, change: RawChange) -> None:
@@ -123,26 +125,28 @@ class ChangeOrder:
 
     def unresolved(self, timestamp: int) -> list[KeyRange]:
         """Return the ranges that are not resolved up to this timestamp."""
-        steps = zip(self._starts, [*self._starts[1:], b""], self._resolved, strict=True)
-        return disjoint([(low, high) for low, high, resolved_ts in steps if resolved_ts < timestamp])
+        segments = zip(self._starts, [*self._starts[1:], b""], self._resolved, strict=True)
+        return disjoint([(low, high) for low, high, resolved_ts in segments if resolved_ts < timestamp])
 
-    def _join_steps(self) -> None:
-        kept = [at for at, ts in enumerate(self._resolved) if not at or ts != self._resolved[at - 1]]
+    def _join_segments(self) -> None:
+        """Join adjacent segments that are resolved up to the same timestamp."""
+        kept = [index for index, ts in enumerate(self._resolved) if not index or ts != self._resolved[index - 1]]
         if len(kept) == len(self._resolved):
             return
-        self._starts = [self._starts[at] for at in kept]
-        self._resolved = [self._resolved[at] for at in kept]
+        self._starts = [self._starts[index] for index in kept]
+        self._resolved = [self._resolved[index] for index in kept]
 
-    def _steps(self, low: bytes, high: bytes) -> range:
-        """Make steps begin at both bounds, and return the positions of those between them."""
+    def _segments(self, low: bytes, high: bytes) -> range:
+        """Make segments begin at both bounds, and return the positions of those between them."""
         return range(self._cut(low), self._cut(high) if high else len(self._starts))
 
     def _cut(self, key: bytes) -> int:
-        at = bisect_left(self._starts, key)
-        if at == len(self._starts) or self._starts[at] != key:
-            self._starts.insert(at, key)
-            self._resolved.insert(at, self._resolved[at - 1])
-        return at
+        """Make a segment begin at `key`, and return its position."""
+        index = bisect_left(self._starts, key)
+        if index == len(self._starts) or self._starts[index] != key:
+            self._starts.insert(index, key)
+            self._resolved.insert(index, self._resolved[index - 1])
+        return index
 
 
 def _one_commit(changes: list[RawChange]) -> Iterator[RawChange]:
@@ -160,6 +164,7 @@ def _one_commit(changes: list[RawChange]) -> Iterator[RawChange]:
     for low, high in ranges:
         yield RawChange(changes[0].commit_ts, low, None, high)
     for change in changes:
-        is_repeated = change.value is None and any(a <= change.key and (not b or change.key < b) for a, b in parts)
+        key = change.key
+        is_repeated = change.value is None and any(low <= key and (not high or key < high) for low, high in parts)
         if change.end is None and not is_repeated:
             yield change

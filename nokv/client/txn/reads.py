@@ -56,7 +56,8 @@ class Reader:
 
     async def _read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
         values: list[bytes | None] = [None] * len(keys)
-        needs_ts, overtaking = False, Overtaking()
+        needs_ts = False
+        overtaking = Overtaking()
 
         async def read(route: Route, positions: list[int]) -> None:
             nonlocal needs_ts, follower
@@ -68,7 +69,7 @@ class Reader:
             replica = self._sender.followers.choose(route, ts) if follower else None
             while done < len(positions):  # large values arrive in several answers, all at one timestamp
                 wanted = positions[done:]
-                commands = pack_gets([keys[at] for at in wanted])
+                commands = pack_gets([keys[position] for position in wanted])
                 reply, packed = await self._sender.read(replica, route, commands, read_ts=ts, deadline=deadline)
                 try:
                     results = results_of(packed, len(wanted), partial=reply.read_ts != 0)
@@ -78,10 +79,10 @@ class Reader:
                         raise
                     needs_ts = True  # a read at a timestamp passes the locks of later transactions
                     return
-                for at, result in zip(wanted, results, strict=False):
+                for position, result in zip(wanted, results, strict=False):
                     if result is not None and not isinstance(result, bytes):
                         raise Corruption(f"a point read was answered with {type(result).__name__}")
-                    values[at] = result
+                    values[position] = result
                 ts = reply.read_ts
                 done += len(results)
 
@@ -96,24 +97,30 @@ class Reader:
         return not scan.reverse and self.tail.low <= scan.low < self.tail.end and (scan.limit or 0) > self.tail.pairs
 
     async def pages(self, scan: Scan, hold: Hold, timeout_s: Timeout) -> AsyncIterator[list[Pair]]:
-        low, high, _, left, _, _ = scan
-        done, families = bool(high and low >= high), in_area(low)
-        ahead: _Page | None = None
+        """Yield the pairs of a scan, one answer at a time. `timeout_s` bounds each request."""
+        low, high, left = scan.low, scan.high, scan.limit
+        done = bool(high and low >= high)
+        is_named_family = in_area(low)
+        ahead: _Page | None = None  # the second region's page, if that was read together with the first
         boundary = b"" if done else self._boundary_in(scan)
         while not done:
-            rest = scan._replace(low=low, high=high, limit=left)
+            remainder = scan._replace(low=low, high=high, limit=left)
             deadline = self._sender.deadlines.deadline(timeout_s)
             if boundary:
-                page, ahead = await self._both_sides(rest, boundary, hold.timestamp, deadline)
+                page, ahead = await self._both_sides(remainder, boundary, hold.timestamp, deadline)
                 boundary = b""
+            elif ahead is not None:
+                page, ahead = ahead, None
             else:
-                page, ahead = ahead or await self._scan_step(rest, hold.timestamp, deadline), None
+                page = await self._scan_step(remainder, hold.timestamp, deadline)
+
             pairs, low, high, done = page
             if left is not None:
                 del pairs[left:]
-            if not families:  # skip the regions that hold only named families
-                low, high = AREA_END if in_area(low) else low, AREA_START if in_area(high) else high
-            left = None if left is None else left - len(pairs)
+                left -= len(pairs)
+            if not is_named_family:  # skip the regions that hold only named families
+                low = AREA_END if in_area(low) else low
+                high = AREA_START if in_area(high) else high
             done = done or left == 0 or bool(high and low >= high)
             yield pairs
 
@@ -126,12 +133,13 @@ class Reader:
         find = self._sender.cache.find
         first = find(scan.low)
         key = b"" if first is None else first.region.end_key
-        if not key or b"" < scan.high <= key or in_area(key) != in_area(scan.low) or (second := find(key)) is None:
+        leaves_first_region = key and not b"" < scan.high <= key
+        if not leaves_first_region or in_area(key) != in_area(scan.low) or (second := find(key)) is None:
             return b""
         if self.crosses(scan):
             return key
         if scan.limit is not None and scan.limit < TOGETHER_KEYS_MAX:
-            return b""
+            return b""  # The first region probably has enough pairs.
         end = second.region.end_key
         return key if scan.high and (not end or scan.high <= end) else b""
 
@@ -146,7 +154,8 @@ class Reader:
             if len(first.pairs) == scan.limit:
                 self.tail = Tail(b"", b"", 0)  # the region has grown
                 return first, None
-            return first, await second if (first.low, first.high) == (beyond.low, beyond.high) else None
+            is_adjacent = (first.low, first.high) == (beyond.low, beyond.high)
+            return first, (await second if is_adjacent else None)
         finally:
             second.cancel()
 
@@ -156,16 +165,16 @@ class Reader:
         limit = min(left or 0, sys.maxsize)
 
         async def read(route: Route) -> tuple[list[Pair], bytes | None, Route]:
-            """The second result is the last key that was read, or None if the region has no more."""
+            """Return the pairs, the last key that was read or None if the region has no more, and the route."""
             nonlocal follower
             region = route.region
             first = max(low, region.start_key)
             last = min(high, region.end_key) if high and region.end_key else high or region.end_key
             commands = pack_scan(first, last, limit, reverse=reverse, keys_only=not values, families=in_area(low))
             replica = self._sender.followers.choose(route, read_ts) if follower else None
-            answer = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
+            _, packed = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
             follower = False  # if it has met a lock, only the leader can hurry the clean-up of a commit
-            (result,) = results_of(answer[1], 1)
+            (result,) = results_of(packed, 1)
             if isinstance(result, bytes) and first <= result and (not last or result < last):
                 return [], result, route  # All keys up to this one are deleted, expired or newer.
             if not isinstance(result, tuple):

@@ -74,12 +74,13 @@ class AsyncReads:
         self, keys: list[bytes], point: ReadPoint | None, deadline: float | None, follower: bool
     ) -> list[bytes | None]:
         """Read raw keys at one timestamp. Without a `deadline`, each slice gets its own."""
-        backend, values = self.backend, []
+        backend = self.backend
+        values: list[bytes | None] = []
         hold = await (backend.hold(deadline or backend.deadlines.deadline(None)) if point is None else point.hold())
         backend.keep(hold)
-        for at in range(0, len(keys), READ_AT_ONCE):
+        for start in range(0, len(keys), READ_AT_ONCE):
             until = deadline or backend.deadlines.deadline(None)
-            values += await backend.read_keys(keys[at : at + READ_AT_ONCE], hold.timestamp, until, follower)
+            values += await backend.read_keys(keys[start : start + READ_AT_ONCE], hold.timestamp, until, follower)
         return values
 
     async def contains(self, key: Buffer, *, timeout_s: Timeout = None, read: ReadFrom | None = None) -> bool:
@@ -193,6 +194,7 @@ class AsyncClusterSnapshot(AsyncReads):
         """Close the snapshot, from any thread. Scans that have been created keep the versions until they end."""
         known = self._point.known
         self.closed = True
+        # The copy still tells the timestamp, but is never renewed.
         self._point = ReadPoint(self.backend, hold=known and Hold(known.timestamp, known.time_ms))
 
     async def close(self) -> None:

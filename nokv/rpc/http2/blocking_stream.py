@@ -34,6 +34,8 @@ READ_BYTES = 96 << 10
 """The buffer size of one read. From 128 KiB on, malloc would map and unmap memory for each read."""
 SLICE_S = CHECK_S / 2
 """A longer wait for an answer is interrupted this often, to check that the other machine is still there."""
+TIMEOUT_S_MIN = 0.001
+"""The shortest timeout of a socket. One of 0 would make it non-blocking, and a negative one is refused."""
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -50,9 +52,7 @@ class StreamBroken(Exception):
 
 
 class BlockingStream:
-    """Connects and starts the call `path`. Raises OSError, TimeoutError or StreamBroken if the server does
-    not accept.
-    """
+    """Connects and starts the call `path`. Raises OSError, TimeoutError or StreamBroken if that fails."""
 
     def __init__(
         self,
@@ -71,11 +71,11 @@ class BlockingStream:
         for tried, (family, _, _, _, sockaddr) in enumerate(sockaddrs, 1):
             now = time.monotonic()
             # A dead address must leave time for the others.
-            share_s = max(deadline - now, 0.001) / (len(sockaddrs) - tried + 1)
+            share_s = max(deadline - now, TIMEOUT_S_MIN) / (len(sockaddrs) - tried + 1)
             self._answers: deque[bytes] = deque()
             self._broken: StreamBroken | None = None
             self._answered = False
-            self._reset = False
+            self._write_failed = False
             self._core = Core(None, message_bytes_max=message_bytes_max)
             try:
                 self._socket = socket.socket(family)
@@ -89,7 +89,7 @@ class BlockingStream:
         self, sockaddr: Any, name: str, context: Callable[[], ssl.SSLContext] | None, headers: bytes, deadline: float
     ) -> None:
         try:
-            self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
+            self._socket.settimeout(max(deadline - time.monotonic(), TIMEOUT_S_MIN))
             self._socket.connect(sockaddr)
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             watch(self._socket)
@@ -128,7 +128,7 @@ class BlockingStream:
             return self._broken is None and not self._core.closing
         try:
             while True:
-                self._take(self._socket.recv(READ_BYTES), time.monotonic())
+                self._process(self._socket.recv(READ_BYTES), time.monotonic())
         except _WOULD_BLOCK:
             return self._broken is None and not self._core.closing
         except (OSError, StreamBroken):
@@ -145,6 +145,7 @@ class BlockingStream:
         self._socket.close()
 
     def _read(self, deadline: float) -> None:
+        """Wait for one slice of time, and process the input that arrives. The caller repeats this."""
         if self._broken is not None:
             raise self._broken
         left = deadline - time.monotonic()
@@ -158,9 +159,9 @@ class BlockingStream:
             data = self._socket.recv(READ_BYTES)
         except _WOULD_BLOCK:  # Only a part of a TLS record has arrived, or a record without data.
             return
-        self._take(data, deadline)
+        self._process(data, deadline)
 
-    def _take(self, data: bytes, deadline: float) -> None:
+    def _process(self, data: bytes, deadline: float) -> None:
         if not data:
             self._core.lost("the other side closed the connection")
             raise self._broken or StreamBroken("the connection was closed")
@@ -169,7 +170,7 @@ class BlockingStream:
             self._write(out, deadline)
 
     def _write(self, out: bytes, deadline: float) -> None:
-        if not out or self._reset:
+        if not out or self._write_failed:
             return
         try:
             try:
@@ -177,13 +178,15 @@ class BlockingStream:
             except _WOULD_BLOCK:
                 sent = 0
             if sent < len(out):
-                self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
+                self._socket.settimeout(max(deadline - time.monotonic(), TIMEOUT_S_MIN))
                 try:
                     self._socket.sendall(memoryview(out)[sent:])
                 finally:
                     self._socket.setblocking(False)
         except (ConnectionError, ssl.SSLEOFError):
-            self._reset = True  # The server may have answered before it closed. Reads return that, and then fail.
+            self._write_failed = (
+                True  # The server may have answered before it closed. Reads return that, and then fail.
+            )
 
     # -- stream callbacks ----------------------------------------------------------------------------------------------
     def on_headers(self, headers: Headers) -> None:
@@ -194,9 +197,8 @@ class BlockingStream:
         self._answered = True
         if status is not None:
             code, details = status
-            self._broken = StreamBroken(
-                f"{code.value[1]}: {details}" if details else code.value[1], from_headers(headers)
-            )
+            _, name = code.value
+            self._broken = StreamBroken(f"{name}: {details}" if details else name, from_headers(headers))
 
     def on_message(self, message: bytes) -> None:
         self._answers.append(message)
@@ -212,6 +214,5 @@ class BlockingStream:
         """Do nothing, because `send` polls for pending data."""
 
     def on_failure(self, code: int, why: str) -> None:
-        self._broken = self._broken or StreamBroken(
-            why, unprocessed=code == ErrorCode.REFUSED_STREAM and not self._answered
-        )
+        was_refused = code == ErrorCode.REFUSED_STREAM and not self._answered
+        self._broken = self._broken or StreamBroken(why, unprocessed=was_refused)

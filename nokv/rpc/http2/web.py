@@ -26,6 +26,8 @@ logger = logging.getLogger("nokv.rpc")
 HEAD_BYTES_MAX = 16 << 10
 REQUEST_S = 300.0
 """An HTTP/1.1 connection is closed if its next request is not complete in this time."""
+UNPARSED_EXTRA_BYTES = 1 << 20
+"""A client that keeps sending during a response is cut off when this much more than the largest body is unread."""
 DISCARD_S = 5.0
 """The time that a client gets to finish sending after a refusal. Closing earlier could discard the response."""
 
@@ -118,7 +120,7 @@ class _Http1(asyncio.Protocol):
         if self._refused or not data:
             return
         self._unparsed += len(data)
-        if self._unparsed > self._site.body_bytes_max + (1 << 20):  # The client keeps sending during a response.
+        if self._unparsed > self._site.body_bytes_max + UNPARSED_EXTRA_BYTES:
             self._conn.abort()
             return
         self._parser.receive_data(data)
@@ -147,6 +149,7 @@ class _Http1(asyncio.Protocol):
             self._conn.hang_up()
 
     async def _event(self) -> Any:
+        """Return the parser's next event, after waiting for data if necessary."""
         while (event := self._parser.next_event()) is h11.NEED_DATA:
             self._unparsed = 0
             self._arrived.clear()
@@ -154,6 +157,7 @@ class _Http1(asyncio.Protocol):
         return event
 
     async def _request(self) -> Request:
+        """Read one whole request. Raise RemoteProtocolError, with a status, to refuse it."""
         head = await self._event()
         if len(head.target) + sum(len(name) + len(value) for name, value in head.headers) > HEAD_BYTES_MAX:
             raise h11.RemoteProtocolError("the headers are too long", 431)
