@@ -58,31 +58,33 @@ def parse_literal(text: str) -> bytes:
 
 
 def _unescape(whole: str, body: str, *, as_bytes: bool) -> bytes:
-    if len(body) < 1 or not body.endswith('"'):
+    """Return the bytes of `body`, which is the literal `whole` after its opening quote."""
+    if not body.endswith('"'):
         raise UsageError(f"{whole!r} has no closing quote")
-    out, i, end = bytearray(), 0, len(body) - 1
-    while i < end:
-        char = body[i]
+    out = bytearray()
+    position, end = 0, len(body) - 1
+    while position < end:
+        char = body[position]
         if char == '"':
             raise UsageError(f'{whole!r}: a quote inside is written \\"')
         if char != "\\":
             if as_bytes and not " " <= char <= "~":
                 raise UsageError(f'{whole!r}: only printable ASCII and \\xNN inside b"..."')
             out += char.encode("utf-8", "surrogateescape")
-            i += 1
+            position += 1
             continue
-        escape = body[i + 1 : i + 2]
-        if i + 1 >= end:
+        escape = body[position + 1 : position + 2]
+        if position + 1 >= end:
             raise UsageError(f"{whole!r} ends within an escape")
         if escape == "x":
-            digits = body[i + 2 : min(i + 4, end)]
+            digits = body[position + 2 : min(position + 4, end)]
             if not re.fullmatch(r"[0-9a-fA-F]{2}", digits):
                 raise UsageError(f"{whole!r}: \\x needs two hexadecimal digits")
             out.append(int(digits, 16))
-            i += 4
+            position += 4
         elif escape in _SIMPLE_ESCAPES:
             out.append(_SIMPLE_ESCAPES[escape])
-            i += 2
+            position += 2
         else:
             raise UsageError(f"{whole!r}: unknown escape \\{escape}", hint='known: \\n \\t \\r \\0 \\\\ \\" \\xNN')
     return bytes(out)
@@ -116,6 +118,7 @@ def quote_bytes(data: bytes) -> str:
 
 
 def _is_bare(text: str) -> bool:
+    """Return True if `text` reads back as itself without quotes, also in the shell."""
     if not _BARE.fullmatch(text) or not text.isprintable() or text.startswith(("0x", "0X")) or has_form(text):
         return False
     if not text.strip("#"):  # At the shell's prompt, such a word would begin a comment.
@@ -125,6 +128,7 @@ def _is_bare(text: str) -> bool:
 
 
 def _decode_prefix(data: bytes) -> str:
+    """Decode UTF-8 whose last character may have been cut off."""
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
@@ -141,7 +145,11 @@ def printable(text: str) -> str:
     """Return `text` with an escape in place of each character that a terminal would obey instead of showing it."""
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() else f"\\x{ord(c):02x}" if c <= "\xff" else ascii(c)[1:-1] for c in text)
+    return "".join(char if char.isprintable() else _escape_char(char) for char in text)
+
+
+def _escape_char(char: str) -> str:
+    return f"\\x{ord(char):02x}" if char <= "\xff" else ascii(char)[1:-1]
 
 
 def printable_json(text: str) -> str:

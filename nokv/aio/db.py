@@ -122,7 +122,7 @@ class AsyncDB(Reads, Writes):
 
     def __reduce__(self) -> Any:
         """Pickle a read-only or shared handle, as `nokv.DB` does. Each copy has its own threads."""
-        self._target.__reduce__()
+        self._target.__reduce__()  # raises now if the handle cannot be pickled
         return _unpickled, (self._host.threads, self._target)
 
     def __repr__(self) -> str:
@@ -153,6 +153,8 @@ class Families(dict[str, int]):
 
 
 class BatchBlock:
+    """The result of `write_batch`. It writes its batch at the end of an `async with` block that does not raise."""
+
     def __init__(self, db: AsyncDB, sync: bool | None) -> None:
         self._db = db
         self._sync = sync

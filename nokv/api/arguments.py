@@ -38,6 +38,7 @@ T = TypeVar("T")
 
 VERSION_MAX = (1 << 63) - 1
 IN_MEMORY: tuple[type[Any], ...] = (list, tuple, type({}.items()))
+"""The kinds of pairs that can be iterated without running the program's code or waiting."""
 
 
 def as_bytes(value: BytesLike, what: str = "key") -> bytes:
@@ -61,7 +62,8 @@ def buffer_of(value: Any, what: str) -> memoryview:
             hint = str(error)
         else:
             if isinstance(value, memoryview) or view.ndim:
-                if "O" not in view.format or "O" not in "".join(view.format.split(":")[::2]):  # skip field names
+                # "O" is the format of an object. The names of a record's fields stand between colons, and do not count.
+                if "O" not in view.format or "O" not in "".join(view.format.split(":")[::2]):
                     return view
                 hint = "it holds references to objects, not their data"
     raise BytesRequired(f"{what} must be bytes, not {type(value).__name__}", hint=hint)
@@ -132,11 +134,12 @@ def scan_range(
 
 def range_after(start: Buffer | None, end: Buffer | None, after: Buffer, reverse: object) -> Range:
     """Return the part of a scan's range that comes after the key `after`, in the direction of the scan."""
-    (first, last), after = scan_range(start, end, None), as_bytes(after, "after")
+    first, last = scan_range(start, end, None)
+    after = as_bytes(after, "after")
     if reverse:
         return first, max(first, after if last is None else min(last, after))
     first = max(first, after + b"\0")
-    return first if last is None else min(first, last), last
+    return (first if last is None else min(first, last)), last
 
 
 def several(keys: Iterable[T]) -> Iterable[T]:

@@ -16,6 +16,7 @@ from nokv.errors import UsageError
 __all__ = ["Codec", "key_codec", "value_codec"]
 
 INT_OFFSET = 1 << 63
+"""Added to a signed integer, so that its bytes sort as the numbers do."""
 _OTHERS = "a module such as json, or a pair of functions (encode, decode)"
 
 
@@ -32,8 +33,8 @@ def key_codec(kind: Any) -> Codec:
     from nokv.api.keys import Parts, is_part
 
     if is_part(kind):
-        one = Parts([kind])
-        return Codec(lambda key: one.encode((key,)), lambda data: one.decode(data)[0])
+        single = Parts([kind])
+        return Codec(lambda key: single.encode((key,)), lambda data: single.decode(data)[0])
     if isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_make"):
         kinds = list(typing.get_type_hints(kind).values())
         if kinds and all(map(is_part, kinds)):
@@ -64,6 +65,7 @@ def value_codec(kind: Any) -> Codec:
 
 
 def _common_codec(kind: Any) -> Codec | None:
+    """Return the codec of a kind that keys and values may both have, or None."""
     if kind is bytes:
         return Codec(_same, bytes)
     if kind is str:
@@ -83,6 +85,7 @@ def _common_codec(kind: Any) -> Codec | None:
 
 
 def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
+    """Return the codec for the types of a composite key or for a pair of functions (encode, decode), or None."""
     from nokv.api.keys import Parts, is_part
 
     if kinds and all(map(is_part, kinds)):
@@ -95,7 +98,7 @@ def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
 
 
 def _without_lists(composite: Codec) -> Codec:
-    """A list may name a composite key, but as a value it would come back as a tuple."""
+    """Return a codec that refuses lists. A list may name a composite key, but a value would come back as a tuple."""
 
     def encode(value: Any) -> bytes:
         if isinstance(value, list):

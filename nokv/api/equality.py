@@ -44,7 +44,7 @@ def difference(given: Any, found: Any, declared: Declared | None = None, path: s
     elif isinstance(found, COLLECTIONS):
         if len(given) == len(found):
             pairs = enumerate(zip(given, found, strict=True))
-            return _first((old, new, items, f"{path}[{at}]") for at, (old, new) in pairs)
+            return _first_difference((old, new, items, f"{path}[{index}]") for index, (old, new) in pairs)
     elif isinstance(given, dict):
         return _dict_difference(given, found, items, path)
     elif is_record(given):
@@ -87,7 +87,7 @@ def _generic_class(value: object) -> type:
     return getattr(value, "__pydantic_generic_metadata__", {}).get("origin") or type(value)
 
 
-def _first(parts: Iterable[tuple[Any, Any, Declared | None, str]]) -> str | None:
+def _first_difference(parts: Iterable[tuple[Any, Any, Declared | None, str]]) -> str | None:
     for part in parts:
         if (problem := difference(*part)) is not None:
             return problem
@@ -104,11 +104,11 @@ def _dict_difference(given: dict[Any, Any], found: dict[Any, Any], items: Declar
     if len(given) != len(found):
         return f"{path} would come back with {len(found)} items, not with {len(given)}"
     if given.keys() == found.keys():
-        return _first((item, found[key], items, f"{path}[{key!r:.40}]") for key, item in given.items())
+        return _first_difference((item, found[key], items, f"{path}[{key!r:.40}]") for key, item in given.items())
     for (key, item), (found_key, found_item) in zip(given.items(), found.items(), strict=True):
         place = f"{path}[{key!r:.40}]"
         parts = [(key, found_key, items, f"the key of {place}"), (item, found_item, items, place)]
-        if (problem := _first(parts)) is not None:
+        if (problem := _first_difference(parts)) is not None:
             return problem
     return None
 
@@ -116,8 +116,10 @@ def _dict_difference(given: dict[Any, Any], found: dict[Any, Any], items: Declar
 def _record_difference(given: Any, found: Any, declared: Declared | None, path: str) -> str | None:
     if declared is None:
         old, new = _compared_attributes(given), _compared_attributes(found)
-        return _first((old.get(name, _ABSENT), new.get(name, _ABSENT), None, f"{path}.{name}") for name in old | new)
-    return _first(
+        return _first_difference(
+            (old.get(name, _ABSENT), new.get(name, _ABSENT), None, f"{path}.{name}") for name in old | new
+        )
+    return _first_difference(
         (getattr(given, name, _ABSENT), getattr(found, name, _ABSENT), field, f"{path}.{name}")
         for name, field in declared.fields(type(found)).items()
     )

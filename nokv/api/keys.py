@@ -177,7 +177,10 @@ _PARTS: dict[type, tuple[bytes, Encoder, Decoder]] = {
 
 
 def _uuid_part(kind: type) -> tuple[bytes, Encoder, Decoder]:
-    """Return the codec of UUIDs. The caller passes the class, because importing `uuid` is slow."""
+    """Return the codec of UUIDs.
+
+    The caller passes the class, because importing `uuid` takes as long as opening a directory.
+    """
 
     def encode(item: Any) -> bytes:
         _require(item, kind)

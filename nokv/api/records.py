@@ -68,11 +68,11 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
             if spelled:
                 data = dump(plain)
         try:
-            found = load(data)
+            read_back = load(data)
         except msgspec.DecodeError as error:
             raise ValueError(str(error)) from None
-        if not found == value:  # noqa: SIM201  (a dataclass has no `__ne__` of its own, so `!=` is slower)
-            _require_same(value, found, declared)
+        if not read_back == value:  # noqa: SIM201  (a dataclass has no `__ne__` of its own, so `!=` is slower)
+            _require_same(value, read_back, declared)
         return data
 
     return encode, decode
@@ -94,6 +94,7 @@ def _empty_cells_as_null(data: bytes, kind: Any) -> bytes | None:
 
 @functools.lru_cache(maxsize=256)
 def _optional_without_text(kind: Any) -> list[str]:
+    """Return the JSON names of the fields that may be None but no text."""
     from msgspec import inspect
 
     def choices(field: Any) -> set[type]:
@@ -125,8 +126,8 @@ def _require_instance(value: object, kind: type) -> None:
         raise TypeError(f"expected {kind.__name__}, not {type(value).__name__}")
 
 
-def _require_same(value: object, found: object, declared: Declared | None) -> None:
-    if (problem := difference(value, found, declared)) is not None:
+def _require_same(value: object, read_back: object, declared: Declared | None) -> None:
+    if (problem := difference(value, read_back, declared)) is not None:
         raise ValueError(f"JSON does not preserve it: {problem}")
 
 

@@ -94,7 +94,9 @@ class BulkLoad:
             raise
 
     async def _add(self, pairs: list[Pair]) -> None:
-        self._joined.append(pairs := self._space.wrap_pairs(pairs))
+        """Start to write a slice, or keep it to join the next one if its keys are scattered over many regions."""
+        pairs = self._space.wrap_pairs(pairs)
+        self._joined.append(pairs)
         regions = self._backend.regions_of(key for key, _ in pairs[:SAMPLED_KEYS]) if self._ttl_ms is None else 1
         if len(self._joined) >= min(regions // REGIONS_FOR_A_SLICE, JOINED_MAX):
             await self._start()
@@ -106,7 +108,7 @@ class BulkLoad:
         values, under_way = dict(pairs), self._under_way
         while (
             len(under_way) >= (SLICES_UNDER_WAY_MAX if len(joined) == 1 else 2)
-            or (under_way and under_way[0].written.done())
+            or (under_way and under_way[0].written.done())  # so that its error ends the load early
             or not all(earlier.values.keys().isdisjoint(values.keys()) for earlier in under_way)
         ):
             await self._finish_oldest()
@@ -129,7 +131,7 @@ class BulkLoad:
         """End the slices that are under way, and make `error` say how far the load got.
 
         If `error` is a slice's refusal, and the outcome of another slice is unknown, raise that one's error instead."""
-        tasks = [one.written for one in self._under_way]
+        tasks = [pending.written for pending in self._under_way]
         if not isinstance(error, Exception):  # Ctrl-C and cancellation do not wait for the stores.
             for task in tasks:
                 task.cancel()
@@ -139,7 +141,7 @@ class BulkLoad:
                 break
             self._stored += self._under_way.popleft().pairs
         text = f"the first {self._stored:,} pairs are stored"
-        if uncertain := sum(one.pairs for one in self._under_way):
+        if uncertain := sum(pending.pairs for pending in self._under_way):
             text += f", and any of the next {uncertain:,} may be"
         if not (isinstance(error, NoKVError) and error in outcomes):
             error.add_note(f"put_many: {text}")

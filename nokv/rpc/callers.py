@@ -260,7 +260,7 @@ class Redirector(Generic[S]):
         last: NoKVError | None = None
 
         async def ask(address: str, left_s: float, _is_first: bool) -> T | NoKVError:
-            nonlocal unknown, last
+            nonlocal may_have_happened, last
             try:
                 return await send(self.stub(address), min(left_s, ATTEMPT_S_MAX))
             except RpcError as error:

@@ -32,6 +32,8 @@ __all__ = ["Daemon", "run_daemon", "run_loop"]
 CERTIFICATE_CHECK_S = 10.0
 EXPIRY_WARNING_S = 3600.0
 """The interval at which the warning about an expiring certificate is repeated."""
+PROBE_TIMEOUT_S, PAGE_TIMEOUT_S = 5.0, 30.0
+"""How long a thread of the metrics port waits for the event loop: for a probe or a scrape, and for another page."""
 T = TypeVar("T")
 logger = logging.getLogger("nokv.server")
 
@@ -80,7 +82,7 @@ async def run_daemon(
     """
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
-    phase = "starting"
+    not_serving: str | None = "starting"  # the reason that probes report, or None while the server is started
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     loop.add_signal_handler(signal.SIGHUP, _reload, options.identities)
@@ -93,20 +95,22 @@ async def run_daemon(
 
     loop.set_exception_handler(unhandled)
 
+    # The threads of the metrics port call the next three functions.
     def on_loop(function: Callable[[], T]) -> T:
         async def run() -> T:
             return function()
 
-        return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=5.0)
+        return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=PROBE_TIMEOUT_S)
 
     def more_metrics() -> list[Metric]:
-        return [*vitals(options), *(one for source in collectors if not phase for one in source.collect())]
+        sources = () if not_serving else collectors
+        return [*vitals(options), *(metric for source in sources for metric in source.collect())]
 
     def page_of(page: Callable[[str], Awaitable[Page]], query: str) -> Page:
         async def run() -> Page:
-            return (503, "text/plain", f"{phase}\n".encode()) if phase else await page(query)
+            return (503, "text/plain", f"{not_serving}\n".encode()) if not_serving else await page(query)
 
-        return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=30.0)
+        return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=PAGE_TIMEOUT_S)
 
     background = [loop.create_task(work) for work in (*map(_watch_certificate, options.identities), _feed_watchdog())]
     partition_stats = _allow_partitions(loop)
@@ -115,9 +119,9 @@ async def run_daemon(
         if options.metrics_addr is not None:  # Open this before the start, which may have a long log to replay.
             metrics = MetricsServer(
                 options.metrics_addr,
-                lambda: on_loop(lambda: {} if phase else server.stats() | partition_stats()),
-                alive=lambda: on_loop(str),
-                ready=lambda: on_loop(lambda: phase or waits_for()),
+                lambda: on_loop(lambda: {} if not_serving else server.stats() | partition_stats()),
+                alive=lambda: on_loop(lambda: ""),  # A loop that runs this in time is alive.
+                ready=lambda: on_loop(lambda: not_serving or waits_for()),
                 more=lambda: on_loop(more_metrics),
                 pages={path: partial(page_of, page) for path, page in (pages or {}).items()},
             )
@@ -126,7 +130,7 @@ async def run_daemon(
                 await server.start()
         except Locked as error:
             raise Locked(str(error), hint="that process serves it: stop it first") from None
-        phase = ""
+        not_serving = None
         end_startup()
         where = f" metrics={metrics.address}" if metrics is not None else ""
         print(f"ready {ready()}{where} pid={os.getpid()}", flush=True)
@@ -135,7 +139,7 @@ async def run_daemon(
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         for task in ends:
             task.cancel()
-        phase = "stopping"
+        not_serving = "stopping"
         logger.info("stopping")
         notify("STOPPING=1")
     finally:

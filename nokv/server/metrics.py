@@ -60,7 +60,7 @@ def flatten(stats: Mapping[str, object], prefix: str = "nokv") -> Iterator[tuple
             label = None if labelled else LABELLED.get(name.rpartition("_")[2])
             for key, inner in value.items():
                 if label is not None and isinstance(inner, dict | int | float):
-                    yield from walk(inner, name, {**labels, label: str(key)}, True)
+                    yield from walk(inner, name, {**labels, label: str(key)}, labelled=True)
                 else:
                     yield from walk(inner, f"{name}_{key}", labels)
 
@@ -149,43 +149,41 @@ class MetricsServer:
         more: Callable[[], Iterable[Metric]] = list,
         pages: Mapping[str, Callable[[str], Page]] | None = None,
     ) -> None:
-        """`alive` serves /healthz and `ready` serves /readyz. "" gives status 200, a reason 503 and an
-        exception 500.
-        """
+        """`alive` serves /healthz and `ready` /readyz. "" gives status 200, a reason 503 and an exception 500."""
         host, port = split_address(address, "--metrics-addr")
         registry = CollectorRegistry()
         registry.register(_StatsCollector(collect, more))
-        failures = [0]
+        failures = 0
 
         class Handler(BaseHTTPRequestHandler):
             timeout = CLIENT_TIMEOUT_S
 
             def do_GET(self) -> None:
+                nonlocal failures
                 try:
-                    kind, body, status = self._answer()
+                    status, kind, body = self._answer()
                 except (NoKVError, TimeoutError, RuntimeError, ValueError) as error:
-                    failures[0] += 1
-                    kind, body, status = "text/plain", f"{error}\n".encode(), 500
+                    failures += 1
+                    status, kind, body = 500, "text/plain", f"{error}\n".encode()
                 self.send_response(status)
                 self.send_header("Content-Type", kind)
                 self.send_header("Content-Length", str(len(body)))
                 self.end_headers()
                 self.wfile.write(body)
 
-            def _answer(self) -> tuple[str, bytes, int]:
+            def _answer(self) -> Page:
                 path, _, query = self.path.partition("?")
                 if pages and path in pages:
-                    status, kind, body = pages[path](query)
-                    return kind, body, status
+                    return pages[path](query)
                 if path == "/metrics":
-                    return "text/plain; version=0.0.4; charset=utf-8", generate_latest(registry), 200
+                    return 200, "text/plain; version=0.0.4; charset=utf-8", generate_latest(registry)
                 if path == "/debug/vars":
-                    stats = {**collect(), "scrape_failures": failures[0]}
-                    return "application/json", json.dumps(stats, default=str).encode(), 200
+                    stats = {**collect(), "scrape_failures": failures}
+                    return 200, "application/json", json.dumps(stats, default=str).encode()
                 if path in ("/healthz", "/livez", "/readyz"):
                     waits_for = ready() if path == "/readyz" else alive()
-                    return "text/plain", f"{waits_for or 'ok'}\n".encode(), 503 if waits_for else 200
-                return "text/plain", b"/metrics /debug/vars /healthz /readyz\n", 404
+                    return (503 if waits_for else 200), "text/plain", f"{waits_for or 'ok'}\n".encode()
+                return 404, "text/plain", b"/metrics /debug/vars /healthz /readyz\n"
 
             def log_message(self, format: str, *args: object) -> None:
                 return  # Do not log the frequent scrapes.

@@ -20,6 +20,13 @@ cdef enum:
     ENTRY_OVERHEAD = 32
     END_OF_STRING = 256
 
+cdef enum:  # The highest set bit of a field's first byte gives its kind. The lower bits begin a number (RFC 7541, 6).
+    INDEXED = 128
+    LITERAL_TO_ADD = 64
+    TABLE_SIZE_UPDATE = 32
+    LITERAL_MASK = 15  # for a literal that is not added to the table
+    HUFFMAN = 128  # in the first byte of a text
+
 cdef int16_t _tree[256][2]  # the children of each inner node of the Huffman code; a leaf is -1 - symbol
 
 
@@ -94,6 +101,7 @@ cdef Py_ssize_t _expand(const uint8_t* data, Py_ssize_t size, uint8_t* out) exce
                 out[count] = -1 - node
                 count += 1
                 node = depth = 0
+    # The bits after the last symbol are padding, which must be shorter than a byte and all ones.
     if depth > 7 or (depth and ~data[size - 1] & ((1 << depth) - 1)):
         raise ValueError("a text has wrong padding")
     return count
@@ -128,21 +136,21 @@ cdef class HeaderDecoder:
         cdef Py_ssize_t total = 0
         cdef _Field field
         while left(&r):
-            if r.pos[0] & 128:
-                field = self._indexed(_integer(&r, 127))
-            elif r.pos[0] & 64:
-                field = self._literal(&r, 63)
+            if r.pos[0] & INDEXED:
+                field = self._indexed(_integer(&r, INDEXED - 1))
+            elif r.pos[0] & LITERAL_TO_ADD:
+                field = self._literal(&r, LITERAL_TO_ADD - 1)
                 self._table.append(field)
                 self._table_bytes += field.size
                 self._evict()
-            elif r.pos[0] & 32:
-                self._table_bytes_max = _integer(&r, 31)
+            elif r.pos[0] & TABLE_SIZE_UPDATE:
+                self._table_bytes_max = _integer(&r, TABLE_SIZE_UPDATE - 1)
                 if headers or self._table_bytes_max > TABLE_BYTES_MAX:
                     raise ValueError("the table's size is too large or comes too late")
                 self._evict()
                 continue
             else:
-                field = self._literal(&r, 15)
+                field = self._literal(&r, LITERAL_MASK)
             total += field.size
             if total > self._bytes_max:
                 raise ValueError(f"the fields are longer than {self._bytes_max} bytes")
@@ -168,8 +176,8 @@ cdef class HeaderDecoder:
         return _field(name, name_bytes, value, value_bytes)
 
     cdef str _text(self, Reader* r, Py_ssize_t* size):
-        cdef bint coded = left(r) and r.pos[0] & 128
-        size[0] = _integer(r, 127)
+        cdef bint coded = left(r) and r.pos[0] & HUFFMAN
+        size[0] = _integer(r, HUFFMAN - 1)
         cdef const uint8_t* data = take(r, size[0])
         if data == NULL:
             raise ValueError("a text ends half-way")

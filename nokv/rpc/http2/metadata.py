@@ -37,6 +37,7 @@ ACCEPT_ENCODING = ("grpc-accept-encoding", ",".join(WINDOW_BITS))
 DETAILS_BYTES_MAX = 4096
 """Longer status messages are truncated. gRPC libraries accept 8 KiB of trailers by default."""
 PROGRAM_CHARS_MAX = 32
+FIELD_OVERHEAD_BYTES = 32  # RFC 9113, section 6.5.2
 
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _BY_NUMBER = {code.value[0]: code for code in StatusCode}
@@ -74,7 +75,7 @@ def user_agent() -> str:
 
 def to_headers(metadata: Iterable[tuple[str, str | bytes]] | None) -> Headers:
     """Convert gRPC metadata to headers. Keys ending in -bin hold bytes. Raises ValueError for invalid metadata."""
-    found: Headers = []
+    headers: Headers = []
     for key, value in metadata or ():
         if key.endswith("-bin"):
             raw = value.encode() if isinstance(value, str) else value
@@ -83,24 +84,24 @@ def to_headers(metadata: Iterable[tuple[str, str | bytes]] | None) -> Headers:
             value = value.decode("ascii")
         if key != key.lower() or not (key.isascii() and value.isascii() and value.isprintable()):
             raise ValueError(f"metadata {key!r} cannot be sent: {value!r}")
-        found.append((key, value))
-    return found
+        headers.append((key, value))
+    return headers
 
 
 def from_headers(headers: Headers) -> Metadata:
     """Return the metadata in `headers`, without gRPC's own fields. Raises ValueError if a value is malformed."""
-    found: list[tuple[str, str | bytes]] = []
+    metadata: list[tuple[str, str | bytes]] = []
     for key, value in headers:
         if key in _OWN or key.startswith(":"):
             continue
         if key.endswith("-bin"):
             try:
-                found.append((key, base64.b64decode(value + "=" * (-len(value) % 4), validate=True)))
+                metadata.append((key, base64.b64decode(value + "=" * (-len(value) % 4), validate=True)))
             except binascii.Error as error:
                 raise ValueError(f"metadata {key!r} is malformed: {error}") from None
         else:
-            found.append((key, value))
-    return tuple(found)
+            metadata.append((key, value))
+    return tuple(metadata)
 
 
 def timeout_header(seconds: float) -> str:
@@ -122,7 +123,7 @@ def timeout_s(text: str) -> float:
 
 def list_bytes(headers: Headers) -> int:
     """Return the size of a header list as SETTINGS_MAX_HEADER_LIST_SIZE counts it."""
-    return sum(len(name) + len(value) + 32 for name, value in headers)
+    return sum(len(name) + len(value) + FIELD_OVERHEAD_BYTES for name, value in headers)
 
 
 def status_headers(
