@@ -615,13 +615,8 @@ class Committer:
                     unanswered += step.mutations
                 else:
                     answers.append(answer)
-
-        async def send_again(route: Route, positions: list[int]) -> None:
-            step = step_for([unanswered[position] for position in positions])
-            answers.append(await self._steps.ask(route, step, deadline))
-
         if unanswered:
-            await self._sender.everywhere(unanswered, send_again, deadline)
+            answers += await self._steps.everywhere([key for key, _ in unanswered], step_for, deadline)
         return all(answer.outcome is Outcome.DONE for answer in answers)
 
     async def _settle(self) -> None:

@@ -115,9 +115,6 @@ class Connection(ConnectionBase, asyncio.Protocol):
             self._otherwise = None
             self.data_received(data)
 
-    def eof_received(self) -> None:
-        return None  # The transport closes itself.
-
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         if unread := self.take_unread(error):
