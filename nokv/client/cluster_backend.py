@@ -29,7 +29,7 @@ from nokv.client.routing.batches import Batcher
 from nokv.client.routing.coordinators import Coordinators
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.pacing import Pacing
-from nokv.client.routing.routes import Route
+from nokv.client.routing.routes import Route, known_parts
 from nokv.client.routing.sender import Sender
 from nokv.client.transport import StorePool
 from nokv.client.txn.finishing import Finishing
@@ -235,14 +235,7 @@ class ClusterBackend(Backend):
         return await self.sender.at(b"", founded, deadline)
 
     def known_parts(self, low: bytes, high: bytes) -> list[KeyRange]:
-        parts: list[KeyRange] = []
-        while (route := self._find(low)) is not None:
-            end = route.region.end_key
-            if not end or (high and high <= end):  # this region has the remainder of the range
-                break
-            parts.append((low, end))
-            low = end
-        return [*parts, (low, high)]
+        return known_parts(self._find, low, high)
 
     def regions_of(self, keys: Iterable[bytes]) -> int:
         return len({route.region.region_id for key in keys if (route := self._find(key)) is not None})

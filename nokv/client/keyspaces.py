@@ -58,10 +58,10 @@ def family_of(backend: Backend, family: FamilyLike) -> Family:
         return backend.plain
     if isinstance(family, str):
         check_family_name(family)
-    found = getattr(family, "_space", family)
-    if not isinstance(found, (Keyspace, str, int)):
+    space = getattr(family, "_space", family)
+    if not isinstance(space, (Keyspace, str, int)):
         raise UsageError(f"{family!r} is not a family of a cluster", hint="pass db.family(name), or the name")
-    return found
+    return space
 
 
 async def resolve(backend: Backend, family: Family, deadline: float, read_ts: int = 0) -> Keyspace:
@@ -83,7 +83,8 @@ async def resolve(backend: Backend, family: Family, deadline: float, read_ts: in
 
 def raw_range(space: Keyspace, keys: Range) -> KeyRange | None:
     """Return the raw bounds of a range of `space`, or None if the range is empty."""
-    return None if is_empty(*keys) else space.bounds(keys[0], keys[1] or b"")
+    first, last = keys
+    return None if is_empty(first, last) else space.bounds(first, last or b"")
 
 
 def unwrap_conflict(backend: Backend, error: Conflict) -> None:
@@ -106,15 +107,15 @@ def batch_family(space: Keyspace) -> BatchFamily:
         number = next(free, None) if space.id else 0
         if number is None:
             raise UsageError("the batches of this process refer to too many families", hint="use db.write_batch()")
-        found = _in_batches[number] = BatchFamily(space.name, number)
-        found.space = space
-        return found
+        family = _in_batches[number] = BatchFamily(space.name, number)
+        family.space = space
+        return family
 
 
 def family_of_batch_id(number: int) -> Family:
     """Return the family that a `nokv.WriteBatch` means by this number."""
-    found = _in_batches.get(number)
-    return number if found is None else found.space
+    family = _in_batches.get(number)
+    return number if family is None else family.space
 
 
 def _after_fork_in_child() -> None:

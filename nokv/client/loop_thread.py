@@ -27,13 +27,14 @@ class LoopThread:
 
     @classmethod
     def shared(cls) -> LoopThread:
-        found = cls._shared
-        if found is None or found.pid != os.getpid():
+        """Return the loop of this process, after starting it if there is none."""
+        thread = cls._shared
+        if thread is None or thread.pid != os.getpid():
             with cls._making:
-                found = cls._shared
-                if found is None or found.pid != os.getpid():
-                    found = cls._shared = cls("nokv clients")
-        return found
+                thread = cls._shared
+                if thread is None or thread.pid != os.getpid():
+                    thread = cls._shared = cls("nokv clients")
+        return thread
 
     def __init__(self, name: str) -> None:
         self.pid = os.getpid()

@@ -103,19 +103,19 @@ def guarded(call: str, handler: Any) -> Method:
 
 
 async def _logged(call: str, serve: Callable[..., Any], request: Any, context: Any) -> Any:
-    with _act(call, request, context):
+    with _audited(call, request, context):
         return await serve(request, context)
 
 
 async def _logged_stream(call: str, serve: Callable[..., Any], request: Any, context: Any) -> AsyncIterator[Any]:
-    with _act(call, request, context):
+    with _audited(call, request, context):
         async with aclosing(serve(request, context)) as answers:
             async for answer in answers:
                 yield answer
 
 
 @contextmanager
-def _act(call: str, request: Any, context: Any) -> Iterator[None]:
+def _audited(call: str, request: Any, context: Any) -> Iterator[None]:
     """Log the start and outcome of an admin operation. The start is logged first, so that it survives a crash."""
     what = f"{call}{_shown(request)[:REQUEST_CHARS_MAX]}, asked by {caller_of(context)}"
     logger.info("%s: begun", what)

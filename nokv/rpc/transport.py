@@ -57,8 +57,8 @@ def bind(server: Server, address: str, tls: Tls | None = None, advertise: str = 
     except OSError as error:
         why = (error.strerror or str(error)).lower()
         raise Unavailable(f"cannot listen on {address}: {why}", hint="is another process using the port?") from error
-    host, _, told = (advertise or address).rpartition(":")
-    advertised = f"{host}:{int(told) or port}"
+    host, _, given_port = (advertise or address).rpartition(":")
+    advertised = f"{host}:{int(given_port) or port}"
     bind_own_name(server, address, advertised, tls)
     return advertised
 
@@ -66,7 +66,7 @@ def bind(server: Server, address: str, tls: Tls | None = None, advertise: str = 
 def bind_own_name(server: Server, address: str, advertised: str, tls: Tls | None) -> None:
     """Make a server on one external address also listen where its own machine finds its advertised name.
 
-    Debian and Ubuntu map a machine's name to 127.0.1.1, so the other processes there would call it in vain.
+    Debian and Ubuntu map a machine's name to 127.0.1.1, so the other processes there could not reach it.
     """
     try:
         listening = ipaddress.ip_address(split_address(address)[0])
@@ -76,8 +76,10 @@ def bind_own_name(server: Server, address: str, advertised: str, tls: Tls | None
         return
     name, port = split_address(advertised)
     try:
-        found = {str(info[4][0]) for info in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
-        for host in sorted(found) if all(ipaddress.ip_address(one).is_loopback for one in found) else ():
+        hosts = {str(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
+        if not all(ipaddress.ip_address(host).is_loopback for host in hosts):
+            return
+        for host in sorted(hosts):
             if host != name and name != "localhost":  # Those would be the near end of a forwarded port.
                 server.listen((host, port), None if tls is None else tls.server_context)
     except (OSError, UnicodeError) as error:

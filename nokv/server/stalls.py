@@ -82,7 +82,7 @@ class StallWatch:
             if not probe_hangs:
                 self._probe = _start(_write_to_disk, self._directory)
             if failed_checks == 1:
-                continue
+                continue  # The test write gets one interval before it counts as hanging.
             text = self._describe(time.monotonic() - since_s, probe_hangs=probe_hangs)
             if failed_checks == 2:
                 _start(logger.warning, "this server stands still: %s", text)  # The log may be on the same disk.

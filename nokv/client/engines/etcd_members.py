@@ -65,7 +65,8 @@ class Members:
     """The connections to the members of one etcd, for one event loop. All calls go to one member until it fails."""
 
     def __init__(self, address: Address, tls: Tls | None) -> None:
-        context = tls.client_context if tls else _system_context if address.scheme == "etcds" else None
+        default_context = _system_context if address.scheme == "etcds" else None
+        context = tls.client_context if tls else default_context
         self._hosts = address.hosts
         self._channels = [
             Channel(split_address(host), message_bytes_max=ANSWER_BYTES_MAX, context=context) for host in address.hosts
@@ -84,34 +85,39 @@ class Members:
 
         Raises Again if the call may be repeated, and Indeterminate if a write may have happened.
         """
-        at, sent = self._current, False
+        member = self._current
+        sent = False
         loop = asyncio.get_running_loop()
         moves_on = deadline if len(self._hosts) == 1 else min(deadline, loop.time() + self._attempt_timeout_s)
         try:
             async with asyncio.timeout_at(moves_on):
-                await self._channels[at].wait_for_slot()
-                metadata = await self._metadata(at)
+                await self._channels[member].wait_for_slot()
+                metadata = await self._metadata(member)
             sent = True
             timeout_s = (deadline if write else moves_on) - loop.time()
-            answer = await getattr(self._stubs[at], name)(request, timeout=timeout_s, metadata=metadata)
+            answer = await getattr(self._stubs[member], name)(request, timeout=timeout_s, metadata=metadata)
         except TimeoutError:
-            raise self._failure(at, RpcError(StatusCode.DEADLINE_EXCEEDED, "no answer"), wrote=False) from None
+            raise self._failure(member, RpcError(StatusCode.DEADLINE_EXCEEDED, "no answer"), wrote=False) from None
         except RpcError as error:
-            raise self._failure(at, error, wrote=write and sent and not error.unprocessed) from None
+            raise self._failure(member, error, wrote=write and sent and not error.unprocessed) from None
         self._attempt_timeout_s = ATTEMPT_TIMEOUT_S
         return answer
 
-    async def _metadata(self, at: int) -> list[tuple[str, str]]:
+    async def _metadata(self, member: int) -> list[tuple[str, str]]:
         metadata = [("hasleader", "true")]  # a partitioned member then refuses at once, and we try another
         if self._login.name:
             async with self._logging_in:
-                self._token = self._token or (await self._stubs[at].Authenticate(self._login)).token
+                self._token = self._token or (await self._stubs[member].Authenticate(self._login)).token
             metadata.append(("token", self._token))
         return metadata
 
-    def _failure(self, at: int, error: RpcError, *, wrote: bool) -> Exception:
+    def _failure(self, member: int, error: RpcError, *, wrote: bool) -> Exception:
+        """Return the exception for a failed call, and turn to the next member if this one is at fault.
+
+        `wrote` says that the call is a write which may have reached the member.
+        """
         details = error.details()
-        message = f"etcd at {self._hosts[at]}: {details.removeprefix('etcdserver: ')}"
+        message = f"etcd at {self._hosts[member]}: {details.removeprefix('etcdserver: ')}"
         if is_oversize(details) and not wrote:
             return AnswerTooLarge(message)
         for words, kind, hint in _REFUSALS:
@@ -126,8 +132,8 @@ class Members:
             return Again(Unavailable(message))
         if "certificate verify failed" in details and len(self._hosts) == 1:
             return NotTrusted(message, hint="name etcd's CA in ca.crt of --tls-dir, or in SSL_CERT_FILE")
-        if self._current == at:
-            self._current = (at + 1) % len(self._hosts)
+        if self._current == member:
+            self._current = (member + 1) % len(self._hosts)
             if error.code() is StatusCode.DEADLINE_EXCEEDED:
                 self._attempt_timeout_s *= 2
         if any(words in details for words in _NOT_PROPOSED):

@@ -27,6 +27,8 @@ LEFT_OUT_MAX_S = 60.0
 
 
 class FollowerReads:
+    """Sends the follower reads of one client, and remembers which followers are in a cooldown."""
+
     def __init__(self, pool: StorePool, randrange: Callable[[int], int]) -> None:
         self._pool = pool
         self._randrange = randrange
@@ -60,16 +62,16 @@ class FollowerReads:
         store_id, address = replica
         region = route.region
         left = deadline - asyncio.get_running_loop().time()
-        group = commands_to(region, store_id, commands, left)
-        group.answer_bytes_max, group.follower = answer_bytes, True
-        group.read_ts, group.ts_reached = read_ts, read_ts != 0  # the leader has already served this timestamp
+        request = commands_to(region, store_id, commands, left)
+        request.answer_bytes_max, request.follower = answer_bytes, True
+        request.read_ts, request.ts_reached = read_ts, read_ts != 0  # the leader has already served this timestamp
         stream = self._pool.stream(address)
         place = region.region_id, store_id
         try:
             # Half of the time is left for the leader.
-            reply, results = await stream.submit(group, deadline=deadline, silence_s=min(SILENCE_S, left / 2))
+            reply, results = await stream.submit(request, deadline=deadline, silence_s=min(SILENCE_S, left / 2))
         except asyncio.CancelledError:
-            stream.forget(group.request_id)
+            stream.forget(request.request_id)
             raise
         except (Busy, Silent, StreamBroken):
             self._leave_out(place)

@@ -43,6 +43,7 @@ class Locator:
         return partition.groups
 
     async def _locate(self, key: bytes, before: bytes | None, deadline: float, backoff: Backoff) -> Route:
+        """Look up a route, and repeat that until a coordinator knows one or the deadline has passed."""
         while True:
             try:
                 if before is not None:
@@ -85,6 +86,7 @@ class Locator:
         return route
 
     async def _look_up_before(self, low: bytes, before: bytes, deadline: float) -> Route | None:
+        """Return the route of the keys just below `before`. Coordinators list routes only forwards, from `low`."""
         if (known := self._cache.find_before(before)) is not None:
             return known
         self._stats["route_lookups"] += 1
@@ -94,9 +96,10 @@ class Locator:
             routes = await self._control.routes(*bounds, self._deadlines.left(deadline))
             for route in routes:
                 self._cache.insert(route)
-            if not routes or not routes[-1].region.end_key or (before and routes[-1].region.end_key >= before):
+            end = routes[-1].region.end_key if routes else b""
+            if not end or (before and end >= before):
                 break
-            if routes[-1].region.end_key <= position:
+            if end <= position:
                 raise Corruption("the coordinator's routes do not advance")
-            position = routes[-1].region.end_key
+            position = end
         return self._cache.find_before(before) or (routes[-1] if routes else None)

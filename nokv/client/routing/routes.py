@@ -6,13 +6,14 @@ Only one thread may use a cache, except that any thread may call `find`.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
 
 from nokv._ext.cluster.routing import SortedRoutes
 from nokv.region import Peer, PeerRole, Region
 
-__all__ = ["Route", "RouteCache"]
+__all__ = ["Route", "RouteCache", "known_parts"]
 
 ROUTES_MAX = 65_536
 
@@ -46,7 +47,7 @@ class RouteCache(SortedRoutes):
 
     def __init__(self) -> None:
         super().__init__()
-        self._aside: dict[int, Route] = {}
+        self._aside: dict[int, Route] = {}  # by region id; see `set_aside`
 
     def __len__(self) -> int:
         return len(self._routes)
@@ -59,11 +60,11 @@ class RouteCache(SortedRoutes):
 
     def find_before(self, end: bytes) -> Route | None:
         """Return the route of the keys just below `end`, or of the last keys if `end` is empty."""
-        at = bisect_left(self._starts, end) - 1 if end else len(self._starts) - 1
-        if at < 0:
+        index = bisect_left(self._starts, end) - 1 if end else len(self._starts) - 1
+        if index < 0:
             return None
-        region = self._routes[at].region
-        return self._routes[at] if not region.end_key or (end and end <= region.end_key) else None
+        region = self._routes[index].region
+        return self._routes[index] if not region.end_key or (end and end <= region.end_key) else None
 
     def by_id(self, region_id: int) -> Route | None:
         return next((route for route in self._routes if route.region.region_id == region_id), None)
@@ -75,17 +76,17 @@ class RouteCache(SortedRoutes):
         region = route.region
         first = max(0, bisect_right(self._starts, region.start_key) - 1)
         last = bisect_left(self._starts, region.end_key) if region.end_key else len(self._starts)
-        overlapped = [at for at in range(first, last) if self._routes[at].region.overlaps(region)]
-        for at in overlapped:
-            known = self._routes[at].region
+        overlapped = [index for index in range(first, last) if self._routes[index].region.overlaps(region)]
+        for index in overlapped:
+            known = self._routes[index].region
             if known.region_id == region.region_id and (
                 known.epoch.version > region.epoch.version or known.epoch.conf_version > region.epoch.conf_version
             ):
                 return False
             if known.region_id != region.region_id and known.epoch.version > region.epoch.version:
                 return False
-        for at in reversed(overlapped):
-            del self._starts[at], self._routes[at]
+        for index in reversed(overlapped):
+            del self._starts[index], self._routes[index]
         if (stale := self.by_id(region.region_id)) is not None:
             self._drop(stale)
         self._aside.pop(region.region_id, None)
@@ -93,9 +94,9 @@ class RouteCache(SortedRoutes):
             self._aside.clear()
             self._starts.clear()
             self._routes.clear()
-        at = bisect_left(self._starts, region.start_key)
-        self._starts.insert(at, region.start_key)
-        self._routes.insert(at, route)
+        index = bisect_left(self._starts, region.start_key)
+        self._starts.insert(index, region.start_key)
+        self._routes.insert(index, route)
         return True
 
     def invalidate(self, region_id: int) -> None:
@@ -115,11 +116,11 @@ class RouteCache(SortedRoutes):
 
     def avoid_store(self, store_id: int, *, but: int = 0) -> None:
         """Try another voter first in every region that this store led, except in the region `but`."""
-        for at, route in enumerate(self._routes):
+        for index, route in enumerate(self._routes):
             if route.leader is not None and route.leader.store_id == store_id and route.region.region_id != but:
                 others = [other for other, _ in route.candidates() if other != store_id]
                 if others:
-                    self._routes[at] = replace(route, leader=route.region.peer_on(others[0]))
+                    self._routes[index] = replace(route, leader=route.region.peer_on(others[0]))
 
     def set_leader(self, region_id: int, leader: Peer | None, address: str = "") -> None:
         """Record the leader of a region. None means that it is unknown, so the voters are tried in turn."""
@@ -129,12 +130,12 @@ class RouteCache(SortedRoutes):
         addresses = route.addresses
         if leader is not None and address:
             addresses = {**addresses, leader.store_id: address}
-        at = bisect_left(self._starts, route.region.start_key)
-        self._routes[at] = replace(route, leader=leader, addresses=addresses)
+        index = bisect_left(self._starts, route.region.start_key)
+        self._routes[index] = replace(route, leader=leader, addresses=addresses)
 
     def update_regions(self, regions: list[Region]) -> None:
         """Replace routes with the regions that a store has reported, and keep the known addresses."""
-        made = []
+        routes = []
         for region in regions:
             if (aside := self._aside.get(region.region_id)) is not None and aside.region.epoch > region.epoch:
                 continue
@@ -145,10 +146,22 @@ class RouteCache(SortedRoutes):
                     addresses |= route.addresses
                     if route.leader is not None:
                         leader = region.peer_on(route.leader.store_id) or leader
-            made.append(Route(region, leader, addresses))
-        for route in made:
+            routes.append(Route(region, leader, addresses))
+        for route in routes:
             self.insert(route)
 
     def _drop(self, route: Route) -> None:
-        at = bisect_left(self._starts, route.region.start_key)
-        del self._starts[at], self._routes[at]
+        index = bisect_left(self._starts, route.region.start_key)
+        del self._starts[index], self._routes[index]
+
+
+def known_parts(find: Callable[[bytes], Route | None], low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
+    """Divide [low, high) at the borders of regions, for as long as `find` knows their routes."""
+    parts = []
+    while (route := find(low)) is not None:
+        end = route.region.end_key
+        if not end or (high and high <= end):  # this region has the remainder of the range
+            break
+        parts.append((low, end))
+        low = end
+    return [*parts, (low, high)]

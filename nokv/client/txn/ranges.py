@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.client.backend import too_old
 from nokv.client.routing.attempt import Again
-from nokv.client.routing.routes import Route
+from nokv.client.routing.routes import Route, known_parts
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.steps import Steps
 from nokv.errors import NoKVError, UsageError
@@ -89,10 +89,10 @@ async def _visit(sender: Sender, parts: list[KeyRange], act: RegionAction, deadl
 
     async def visit(route: Route, positions: list[int]) -> None:
         end = route.region.end_key
-        mine = [parts[at] for at in positions]
-        await act(route, [inside for part in mine if (inside := intersection(*part, b"", end))])
+        of_region = [parts[position] for position in positions]
+        await act(route, [inside for part in of_region if (inside := intersection(*part, b"", end))])
         if end:
-            beyond.extend(outside for part in mine if (outside := intersection(*part, end, b"")))
+            beyond.extend(outside for part in of_region if (outside := intersection(*part, end, b"")))
 
     await sender.everywhere(parts, visit, deadline)
     return beyond
@@ -107,11 +107,5 @@ async def _divided(sender: Sender, ranges: list[KeyRange], deadline: float) -> l
     parts: list[KeyRange] = []
     for low, high in ranges:
         await sender.at(low, nothing, deadline, before=high)
-        while (route := sender.cache.find(low)) is not None:
-            end = route.region.end_key
-            if not end or (high and high <= end):
-                break
-            parts.append((low, end))
-            low = end
-        parts.append((low, high))
+        parts += known_parts(sender.cache.find, low, high)
     return parts

@@ -68,11 +68,12 @@ async def _resolve(name: str, port: int) -> list[str]:
     except ValueError:
         pass
     try:
-        found = await in_own_thread(lambda: socket.getaddrinfo(name, port, type=socket.SOCK_STREAM))
+        infos = await in_own_thread(lambda: socket.getaddrinfo(name, port, type=socket.SOCK_STREAM))
     except UnicodeError as error:
         raise OSError(f"the name cannot be resolved: {error}") from None
     families: dict[int, list[str]] = {}
-    for family, _, _, _, sockaddr in found:
+    for family, _, _, _, sockaddr in infos:
+        # The fourth field of an IPv6 address is its interface, which a link-local address needs.
         scope = f"%{sockaddr[3]}" if len(sockaddr) == 4 and sockaddr[3] and "%" not in str(sockaddr[0]) else ""
         families.setdefault(family, []).append(f"{sockaddr[0]}{scope}")
     hosts = [host for row in itertools.zip_longest(*families.values()) for host in row if host]

@@ -91,9 +91,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._outgoing.pending:
             self._send()  # TLS itself has produced a response.
 
-    def eof_received(self) -> None:
-        return None  # The transport closes itself.
-
     def connection_lost(self, error: Exception | None) -> None:
         if unread := self._conn.take_unread(error):
             self.data_received(unread)
