@@ -284,9 +284,7 @@ class DirectCalls:
         for connection in list(self._connections.values()):
             if (stream := connection.stream) is not None:
                 stream.hang_up()
-            if connection.lock.acquire(
-                blocking=False
-            ):  # otherwise the thread that holds the lock closes the connection
+            if connection.lock.acquire(blocking=False):  # otherwise the thread that holds the lock closes it
                 self._leave(connection)
 
 
