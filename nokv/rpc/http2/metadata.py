@@ -108,8 +108,9 @@ def timeout_header(seconds: float) -> str:
     """Format a `grpc-timeout` value, which has at most eight digits and a unit."""
     micros = max(int(min(seconds, 1e12) * 1e6), 1)  # `seconds` may be infinite
     for unit, size in (("u", 1), ("m", 1_000), ("S", 1_000_000), ("M", 60_000_000)):
-        if micros // size < 100_000_000:
-            return f"{-(-micros // size)}{unit}"
+        count = -(-micros // size)  # rounded up, so that the server does not give up before the client
+        if count < 100_000_000:
+            return f"{count}{unit}"
     return "99999999H"
 
 
