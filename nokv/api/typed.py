@@ -160,10 +160,8 @@ class View(Generic[K, V]):
         if options["values"] and not options["keys"]:  # The error for a value that cannot be decoded names its key.
             options, decode = {**options, "keys": True}, self._value_of_pair
         after_key = None if after is None else self.key_bytes(after)
-        scan = self.raw.scan(
-            self._bound(start), self._bound(end), prefix=self._bound(prefix), after=after_key, **options
-        )
-        return scan, decode
+        first, last = self._bound(start), self._bound(end)
+        return self.raw.scan(first, last, prefix=self._bound(prefix), after=after_key, **options), decode
 
     def _watch(self, prefix: object, after: int | None) -> Any:
         """Return the handle's watcher of bytes."""

@@ -169,9 +169,8 @@ class DirectCalls:
             return NOT_SENT
 
         # 2. Send the batch, and deliver replies until no request is waiting.
-        batch = CallBatch(
-            self._with_queued(connection, own, now) if connection.queue else [own], connection.last_id, now
-        )
+        calls = self._with_queued(connection, own, now) if connection.queue else [own]
+        batch = CallBatch(calls, connection.last_id, now)
         connection.last_id = batch.last_id
         deadline, waiting = batch.deadline, batch.waiting
         try:
@@ -207,11 +206,8 @@ class DirectCalls:
         if threading.current_thread() is threading.main_thread():
             return calls  # a signal may interrupt this thread, which must not leave the writes of others in doubt
         for call in connection.queue.copy():
-            if (
-                size < BATCH_BYTES_MAX
-                and may_share_deadline(own.deadline, call.deadline, now)
-                and connection.take(call)
-            ):
+            fits = size < BATCH_BYTES_MAX and may_share_deadline(own.deadline, call.deadline, now)
+            if fits and connection.take(call):
                 calls.append(call)
                 size += call.size
         return calls

@@ -49,10 +49,8 @@ class ReadSet:
     def without(self, keys: Container[bytes]) -> ReadSet:
         """Return the same reads, except the point reads of `keys`."""
         others = ReadSet()
-        others.values, others.ranges = (
-            {key: value for key, value in self.values.items() if key not in keys},
-            self.ranges,
-        )
+        others.ranges = self.ranges
+        others.values = {key: value for key, value in self.values.items() if key not in keys}
         others.expiries = {key: expiry for key, expiry in self.expiries.items() if key not in keys}
         others.version_tokens = {key: token for key, token in self.version_tokens.items() if key not in keys}
         return others

@@ -191,9 +191,7 @@ class StoreStream:
             self._tracer.submitted(self.address, request)
         since = self._clock.now()
         began = since + self._clock.paused_s
-        pending = self._waiting[request.request_id] = _Pending(
-            future, began, since, deadline, silence_s, doubt_s, waits
-        )
+        pending = self._waiting[self._last_id] = _Pending(future, began, since, deadline, silence_s, doubt_s, waits)
         due = began + (silence_s if silence_s < doubt_s else doubt_s)
         if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
@@ -229,13 +227,8 @@ class StoreStream:
 
     def _send_now(self, pending: _Pending, request: RegionCommands) -> bool:
         """Try to send the only pending request at once, as it cannot share a message. Return True if it was sent."""
-        if (
-            self._writer is None
-            or self._queue
-            or self._uploads
-            or self._dropped
-            or len(request.commands) > DIRECT_BYTES
-        ):
+        has_backlog = self._queue or self._uploads or self._dropped
+        if self._writer is None or has_backlog or len(request.commands) > DIRECT_BYTES:
             return False
         if self._loop.time() - self._alive_s > IDLE_S or self._wake.is_set():
             return False

@@ -267,9 +267,8 @@ class Redirector(Generic[S]):
                 last = await self.untrusted(address, error) or error_from_rpc(error)
                 if not isinstance(last, (NotLeader, Unavailable, Busy)):
                     raise last from None
-                may_have_happened |= (
-                    isinstance(last, Unavailable) and not isinstance(last, NotTrusted) and not error.unprocessed
-                )
+                if isinstance(last, Unavailable) and not isinstance(last, NotTrusted) and not error.unprocessed:
+                    may_have_happened = True
                 return last
 
         rounds = 0

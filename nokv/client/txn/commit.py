@@ -473,9 +473,8 @@ class Committer:
         if reads.version_tokens:
             from nokv.client.txn.versions import version_tokens_of
 
-            for key, token in (
-                await version_tokens_of(self._sender, list(reads.version_tokens), timestamp, deadline)
-            ).items():
+            tokens = await version_tokens_of(self._sender, list(reads.version_tokens), timestamp, deadline)
+            for key, token in tokens.items():
                 if token != reads.version_tokens[key]:
                     raise conflict_on(key, "{} has another version now")
         for read in reads.ranges:

@@ -339,11 +339,8 @@ class AsyncClusterIterator:
         own_first, own_last = self._keys
         ends = [end for end in (last, own_last) if end is not None]
         bounds = raw_range(space, (max(first, own_first), min(ends, default=None)))
-        step = (
-            min(ITERATOR_GROWTH * self._step, STEP_MAX)
-            if continues and reverse == self._reverse
-            else ITERATOR_STEP_FIRST
-        )
+        grows = continues and reverse == self._reverse
+        step = min(ITERATOR_GROWTH * self._step, STEP_MAX) if grows else ITERATOR_STEP_FIRST
         rows: list[Row] = []
         if bounds is not None:
             async for page in backend.pages(Scan(*bounds, reverse, step), hold, self._timeout_s):

@@ -78,9 +78,7 @@ class Steps:
         self.pushed: set[int] = set()
         """The timestamps in `checking` whose transaction repeats its check, because a reader has pushed its commit."""
         self._unlocking: dict[int, asyncio.Task[None]] = {}  # start_ts of an own transaction -> its clean-up
-        self._min_commit_ts: dict[
-            int, int
-        ] = {}  # start_ts of a transaction -> the earliest commit_ts that it can still have
+        self._min_commit_ts: dict[int, int] = {}  # start_ts of a live transaction -> its earliest possible commit_ts
 
     @property
     def contended(self) -> bool:

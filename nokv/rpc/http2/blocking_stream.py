@@ -184,9 +184,8 @@ class BlockingStream:
                 finally:
                     self._socket.setblocking(False)
         except (ConnectionError, ssl.SSLEOFError):
-            self._write_failed = (
-                True  # The server may have answered before it closed. Reads return that, and then fail.
-            )
+            # The server may have answered before it closed. Reads return that, and then fail.
+            self._write_failed = True
 
     # -- stream callbacks ----------------------------------------------------------------------------------------------
     def on_headers(self, headers: Headers) -> None:
