@@ -159,6 +159,8 @@ def repair(
     path = directory_name(path)
     files = files or OsFiles()
     with typed_os_errors(path), locked(files, path, shared=False):
+        # A store has copies on other replicas. It may also have tables from region snapshots, whose age only the
+        # manifest knows, and which look like any other table without it.
         check_open(path, STANDALONE, read_mode(path, files))
         found = find_damage(files, path, progress)
         if not found.problems:
@@ -441,7 +443,7 @@ class _Repair:
         source = merge([by_number[number].cursor() for number in sorted(by_number, reverse=True)])
         source.seek_first()
         range_deletes = [table.ranges() for _, table in tables]
-        ranges = Ranges.merged(each for each in range_deletes if each is not None)
+        ranges = Ranges.merged(deletes for deletes in range_deletes if deletes is not None)
         healthy_values = {number: file for number, file in found.values.items() if number not in found.broken}
         written = write_tables(
             self.files,

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.engine.sst.external import check_table, open_linked
 from nokv.env.files import OsFiles
 from nokv.errors import PreconditionFailed
@@ -193,6 +194,25 @@ def test_renumbered_tables_replace_what_the_receiver_had(tmp_path: Path, seed: i
         assert not db.verify().damaged
         db.compact()
         assert_holds(db, expected)
+
+
+def test_repair_leaves_a_store_with_renumbered_tables_alone(tmp_path: Path) -> None:
+    """Only the manifest knows the sequence of a renumbered table, so a repair without it would misjudge its age."""
+    target = tmp_path / "target"
+    groups, _ = export(tmp_path, random.Random(1), renumber=True)
+    with store_in(target, StepExecutor()) as db:
+        db.put_many((key(number), b"old") for number in range(2000))
+        db._replace_ranges(RANGE, groups)
+    write_mode(str(target), ModeRecord(CLUSTER, 1), OsFiles())
+    assert nokv.check(target).healthy
+
+    for manifest in target.glob("MANIFEST-*"):
+        manifest.unlink()
+    names = sorted(target.iterdir())
+    assert not nokv.check(target).healthy
+    with pytest.raises(nokv.ModeError):
+        nokv.repair(target)
+    assert sorted(target.iterdir()) == names
 
 
 def test_replacing_tables_sink_without_being_rewritten_and_travel_on(tmp_path: Path) -> None:
