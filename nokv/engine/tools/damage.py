@@ -1,4 +1,10 @@
-"""Examines a closed directory for readable data and for damage (docs/reference/backup.md). Nothing is changed."""
+"""Examines a closed directory for readable data and for damage (docs/reference/backup.md). Nothing is changed.
+
+The manifest says which tables are live, and how old each one is. If it is intact, the examination only verifies what it
+names. If it is lost, or has lost its last edits, the tables themselves must tell their age, through the sequence
+numbers in their properties, as in LevelDB's repair. Two kinds of tables cannot: an ingested table, whose sequence only
+the manifest had, is set aside, and the output of a compaction to the bottom level is dated by `_place_settled`.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +38,7 @@ from nokv.errors import Corruption
 
 __all__ = ["Findings", "find_damage", "read_batches", "readable_segments"]
 
-CHUNK = 1024
+RECORDS_PER_READ = 1024  # this bounds the memory for reading a segment
 UNKNOWN = -1  # the predecessor of a segment whose header is damaged
 
 
@@ -41,82 +47,106 @@ class Findings:
     """The result of examining a directory. `problems` has one line for each damage."""
 
     problems: list[str] = field(default_factory=list)
-    manifest: str | None = None  # None if no manifest can be read
-    current_ok: bool = True
-    log_ok: bool = True
-    log_gap: bool = False
-    log_first: int = 0  # the log's oldest segment
-    log_sequence: int = 0  # the sequence of the log's first write, or 0
+
+    # The manifest
+    current_ok: bool = True  # CURRENT is intact, and names a file that exists
+    manifest: str | None = None  # the name of the one that was read, or None if none can be
     named: dict[int, FileMeta] = field(default_factory=dict)  # tables that the manifest names
     dropped: set[int] = field(default_factory=set)  # tables that the manifest has removed
+    families: dict[str, int] = field(default_factory=dict)
     flushed: int = 0  # the manifest's last sequence
+    log_number: int = 0  # the oldest segment that the manifest needs
     incomplete: bool = False  # the manifest has lost its last edits, which may have named existing tables
     mixed: bool = False  # one of those tables has data that is as old as the manifest
+
+    # The tables and value files
     healthy: list[tuple[FileMeta, Table]] = field(default_factory=list)
     external: list[str] = field(default_factory=list)  # intact ingested tables of unknown sequence
     damaged: list[str] = field(default_factory=list)
     remains: list[FileMeta] = field(default_factory=list)  # the damaged tables whose keys and age are known
-    families: dict[str, int] = field(default_factory=dict)
-    last_sequence: int = 0
-    log_number: int = 0
+    last_sequence: int = 0  # the newest sequence in the manifest or in a table
     values: dict[int, ValueFile] = field(default_factory=dict)
     broken: set[int] = field(default_factory=set)  # numbers of value files that are damaged or missing
+
+    # The log
+    log_ok: bool = True  # all of its segments can be read
+    log_gap: bool = False  # it begins later than the manifest needs
+    log_first: int = 0  # its oldest segment
+    log_sequence: int = 0  # the sequence of its first write, or 0
 
 
 def find_damage(files: Files, path: str, progress: Callable[[int, int], None] | None = None) -> Findings:
     """Read every byte of the directory."""
     found = Findings()
-    _inspect_manifest(files, path, found, progress or (lambda _done, _total: None))
+    versions = _read_manifest(files, path, found)
+    if versions is None:
+        _inspect_all_files(files, path, found)
+    else:
+        _inspect_named(files, path, versions, found, progress or (lambda _done, _total: None))
     _inspect_log(files, path, found)
-    if found.manifest is not None:
+    if versions is not None:
         _inspect_unnamed(files, path, found)
     _inspect_references(found)
     return found
 
 
-def _inspect_manifest(files: Files, path: str, found: Findings, progress: Callable[[int, int], None]) -> None:
+def _read_manifest(files: Files, path: str, found: Findings) -> VersionSet | None:
+    """Put the contents of the best manifest into `found`, and return them. Return None if no manifest can be read."""
     names = files.listdir(path)
     try:
-        candidates = [read_current(files, f"{path}/{CURRENT}")]
-        if candidates[0] not in names:
-            raise Corruption(f"CURRENT names {candidates[0]}, which is missing", path=f"{path}/{CURRENT}")
+        current = read_current(files, f"{path}/{CURRENT}")
+        if current not in names:
+            raise Corruption(f"CURRENT names {current}, which is missing", path=f"{path}/{CURRENT}")
+        candidates = [current]
     except (Corruption, FileNotFoundError) as error:
         found.current_ok = False
         found.problems.append(str(error) if isinstance(error, Corruption) else f"{path}/{CURRENT} is missing")
         # The newest readable manifest is sufficient, because the first edit of each one is a full state.
-        candidates = sorted((n for n in names if manifest_number(n) is not None), key=_number, reverse=True)
-    cache = BlockCache(0)
+        candidates = sorted((name for name in names if manifest_number(name) is not None), key=_number, reverse=True)
+
     for name in candidates:
-        versions = VersionSet(path, files, read_only=True)
+        versions, file = VersionSet(path, files, read_only=True), f"{path}/{name}"
+        metas: dict[int, FileMeta] = {}
         try:
-            edits, _torn = read_manifest(files.read_file(f"{path}/{name}"), f"{path}/{name}", _number(name))
-            metas: dict[int, FileMeta] = {}
+            edits, _torn = read_manifest(files.read_file(file), file, _number(name))
             for edit in edits:
-                versions.fold(edit, metas, f"{path}/{name}")
+                versions.fold(edit, metas, file)
         except Corruption as error:
             found.problems.append(str(error))
             continue
         found.manifest = name
-        found.families, found.log_number = dict(versions.families), versions.log_number
+        found.families = dict(versions.families)
+        found.log_number = versions.log_number
         found.last_sequence = found.flushed = versions.last_sequence
-        found.named, found.dropped = metas, {number for edit in edits for number in edit.removed} - metas.keys()
-        done, total = 0, sum(meta.size for meta in metas.values())
-        total += sum(value.size for value in versions.values.metas.values())
-        for meta in metas.values():
-            _inspect_table(files, f"{path}/{table_name(meta.number)}", cache, meta, found)
-            done += meta.size
-            progress(done, total)
-        for value in versions.values.metas.values():
-            _inspect_values(files, f"{path}/{value_name(value.number)}", value.number, value.size, found)
-            done += value.size
-            progress(done, total)
-        return
+        found.named = metas
+        found.dropped = {number for edit in edits for number in edit.removed} - metas.keys()
+        return versions
+    return None
+
+
+def _inspect_named(
+    files: Files, path: str, versions: VersionSet, found: Findings, progress: Callable[[int, int], None]
+) -> None:
+    """Verify the tables and value files that the manifest names."""
+    tables, values = found.named.values(), versions.values.metas.values()
+    done, total = 0, sum(meta.size for meta in tables) + sum(value.size for value in values)
+    for meta in tables:
+        _inspect_table(files, f"{path}/{table_name(meta.number)}", meta, found)
+        done += meta.size
+        progress(done, total)
+    for value in values:
+        _inspect_values(files, f"{path}/{value_name(value.number)}", value.number, value.size, found)
+        done += value.size
+        progress(done, total)
+
+
+def _inspect_all_files(files: Files, path: str, found: Findings) -> None:
+    """Verify every table and value file of a directory that has no readable manifest."""
     found.families = {"plain": 0}
-    for name in names:
-        number = value_number(name)
+    for name in files.listdir(path):
         if table_number(name) is not None:
-            _inspect_table(files, f"{path}/{name}", cache, None, found)
-        elif number is not None:
+            _inspect_table(files, f"{path}/{name}", None, found)
+        elif (number := value_number(name)) is not None:
             _inspect_values(files, f"{path}/{name}", number, None, found)
     _place_settled(files, found)
 
@@ -134,11 +164,13 @@ def _inspect_unnamed(files: Files, path: str, found: Findings) -> None:
     missing = any(table_name(number) not in names for number in found.named)
     if not missing and not found.log_gap and found.log_ok:
         return
+
+    # 1. Choose the unnamed tables that may have data which no named one has.
     unnamed = Findings()
     for name in names:
         number = table_number(name)
         if number is not None and number not in found.named and number not in found.dropped:
-            _inspect_table(files, f"{path}/{name}", BlockCache(0), None, unnamed)
+            _inspect_table(files, f"{path}/{name}", None, unnamed)
     found.external = unnamed.external
     first_lost = min(found.named.keys() - {meta.number for meta, _ in found.healthy}, default=None)
     returning = [
@@ -148,6 +180,8 @@ def _inspect_unnamed(files: Files, path: str, found: Findings) -> None:
     ]
     if not returning:
         return
+
+    # 2. Add them, and the value files that they may refer to.
     found.incomplete = True
     found.problems.append(
         f"{path}/{found.manifest}: its last edits are lost: it does not name "
@@ -170,11 +204,12 @@ def _number(name: str) -> int:
     return manifest_number(name) or 0
 
 
-def _inspect_table(files: Files, path: str, cache: BlockCache, meta: FileMeta | None, found: Findings) -> None:
+def _inspect_table(files: Files, path: str, meta: FileMeta | None, found: Findings) -> None:
+    """Verify a table, and add it to the findings. `meta` is None if no manifest names it."""
     name = path.rpartition("/")[2]
     table = None
     try:
-        table = open_table(files, path, cache, meta)
+        table = open_table(files, path, BlockCache(0), meta)
         table.verify()
         if meta is not None and crc32c(files.map_file(path)) != meta.crc32c:
             raise Corruption("the file's checksum differs from the manifest's", path=path, offset=0)
@@ -193,19 +228,22 @@ def _inspect_table(files: Files, path: str, cache: BlockCache, meta: FileMeta | 
 
 
 def _describe(files: Files, table: Table, found: Findings) -> FileMeta:
-    """Return what a manifest would say about a table that none names."""
-    p = table.properties
-    found.last_sequence = max(found.last_sequence, p["max_sequence"])
+    """Return what a manifest would say about a table that none names.
+
+    This trusts the sequences in the table. They are wrong in a table that a region snapshot has renumbered, but only a
+    cluster's store has such tables, and `repair` refuses its directory."""
+    properties = table.properties
+    found.last_sequence = max(found.last_sequence, properties["max_sequence"])
     return FileMeta(
         number=table_number(table.path.rpartition("/")[2]) or 0,
         level=1,
         size=files.size(table.path),
         crc32c=crc32c(files.map_file(table.path)),
-        entries=p["entries"],
-        smallest=p["smallest"],
-        largest=p["largest"],
-        min_sequence=p["min_sequence"],
-        max_sequence=p["max_sequence"],
+        entries=properties["entries"],
+        smallest=properties["smallest"],
+        largest=properties["largest"],
+        min_sequence=properties["min_sequence"],
+        max_sequence=properties["max_sequence"],
     )
 
 
@@ -218,13 +256,13 @@ def _place_settled(files: Files, found: Findings) -> None:
     settled = [meta for meta, table in found.healthy if _is_settled(meta, table)]
     if not settled:
         return
-    end = max(settled, key=lambda meta: meta.number)
-    if any(meta.number > end.number and meta.min_sequence <= end.max_sequence for meta, _ in found.healthy):
+    latest = max(settled, key=lambda meta: meta.number)
+    if any(meta.number > latest.number and meta.min_sequence <= latest.max_sequence for meta, _ in found.healthy):
         return  # that table is not from a flush, so another compaction came later
-    for at, (meta, table) in enumerate(found.healthy):
-        if meta in settled and meta.max_sequence == end.max_sequence:
+    for index, (meta, table) in enumerate(found.healthy):
+        if meta in settled and meta.max_sequence == latest.max_sequence:
             meta = meta._replace(min_sequence=meta.max_sequence, global_sequence=meta.max_sequence)
-            found.healthy[at] = meta, open_table(files, table.path, BlockCache(0), meta)
+            found.healthy[index] = meta, open_table(files, table.path, BlockCache(0), meta)
 
 
 def _is_settled(meta: FileMeta, table: Table) -> bool:
@@ -234,7 +272,8 @@ def _is_settled(meta: FileMeta, table: Table) -> bool:
     cursor = table.cursor()
     cursor.seek_first()
     while cursor.valid:
-        if cursor.entry[1]:
+        _, sequence, _, _ = cursor.entry
+        if sequence:
             return False
         cursor.next()
     return True
@@ -243,12 +282,10 @@ def _is_settled(meta: FileMeta, table: Table) -> bool:
 def _inspect_values(files: Files, path: str, number: int, size: int | None, found: Findings) -> None:
     """Check a value file. A damaged one stays in the findings, because some of its values may be readable."""
     try:
-        found.values[number] = ValueFile(files.map_file(path), path, number)
-        if size is not None and found.values[number].size != size:
-            raise Corruption(
-                "the value file has another size", path=path, expected=size, found=found.values[number].size
-            )
-        found.values[number].verify()
+        file = found.values[number] = ValueFile(files.map_file(path), path, number)
+        if size is not None and file.size != size:
+            raise Corruption("the value file has another size", path=path, expected=size, found=file.size)
+        file.verify()
     except FileNotFoundError:
         found.broken.add(number)
         found.problems.append(f"{path}: a value file that the manifest names is missing")
@@ -258,9 +295,10 @@ def _inspect_values(files: Files, path: str, number: int, size: int | None, foun
 
 
 def _inspect_references(found: Findings) -> None:
+    """Check that each reference of a table leads to a value. A value file for which one does not is broken."""
     for _, table in found.healthy:
         numbers = table.properties["value_files"].keys()
-        if not numbers or numbers & found.broken:
+        if not numbers or numbers & found.broken:  # a repair rewrites such a table anyway
             continue
         try:
             check_references(table.cursor(), found.values)
@@ -270,6 +308,7 @@ def _inspect_references(found: Findings) -> None:
 
 
 def _inspect_log(files: Files, path: str, found: Findings) -> None:
+    """Check that the log can be replayed, and that it reaches back to the manifest."""
     directory = f"{path}/{WAL_DIRECTORY}"
     try:
         log = recover(files, directory) if files.exists(directory) else RecoveredLog()
@@ -285,27 +324,27 @@ def _inspect_log(files: Files, path: str, found: Findings) -> None:
         found.log_ok = False
         found.problems.append(str(error))
         return
-    first = found.log_first = segments[0].number
-    missing = found.log_number or segments[0].previous  # a log number of 0 needs all segments
-    if found.manifest is not None and missing and first > missing:
+    found.log_first = segments[0].number
+    needed = found.log_number or segments[0].previous  # a log number of 0 needs all segments
+    if found.manifest is not None and 0 < needed < found.log_first:
         found.log_gap = True
-        found.problems.append(f"{directory}: segment {missing} is missing, the log begins at {first}")
+        found.problems.append(f"{directory}: segment {needed} is missing, the log begins at {found.log_first}")
 
 
 def read_batches(files: Files, segments: list[SegmentInfo]) -> Iterator[bytes]:
+    """Yield the write batches of these segments in order."""
     for info in segments:
         reader = SegmentReader(files.map_file(info.path), info.number, DATA_START)
-        found: list[tuple[int, int, bytes]] = []
-        while not found or len(found) == CHUNK:
-            found = reader.records({TYPE_BATCH}, info.end, CHUNK)
-            for _, _, payload in found:
-                yield payload
-            if not found:
+        while True:
+            records = reader.records({TYPE_BATCH}, info.end, RECORDS_PER_READ)
+            yield from (payload for _, _, payload in records)
+            if len(records) < RECORDS_PER_READ:
                 break
 
 
 def readable_segments(files: Files, directory: str) -> list[SegmentInfo]:
     """Return the log's segments up to the first damage, each with the end of its readable part."""
+    # 1. Read the header of each segment.
     infos: dict[int, SegmentInfo] = {}
     for name in files.listdir(directory) if files.exists(directory) else []:
         number = segment_number(name)
@@ -320,12 +359,17 @@ def readable_segments(files: Files, directory: str) -> list[SegmentInfo]:
             info = SegmentInfo(number, path, size, UNKNOWN)  # its records carry checksums of their own
         if info is not None and size > DATA_START:
             infos[number] = info
+
+    # 2. Follow the predecessors back from the newest segment. Any other segment is not part of the log.
     chain: list[SegmentInfo] = []
     number = max(infos, default=0)
     while number in infos:
         chain.append(infos[number])
         number = _number_before(infos, infos[number])
     chain.reverse()
+
+    # 3. Go forwards while each segment is intact up to the end that its successor has recorded. Writes behind a hole
+    # are left out, so that the result is a state that the database once had.
     readable: list[SegmentInfo] = []
     for info in chain:
         data = files.map_file(info.path)

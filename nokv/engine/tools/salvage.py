@@ -1,5 +1,9 @@
 """Reads what is left of a damaged table, and tells which keys may have been lost (docs/reference/backup.md).
 
+An ordinary reader starts at the footer and follows offsets, so one damaged byte there would hide the whole table. This
+one starts at the front, and recognises each part by its own checksum: first the data, which is in groups since format 3
+and in blocks before, and then the metadata blocks behind it (docs/internals/formats/sst.md).
+
 The filter, the hash index and the directories are not used, so their damage loses nothing. Only formats 1 and 2 use
 the index, to get past a damaged block.
 """
@@ -10,6 +14,7 @@ import contextlib
 import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.ranges import Ranges, decode_ranges
@@ -24,11 +29,26 @@ __all__ = ["Entry", "Gap", "Salvage"]
 
 Entry = tuple[bytes, int, int, bytes | None]  # family || user key, sequence, kind, and the value unless it is lost
 
-TRAILER_BYTES = 9
+TRAILER_BYTES = 9  # after each block: its codec (1), the size of its payload (4) and its checksum (4)
+CHECKSUM_BYTES = 4
 FOOTER_BYTES = 64
-CODEC_RECORDS = 3
-CRC_POLYNOMIAL = 0x82F63B78
-REQUIRED = frozenset(name for tag, name in PROPERTIES.items() if tag <= 12)
+FOOTER_FIELDS = struct.Struct("<6QI")  # the start of the footer; a checksum of these fields follows
+CODEC_RECORDS = 3  # the codec in the trailer of a directory, which lists the groups before it
+CRC_POLYNOMIAL = 0x82F63B78  # that of CRC-32C, with its bits reversed
+REQUIRED = frozenset(name for tag, name in PROPERTIES.items() if tag <= 12)  # the properties that format 1 has
+DICTIONARY_AND_LATER_BLOCKS = ("dictionary", "range_block", "hash_block")
+
+
+class _Footer(NamedTuple):
+    """The fields of a table's footer. The sizes are those of the payloads, without their trailers."""
+
+    filter_offset: int
+    filter_size: int
+    properties_offset: int
+    properties_size: int
+    index_offset: int
+    index_size: int
+    version: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,19 +68,29 @@ class Salvage:
     def __init__(self, data: bytes, meta: FileMeta, dictionaries: Mapping[bytes, Dictionary]) -> None:
         self._data, self._meta = data, meta
         self._remains = Remains(data)
+        self._footer = _parse_footer(data)
+
+        # 1. Find the data. A table has either groups or blocks, depending on its format.
         self._format, self._groups = self._find_groups()
-        end = self._groups[-1][0] + self._groups[-1][1] if self._groups else 0
         self._blocks = [] if self._groups else self._find_blocks()
-        if self._blocks:
-            end = self._blocks[-1][0] + self._blocks[-1][1] + TRAILER_BYTES
-        self._end = end  # of the last intact group or data block
-        self._tail = dict(self._remains.plain_blocks(end))  # the blocks after the data, by offset
-        self._properties = next(filter(None, map(_parse_properties, self._tail.values())), None)
-        self.ranges = next(filter(None, map(_parse_ranges, self._tail.values())), None)
-        self.gaps: list[Gap] = []  # complete once `entries` has ended
-        self.has_sequences = False  # likewise; only then can its own range deletes have hidden its entries
+        self._data_end = 0  # the end of the last intact group or data block
         if self._groups:
-            self._load_dictionary(end, dictionaries)
+            offset, size, _ = self._groups[-1]
+            self._data_end = offset + size
+        elif self._blocks:
+            offset, size = self._blocks[-1]
+            self._data_end = offset + size + TRAILER_BYTES
+
+        # 2. Find the metadata. A block does not say what it holds, so each parser tries each intact block.
+        self._metadata = dict(self._remains.plain_blocks(self._data_end))  # payloads by offset
+        self._properties = next(filter(None, map(_parse_properties, self._metadata.values())), None)
+        self.ranges = next(filter(None, map(_parse_ranges, self._metadata.values())), None)
+        if self._groups and (dictionary := self._find_dictionary(dictionaries)) is not None:
+            self._remains.use_dictionary(dictionary)
+
+        # These two are complete once `entries` has ended.
+        self.gaps: list[Gap] = []
+        self.has_sequences = False  # only then can the table's own range deletes have hidden its entries
 
     @property
     def encoding(self) -> Encoding | None:
@@ -70,161 +100,205 @@ class Salvage:
     @property
     def is_another_table(self) -> bool:
         """True if the file is not the one that the manifest describes, so that none of its entries may be used."""
-        p, meta = self._properties, self._meta
-        if p is None:
+        properties, meta = self._properties, self._meta
+        if properties is None:
             return False
-        found = (_number(p["entries"]), p["smallest"], p["largest"])
-        if found != (meta.entries, meta.smallest, meta.largest):
+        stated = (_number(properties["entries"]), properties["smallest"], properties["largest"])
+        if stated != (meta.entries, meta.smallest, meta.largest):
             return True
-        return meta.global_sequence is None and _number(p["max_sequence"]) != meta.max_sequence
+        # The manifest overrides the sequences of an ingested table, so the two differ for it.
+        return meta.global_sequence is None and _number(properties["max_sequence"]) != meta.max_sequence
 
     @property
     def may_have_lost_ranges(self) -> bool:
         """True if the table may have had range deletes that cannot be read."""
-        if self.ranges is not None or self._properties is not None:
-            return self.ranges is None and "range_deletes" in (self._properties or ())
-        footer, at = self._footer(), min(self._tail, default=self._end)
-        if footer is None or not (at == self._end or self._is_directory(self._end, at)):
+        if self.ranges is not None:
+            return False
+        if self._properties is not None:
+            return "range_deletes" in self._properties
+
+        # Range deletes are stored between the data and the filter. So there were none if intact blocks fill that space.
+        offset = min(self._metadata, default=self._data_end)
+        follows_data = offset == self._data_end or self._is_directory(self._data_end, offset)
+        if self._footer is None or not follows_data:
             return True
-        while at in self._tail and at < footer[0]:
-            at += len(self._tail[at]) + TRAILER_BYTES
-        return at != footer[0]  # otherwise all blocks before the filter are intact
+        while offset in self._metadata and offset < self._footer.filter_offset:
+            offset += len(self._metadata[offset]) + TRAILER_BYTES
+        return offset != self._footer.filter_offset
 
     def entries(self) -> Iterator[Entry]:
         """Yield the readable entries in order, and fill `gaps`."""
         meta, count = self._meta, 0
-        last: tuple[bytes, int] | None = None  # the key and the negated sequence of the last entry
-        broken = False  # something has been passed over since that entry
-        for found, continued in self._parts():
-            if not found or not self._fits(found, last):
-                broken = True
+        previous: Entry | None = None  # the last entry that was yielded
+        gap_start = meta.smallest  # the first key after that entry
+        has_skipped = False  # something unreadable lies behind that entry
+        for entries, is_continued in self._runs():
+            if not entries or not self._fits(entries, previous):
+                has_skipped = True
                 continue
-            if broken:
-                start = meta.smallest if last is None else last[0] + b"\0"
-                self.gaps.append(Gap(start, found[0][0] + b"\0" * continued, continued))
-            for key, sequence, kind, value in found:
+            if has_skipped:
+                # If the first key may have had newer versions in the lost part, it belongs to the gap and may be stale.
+                first_key, *_ = entries[0]
+                gap_end = first_key + b"\0" if is_continued else first_key
+                self.gaps.append(Gap(gap_start, gap_end, stale=is_continued))
+                has_skipped = False
+            for key, sequence, kind, value in entries:
                 self.has_sequences |= sequence != 0
                 yield key, sequence if meta.global_sequence is None else meta.global_sequence, kind, value
-            last, broken, count = (found[-1][0], -found[-1][1]), False, count + len(found)
-        self.gaps.append(Gap(meta.smallest if last is None else last[0] + b"\0", meta.largest + b"\0"))
+            previous, gap_start = entries[-1], key + b"\0"
+            count += len(entries)
+
+        # Only the count shows whether the end of the data is missing, and whether the damage has hit entries at all.
+        self.gaps.append(Gap(gap_start, meta.largest + b"\0"))
         self.gaps = [] if count == meta.entries else [gap for gap in self.gaps if gap.start < gap.end]
 
-    def _fits(self, found: list[Entry], last: tuple[bytes, int] | None) -> bool:
+    def _fits(self, entries: list[Entry], previous: Entry | None) -> bool:
         """Return False for intact entries that belong elsewhere, which a misdirected write can leave."""
         meta = self._meta
-        if found[0][0] < meta.smallest or found[-1][0] > meta.largest:
+        if any(
+            not meta.smallest <= key <= meta.largest or sequence > meta.max_sequence for key, sequence, *_ in entries
+        ):
             return False
-        if any(sequence > meta.max_sequence for _, sequence, _, _ in found):
-            return False
-        return last is None or (found[0][0], -found[0][1]) > last
+        return previous is None or _order(entries[0]) > _order(previous)
 
-    def _parts(self) -> Iterator[tuple[list[Entry] | None, bool]]:
-        """Yield the entries of each group or block and whether its first key may continue. None marks damage."""
-        end = 0
-        for offset, size, continued in self._groups:
-            if offset != end and not self._is_directory(end, offset):
+    def _runs(self) -> Iterator[tuple[list[Entry] | None, bool]]:
+        """Yield the entries of each group or block, or None for damage.
+
+        With them comes True if their first key may have newer versions in the group or block before."""
+        previous_end = 0
+        for offset, size, is_continued in self._groups:
+            if offset != previous_end and not self._is_directory(previous_end, offset):
                 yield None, False
-            yield self._remains.group_entries(offset, size), continued
-            end = offset + size
+            yield self._remains.group_entries(offset, size), is_continued
+            previous_end = offset + size
         for offset, size in self._blocks:
-            found = self._remains.block_entries(offset, size)
-            yield found, bool(found and found[0][1])  # an entry with sequence 0 is the only version of its key
+            if entries := self._remains.block_entries(offset, size):
+                _, sequence, _, _ = entries[0]
+                yield entries, sequence != 0  # an entry with sequence 0 is the only version of its key
+            else:
+                yield None, False
 
     def _is_directory(self, start: int, end: int) -> bool:
+        """Return True if the bytes between two offsets are one directory, so that no data is missing there."""
         size = end - start - TRAILER_BYTES
         return size > 0 and struct.unpack_from("<BI", self._data, start + size) == (CODEC_RECORDS, size)
 
     def _find_groups(self) -> tuple[int, list[tuple[int, int, bool]]]:
-        """Return the table's format and its intact groups. There are none in formats 1 and 2."""
-        footer = self._footer()
+        """Return the format, and (offset, size, is_continued) of the intact groups. Formats 1 and 2 have none."""
         for version in (4, 3):
-            if (footer is None or footer[6] == version) and (groups := self._remains.groups(version)):
+            if (self._footer is None or self._footer.version == version) and (groups := self._remains.groups(version)):
                 return version, groups
         return 2, []
 
-    def _footer(self) -> tuple[int, ...] | None:
-        footer = self._data[-FOOTER_BYTES:]
-        if len(footer) < FOOTER_BYTES or crc32c(footer[:52]) != struct.unpack_from("<I", footer, 52)[0]:
-            return None
-        return struct.unpack_from("<6QI", footer)
-
     def _find_blocks(self) -> list[tuple[int, int]]:
         """Return (offset, payload size) of the data blocks of format 1 or 2. Without the index, stop at any damage."""
-        found, offset = [], 0
-        if (footer := self._footer()) is not None and self._remains.block_size(footer[4]) == footer[5]:
-            with contextlib.suppress(IndexError):
-                index, at = self._data[footer[4] : footer[4] + footer[5]], 0
-                while at < len(index):
-                    key_size, at = _varint(index, at)
-                    size, at = _varint(index, at + key_size)
-                    found.append((offset, size))
+        blocks, offset, footer = [], 0, self._footer
+        if footer is not None and self._remains.block_size(footer.index_offset) == footer.index_size:  # it is intact
+            index, position = self._data[footer.index_offset : footer.index_offset + footer.index_size], 0
+            with contextlib.suppress(IndexError):  # the blocks that the index has named so far are still usable
+                while position < len(index):
+                    key_size, position = _varint(index, position)
+                    size, position = _varint(index, position + key_size)
+                    blocks.append((offset, size))
                     offset += size + TRAILER_BYTES
-            return found
-        while (whole := self._remains.block_size(offset)) is not None and self._remains.block_entries(offset, whole):
-            found.append((offset, whole))
-            offset += whole + TRAILER_BYTES
-        return found
+            return blocks
+        while (intact := self._remains.block_size(offset)) is not None and self._remains.block_entries(offset, intact):
+            blocks.append((offset, intact))
+            offset += intact + TRAILER_BYTES
+        return blocks
 
-    def _load_dictionary(self, end: int, others: Mapping[bytes, Dictionary]) -> None:
-        """Find the dictionary of the groups, the last of which ends at `end`."""
-        digest = None if self._properties is None else self._properties.get("dictionary", b"")
-        for offset, payload in self._tail.items():
-            if self._is_directory(end, offset) if digest is None else digest == digest_of(payload):
-                return self._remains.use_dictionary(payload)
-        if digest and digest in others:
-            return self._remains.use_dictionary(others[digest].encode())
-        if digest and self._properties is not None and (footer := self._footer()) is not None:
-            sizes = [_number(self._properties.get(f"{n}_bytes", b"\0")) for n in ("range_block", "hash_block")]
-            size = _number(self._properties.get("dictionary_bytes", b"\0"))
-            stop = footer[0] - sum(n + TRAILER_BYTES for n in sizes if n)
-            payload = _without_flipped_bit(self._data[max(stop - size - TRAILER_BYTES, 0) : stop])[:size]
+    def _find_dictionary(self, others: Mapping[bytes, Dictionary]) -> bytes | None:
+        """Return the dictionary with which the values are packed, or None if there is none or it is lost."""
+        properties = self._properties
+        if properties is None:  # Its digest is lost, but its place is known: it follows the last directory.
+            behind_data = (offset for offset in self._metadata if self._is_directory(self._data_end, offset))
+            return next(map(self._metadata.get, behind_data), None)
+        if not (digest := properties.get("dictionary")):
+            return None
+        for payload in self._metadata.values():
             if digest_of(payload) == digest:
-                self._remains.use_dictionary(payload)
+                return payload
+        if digest in others:
+            return others[digest].encode()
+        if self._footer is None:
+            return None
+
+        # All values depend on the dictionary, so try to correct it. Up to two blocks lie between it and the filter.
+        size, *later_sizes = (_number(properties.get(f"{name}_bytes", b"")) for name in DICTIONARY_AND_LATER_BLOCKS)
+        end = self._footer.filter_offset - sum(later + TRAILER_BYTES for later in later_sizes if later)
+        start = max(end - size - TRAILER_BYTES, 0)
+        payload = _without_flipped_bit(self._data[start:end])[:size]
+        return payload if digest_of(payload) == digest else None
+
+
+def _order(entry: Entry) -> tuple[bytes, int]:
+    """Return the position of an entry in a table: by key, and the newest version of a key first."""
+    key, sequence, _, _ = entry
+    return key, -sequence
+
+
+def _parse_footer(data: bytes) -> _Footer | None:
+    """Return the footer of a table, or None if it is damaged."""
+    footer = data[-FOOTER_BYTES:]
+    fields, checksum = footer[: FOOTER_FIELDS.size], footer[FOOTER_FIELDS.size :][:CHECKSUM_BYTES]
+    if len(footer) < FOOTER_BYTES or crc32c(fields) != int.from_bytes(checksum, "little"):
         return None
+    return _Footer(*FOOTER_FIELDS.unpack(fields))
 
 
 def _without_flipped_bit(block: bytes) -> bytes:
-    """Correct a block with a trailer if one flipped bit explains its wrong checksum. The caller checks the result."""
-    difference, effect = crc32c(block[:-4]) ^ int.from_bytes(block[-4:], "little"), 1
-    for bit in reversed(range(8 * (len(block) - 4))):
-        effect = effect >> 1 ^ (CRC_POLYNOMIAL if effect & 1 else 0)
+    """Correct a block with a trailer if one flipped bit explains its wrong checksum. The caller checks the result.
+
+    A CRC is linear, so a flipped bit changes it by a value that depends only on the bit's distance from the end. Each
+    step of the CRC's shift register gives that value for the next earlier bit."""
+    covered, checksum = block[:-CHECKSUM_BYTES], block[-CHECKSUM_BYTES:]
+    difference = crc32c(covered) ^ int.from_bytes(checksum, "little")
+    effect = 1
+    for bit in reversed(range(8 * len(covered))):
+        effect = (effect >> 1) ^ (CRC_POLYNOMIAL if effect & 1 else 0)
         if effect == difference:
-            return block[: bit // 8] + bytes([block[bit // 8] ^ 1 << bit % 8]) + block[bit // 8 + 1 :]
+            corrected = bytearray(block)
+            corrected[bit // 8] ^= 1 << (bit % 8)
+            return bytes(corrected)
     return block
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def _varint(data: bytes, position: int) -> tuple[int, int]:
     """Return a number and the position after it. Raise IndexError if it is cut off or too long."""
     number = 0
     for shift in range(0, 63, 7):
-        number |= (data[at] & 127) << shift
-        at += 1
-        if data[at - 1] < 128:
-            return number, at
+        byte = data[position]
+        position += 1
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return number, position
     raise IndexError("the varint is too long")
 
 
 def _number(data: bytes) -> int:
-    return sum((byte & 127) << 7 * place for place, byte in enumerate(data))
+    """Decode a property that is one varint. No bytes give 0."""
+    return sum((byte & 0x7F) << (7 * place) for place, byte in enumerate(data))
 
 
 def _parse_properties(payload: bytes) -> dict[str, bytes] | None:
     """Return the undecoded values of a properties block by name, or None if the payload is of another block."""
-    found, at = {}, 0
+    properties, position = {}, 0
     try:
-        while at < len(payload):
-            tag, at = _varint(payload, at)
-            size, at = _varint(payload, at)
+        while position < len(payload):
+            tag, position = _varint(payload, position)
+            size, position = _varint(payload, position)
             if tag not in PROPERTIES:
                 return None
-            found[PROPERTIES[tag]], at = payload[at : at + size], at + size
+            properties[PROPERTIES[tag]] = payload[position : position + size]
+            position += size
     except IndexError:
         return None
-    return found if at == len(payload) and found.keys() >= REQUIRED else None
+    return properties if position == len(payload) and properties.keys() >= REQUIRED else None
 
 
 def _parse_ranges(payload: bytes) -> Ranges | None:
+    """Return the range deletes in a block, or None if the payload is of another block."""
     try:
         return decode_ranges(payload) or None
-    except Corruption:  # it is another block
+    except Corruption:
         return None
