@@ -64,6 +64,8 @@ class Service:
         background.reclaimer.tick(self.engine, 1)
         for executor in background.threads * 3:  # one thread's last task may start another's
             executor.drain()
+        if self.shared:
+            self.db._member.check()
 
     def written_bytes(self) -> int:
         stats = self.engine.stats()

@@ -25,7 +25,7 @@ from posix.unistd cimport close, getpid
 from nokv._ext.base.batch cimport BATCH_HEADER_SIZE
 from nokv._ext.base.codec cimport get_fixed32, get_fixed64
 from nokv._ext.wal.pagewise cimport clear_pagewise
-from nokv._ext.wal.segment cimport RECORD_BATCH, SegmentReader, SegmentWriter
+from nokv._ext.wal.segment cimport RECORD_ALIGN, RECORD_BATCH, SegmentReader, SegmentWriter
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
 
 import os
@@ -128,10 +128,10 @@ cdef extern from *:
     int pthread_atfork(void (*prepare)() noexcept nogil, void (*parent)() noexcept nogil, void (*child)() noexcept nogil) nogil
 
 cdef enum:
-    SPINS = 200
+    SPINS = 200                     # attempts to get the lock before each sleep; an append holds it only briefly
     PID_BITS = 22                   # the low bits of a slot are the process id, which only messages use
-    HOLDER_BYTE = 0
-    SLOTS_START = 1 << PID_BITS
+    HOLDER_BYTE = 0                 # the process that has locked this byte is the holder
+    SLOTS_START = 1 << PID_BITS     # no slot is below this, which leaves the first bytes for other locks
 
 cdef uint64_t HELPER_SLOTS = <uint64_t>1 << 62  # this bit is set in the slot of a helper process
 cdef uint64_t MEMBER_SLOTS = <uint64_t>1 << 61  # this bit is set in all other slots; without it, 0.4.0 would take one for a slot of 0.2.0
@@ -144,6 +144,7 @@ cdef Listed* descriptors = NULL     # all open descriptors; the GIL guards the l
 
 
 cdef void close_in_child() noexcept nogil:
+    """Close all descriptors in the child of a fork, without unlocking them, because the parent shares their locks."""
     global descriptors
     while descriptors != NULL:
         close(descriptors.fd)
@@ -155,6 +156,7 @@ pthread_atfork(NULL, NULL, close_in_child)
 
 
 cdef void unlist(Listed* entry) noexcept:
+    """Unlock and close a descriptor, and remove it from the list. This does nothing if it is closed."""
     cdef Listed** link = &descriptors
     if entry.fd < 0:
         return
@@ -167,6 +169,7 @@ cdef void unlist(Listed* entry) noexcept:
 
 
 cdef int checked(int answer) except -1:
+    """Return the result of a system call, or raise its OSError."""
     if answer < 0:
         PyErr_SetFromErrno(OSError)
     return answer
@@ -207,6 +210,7 @@ cdef class Descriptor:
         checked(nokv_share_byte(self.entry.fd, byte))
 
     def is_marked(self, uint64_t byte):
+        """Return True if another descriptor has locked this byte."""
         return checked(nokv_byte_is_marked(self.entry.fd, byte)) == 1
 
     def sees_members(self):
@@ -214,6 +218,7 @@ cdef class Descriptor:
         return checked(nokv_bytes_are_taken(self.entry.fd, SLOTS_START, HELPER_SLOTS - SLOTS_START)) == 1
 
     def sees_helper(self):
+        """Return True if a helper process has a slot."""
         return checked(nokv_bytes_are_taken(self.entry.fd, HELPER_SLOTS, 0)) == 1
 
     def outlive_members(self):
@@ -239,7 +244,7 @@ cdef class ControlPage:
         self.descriptor = descriptor
         self.path = path
         self.timeout_s = timeout_s
-        self.slot = nokv_count(&self.words.slots) << PID_BITS | (<uint64_t>getpid() & (SLOTS_START - 1))
+        self.slot = (nokv_count(&self.words.slots) << PID_BITS) | (<uint64_t>getpid() & (SLOTS_START - 1))
         self.slot |= HELPER_SLOTS if helper else MEMBER_SLOTS
         if not checked(nokv_take_byte(descriptor.entry.fd, self.slot)):
             raise Corruption("the control page assigned the same slot twice", path=path, hint="close the directory in all processes")
@@ -247,12 +252,14 @@ cdef class ControlPage:
     def has_others(self, ControlPage besides=None):
         """Return True if a slot other than this one and `besides` is taken."""
         cdef int fd = self.descriptor.entry.fd
+        # The kernel does not report this descriptor's own lock. So only one slot is skipped: search below it, and then above.
         cdef uint64_t slot = self.slot if besides is None else besides.slot
         if slot > SLOTS_START and checked(nokv_bytes_are_taken(fd, SLOTS_START, slot - SLOTS_START)):
             return True
         return checked(nokv_bytes_are_taken(fd, slot + 1, 0)) == 1
 
     def has_holder(self):
+        """Return True if another slot has claimed the holder's role."""
         return checked(nokv_bytes_are_taken(self.descriptor.entry.fd, HOLDER_BYTE, 1)) == 1
 
     def is_taken(self, uint64_t slot):
@@ -283,6 +290,7 @@ cdef class ControlPage:
         return self.excludes_me()
 
     cdef bint excludes_me(self) noexcept:
+        """Return True if the log is reserved for another slot, or for another thread of this one."""
         cdef uint64_t owner = load(&self.words.reserved)
         return owner != 0 and (owner != self.slot or self.reserver != <unsigned long>PyThread_get_thread_ident())
 
@@ -291,6 +299,7 @@ cdef class ControlPage:
         return checked(nokv_take_byte(self.descriptor.entry.fd, HOLDER_BYTE)) == 1
 
     cdef int acquire(self) except -1:
+        """Take the lock on the end of the log: spin, and then sleep for longer and longer. Raises Busy after `timeout_s`."""
         cdef double pause_s = PAUSE_MIN_S, waited_s = 0     # the clock is not used, because this process may have been stopped itself
         cdef uint64_t owner = 0
         cdef int spin
@@ -303,6 +312,9 @@ cdef class ControlPage:
                     return 0
                 nokv_relax()
             self.check_outside()
+
+            # The wait is unusually long, so ask the kernel whether the owner has died, and if so take the lock from it.
+            # The next `recover_end` deals with the record that it was writing.
             if pause_s >= PAUSE_MAX_S and owner != 0 and owner != self.slot:
                 if not checked(nokv_bytes_are_taken(self.descriptor.entry.fd, owner, 1)) and nokv_swap(&self.words.lock, owner, self.slot):
                     return 0
@@ -353,6 +365,7 @@ cdef class ControlPage:
             nokv_sleep_on(&self.words.events, ticket, timeout_s)
 
     cpdef void wake(self) noexcept:
+        """Wake all processes that sleep in `wait`."""
         if nokv_disarm(&self.words.events):
             nokv_wake_all(&self.words.events)
 
@@ -386,12 +399,13 @@ cdef class ControlPage:
         cdef const uint8_t* payload = NULL
         cdef uint32_t size = 0
         cdef int kind = 0
-        if writer.base == NULL or end == 0 or end % 16 or end < writer.end or end > pending or pending > writer.capacity:
+        if writer.base == NULL or end == 0 or end % RECORD_ALIGN or end < writer.end or end > pending or pending > writer.capacity:
             raise Corruption("the control page names an impossible end of the log", path=self.path, found=end,
                              hint="close the directory in all processes, and open it again")
         if pending > end:
             reader = SegmentReader(writer.map, writer.number, end)
             if reader.next(pending, &kind, &payload, &size) and kind == RECORD_BATCH and size >= BATCH_HEADER_SIZE:
+                # A batch begins with its first sequence and its number of operations.
                 store(&self.words.sequence, get_fixed64(payload) + get_fixed32(payload + 8) - 1)
                 store(&self.words.end, pending)
                 end = pending

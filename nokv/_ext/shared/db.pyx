@@ -53,8 +53,11 @@ cdef extern from "Python.h":
 cdef enum:
     DURABILITY_SYNC = 2
     GATHERED_BYTES = 8192
+    GATHERED_RECORD_BYTES_MAX = 1024    # a larger record is not worth copying into the gathered batch
+    COUNT_OFFSET = 8                    # a batch begins with its first sequence (8 bytes) and its number of operations (4)
+    LENGTH_OFFSET = 4                   # of the payload's length in the header of a record
 
-cdef uint64_t CHANGES_BYTES = 1 << 20
+cdef uint64_t CHANGES_BYTES = 1 << 20   # `read_changes` returns after this much of the log
 _KNOBS = {"CHANGES_BYTES": <size_t>&CHANGES_BYTES}
 
 cdef struct Gathered:       # the operations of consecutive records, as one batch
@@ -63,7 +66,10 @@ cdef struct Gathered:       # the operations of consecutive records, as one batc
 
 
 cdef int has_prefix(const uint8_t* key, size_t size, list prefixes) except -1:
-    """Return True if the key begins with one of these sorted prefixes."""
+    """Return True if the key begins with one of these sorted prefixes.
+
+    A binary search finds the last prefix that is not above the key. If that one does not match, a shorter one still may. It must
+    then lie within the bytes that the two have in common, so the search is repeated for those."""
     cdef Py_ssize_t low, middle, high = len(prefixes)
     cdef size_t common
     cdef bytes prefix
@@ -84,7 +90,7 @@ cdef int has_prefix(const uint8_t* key, size_t size, list prefixes) except -1:
             common += 1
         if common == <size_t>PyBytes_GET_SIZE(prefix):
             return True
-        size = common                           # An earlier prefix of the key is also a prefix of this one.
+        size = common
 
 
 def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t after, uint64_t target, list prefixes not None, out):
@@ -110,12 +116,12 @@ def read_changes(LiveSegmentReader segment not None, uint64_t end, uint64_t afte
             return after
         if record_type != RECORD_BATCH:
             continue
-        if size < BATCH_HEADER_SIZE or not sequences_are_sound(get_fixed64(data), get_fixed32(data + 8)):
+        if size < BATCH_HEADER_SIZE or not sequences_are_sound(get_fixed64(data), get_fixed32(data + COUNT_OFFSET)):
             raise Corruption(f"a write batch in segment {segment.number} of the log has an invalid header")
-        first, count = get_fixed64(data), get_fixed32(data + 8)
-        if first + count <= after + 1:
+        first, count = get_fixed64(data), get_fixed32(data + COUNT_OFFSET)
+        if first + count <= after + 1:  # the watcher has seen the whole batch
             continue
-        if first > after + 1:
+        if first > after + 1:           # the writes in between are not in this segment, which the caller has to deal with
             return after
         r = reader(data + BATCH_HEADER_SIZE, size - BATCH_HEADER_SIZE)
         for i in range(count):
@@ -173,11 +179,13 @@ cdef class TailCore(Core):
 
     @cython.final
     cdef int gather(self, uint64_t target, Gathered* gathered) except -1:
+        """Do the work of `follow`, but leave the last small records in `gathered`."""
         cdef const uint8_t* data = NULL
         cdef uint32_t size = 0, count
         cdef uint64_t first, last
         cdef int kind = 0
         while True:
+            # 1. Read the next batch.
             last = self.sequence + gathered.count
             if last >= target:
                 return 1
@@ -192,10 +200,12 @@ cdef class TailCore(Core):
                 return 0
             if kind != RECORD_BATCH:
                 continue
-            if size < BATCH_HEADER_SIZE or not sequences_are_sound(get_fixed64(data), get_fixed32(data + 8)):
+            if size < BATCH_HEADER_SIZE or not sequences_are_sound(get_fixed64(data), get_fixed32(data + COUNT_OFFSET)):
                 raise Corruption(f"a write batch in segment {self.segment.number} of the log has an invalid header")
-            first, count = get_fixed64(data), get_fixed32(data + 8)
-            if first <= last:
+            first, count = get_fixed64(data), get_fixed32(data + COUNT_OFFSET)
+
+            # 2. It must continue the sequences of the tail.
+            if first <= last:                   # the tables have it already
                 continue
             if first > last + 1 or size > GATHERED_BYTES - gathered.size:
                 self.insert_gathered(gathered)
@@ -205,7 +215,9 @@ cdef class TailCore(Core):
                     return 0
                 self.skipped = True
                 self.sequence = first - 1
-            if size > GATHERED_BYTES // 8 or count > size or (not gathered.count and first + count > target):
+
+            # 3. Insert it at once if it is large, has an impossible count, or is the only one. Otherwise gather it.
+            if size > GATHERED_RECORD_BYTES_MAX or count > size or (not gathered.count and first + count > target):
                 self.insert_gathered(gathered)
                 self.insert(data, size, count)
             else:
@@ -225,10 +237,11 @@ cdef class TailCore(Core):
         cdef uint64_t at = self.segment.offset
         if at + RECORD_HEADER_SIZE > min(self.end, <uint64_t>self.segment.data.shape[0]):
             return 0
-        return get_fixed32(&self.segment.data[at] + 4)
+        return get_fixed32(&self.segment.data[at] + LENGTH_OFFSET)
 
     @cython.final
     cdef int insert(self, const uint8_t* data, uint32_t size, uint32_t count) except -1:
+        """Insert a batch into the memtable. `record` borrows the bytes for that time."""
         cdef uint8_t* own = self.record.data
         self.record.data = <uint8_t*>data       # a private copy, whose header `write_payload` overwrites
         self.record.size = size
@@ -251,13 +264,14 @@ cdef class TailCore(Core):
         for key in keys:
             data, size = <const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)
             node = find_node(&mem.t, data, size, filter_hash(data, size)) if mem.t.nodes else NULL
-            if node != NULL and (node.newest.packed >> 8) > sequence:
+            if node != NULL and (node.newest.packed >> 8) > sequence:   # the low byte is the kind
                 return True
-            if mem.t.piece_count and mem.cover(data, size, self.sequence) > sequence:
+            if mem.t.piece_count and mem.cover(data, size, self.sequence) > sequence:   # a range delete
                 return True
         return False
 
     def _forget_log(self):
+        """Stop following the log, and unmap its segment."""
         self.broken = True
         self.segment = None
 
@@ -283,6 +297,7 @@ cdef class SharedCore(Core):
 
     @cython.final
     cdef TailCore fresh(self):
+        """Return a tail that is up to date. That takes no Python code while the manifest and the segment stay the same."""
         cdef TailCore tail
         cdef uint64_t target
         if gil_needed[0] > 0:
@@ -339,6 +354,7 @@ cdef class SharedCore(Core):
 
     # -- the end of the log -------------------------------------------------------------------------------------------
     def _append_to(self, SegmentWriter writer, uint64_t epoch):
+        """Make appends go to `writer`, which maps the segment of this epoch."""
         cdef SegmentWriter old = self._writer   # released last, because that may run other threads
         self._writer = writer
         self._epoch = epoch
@@ -360,16 +376,16 @@ cdef class SharedCore(Core):
         """Acquire the lock at a time when the log has room for a record of this size.
 
         The record is `batch`, or else a single operation that `deletes` or not."""
-        cdef bint found = False
+        cdef bint has_room = False
         while True:
             if self.is_joined():
                 self._page.acquire()
                 try:
-                    found = self.fits(size)
+                    has_room = self.fits(size)
                 finally:
-                    if not found:
+                    if not has_room:
                         self._page.release()
-                if found:
+                if has_room:
                     return 0
             self.check_open()
             self._make_room(size, deletes if batch is None else batch._only_deletes)
@@ -380,7 +396,7 @@ cdef class SharedCore(Core):
         while True:
             self._see_families()
             self.lock_room(size, deletes, batch)
-            if self._names == self._page.words.names:
+            if self._names == self._page.words.names:   # no family was dropped before we got the lock, and none can be now
                 break
             self._page.release()
         try:
@@ -394,13 +410,19 @@ cdef class SharedCore(Core):
         return 0
 
     @cython.final
+    cdef inline void announce(self, uint64_t size) noexcept:
+        """Store where a record of this size will end. If this process dies while it writes, the next writer cleans up that far."""
+        cdef uint64_t end = self._writer.end + RECORD_HEADER_SIZE + size
+        store(&self._page.words.pending, (end + RECORD_ALIGN - 1) & ~<uint64_t>(RECORD_ALIGN - 1))
+
+    @cython.final
     cdef uint8_t* reserve(self, uint64_t size, uint32_t count) noexcept:
         """Write the header of the next batch, and return the address for its operations."""
         cdef Words* words = self._page.words
         cdef uint8_t* payload = self._writer.reserve()
-        store(&words.pending, (self._writer.end + RECORD_HEADER_SIZE + size + RECORD_ALIGN - 1) & ~<uint64_t>(RECORD_ALIGN - 1))
+        self.announce(size)
         put_fixed64(payload, words.sequence + 1)
-        put_fixed32(payload + 8, count)
+        put_fixed32(payload + COUNT_OFFSET, count)
         return payload + BATCH_HEADER_SIZE
 
     @cython.final
@@ -416,11 +438,12 @@ cdef class SharedCore(Core):
         if self.durability:
             store(&words.sync_wanted, words.sequence + count)
         store(&words.sequence, words.sequence + count)
-        store(&words.end, self._writer.end)
+        store(&words.end, self._writer.end)     # last, so that `recover_end` finishes the work if this process dies before
         return True
 
     @cython.final
     cdef bint append(self, WriteBatch batch) noexcept:
+        """Append a batch, for which the caller has locked room. Return False if the disk refused it."""
         copy_pagewise(self.reserve(batch.size, batch.count), batch.data + BATCH_HEADER_SIZE, batch.size - BATCH_HEADER_SIZE)
         if not self.publish(batch.size, batch.count):
             return False
@@ -433,11 +456,12 @@ cdef class SharedCore(Core):
 
     @cython.final
     cdef int after_append(self, uint64_t size, bint deletes, object sync) except -1:
+        """Do the work that follows a write and needs no lock: wake sleepers, sync, and slow down if compaction is behind."""
         cdef ControlPage page = self._page
         self._dirty = True
         if page is not None:
             page.wake()
-        if self.durability == DURABILITY_SYNC if sync is None else sync:
+        if (self.durability == DURABILITY_SYNC) if sync is None else sync:
             self._sync_log()
         elif self.durability and <uint64_t>nokv_monotonic_ns() > self._check_at_ns:
             self._after_write()
@@ -458,7 +482,7 @@ cdef class SharedCore(Core):
         page.acquire()
         try:
             if self._epoch == epoch and self.fits(size):
-                store(&page.words.pending, (self._writer.end + RECORD_HEADER_SIZE + size + RECORD_ALIGN - 1) & ~<uint64_t>(RECORD_ALIGN - 1))
+                self.announce(size)
                 copy_pagewise(self._writer.reserve(), <const uint8_t*>PyBytes_AS_STRING(payload), size)
                 if self._writer.commit(kind, size) < 0:
                     store(&page.words.pending, page.words.end)
@@ -477,7 +501,7 @@ cdef class SharedCore(Core):
         cdef bint written = False
         if key_size > KEY_BYTES_MAX or value_size > VALUE_BYTES_MAX:
             check_sizes(name, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
-        while not written:
+        while not written:      # after the disk has refused a record, `lock_room` finds the segment full
             if handle is None:
                 self.lock_room(size, kind == KIND_DELETE, None)
             else:
@@ -521,36 +545,42 @@ cdef class SharedCore(Core):
         cdef bint collecting
         if self._page.words.sequence == sequence:
             return True
+        # Only the memtable is searched, so it must have every write after `sequence`.
         if ranges is None or tail is None or tail.manifest != load(&self._page.words.manifest) or tail.flushed > sequence:
             return False
         collecting = PyGC_Disable()
         try:
             if not tail.follow(self._page.words.sequence):
                 return False
-            return not tail.has_newer(ranges, sequence) if points else changed(tail, sequence, ranges, False) is None
+            if points:
+                return not tail.has_newer(ranges, sequence)
+            return changed(tail, sequence, ranges, False) is None
         finally:
             if collecting:
                 PyGC_Enable()
 
     @cython.final
     cdef int write_batch_at(self, WriteBatch batch, object sequence, list ranges, bint points, object sync) except -1:
-        cdef uint64_t newest = 0 if sequence is None else sequence
-        cdef bint written = False, late = False
+        """Write a batch and return True. With a `sequence`, return False instead unless `is_untouched` holds under the lock."""
+        cdef uint64_t read_sequence = 0 if sequence is None else sequence
+        cdef bint written = False, is_outdated = False
         cdef ControlPage page
         self.check_batch(batch)
         if batch.count == 0:
             return 1
         batch.frozen = True
         try:
-            while not written and not late:
+            while not written and not is_outdated:
                 if batch.families is None:
                     self.lock_room(batch.size, False, batch)
                 else:
                     self.lock_room_in(batch.size, False, None, batch)
                 page = self._page
                 try:
-                    late = sequence is not None and not self.is_untouched(newest, ranges, points)
-                    written = not late and (ranges is None or self.fits(batch.size)) and self.append(batch)
+                    is_outdated = sequence is not None and not self.is_untouched(read_sequence, ranges, points)
+                    # Comparing ranges may have let other threads run and replace the writer, so look for room again.
+                    if not is_outdated and (ranges is None or self.fits(batch.size)):
+                        written = self.append(batch)
                 finally:
                     page.release()
         finally:
@@ -599,6 +629,7 @@ cdef class SharedCore(Core):
 
     @cython.final
     cdef int check_batch(self, WriteBatch batch) except -1:
+        """Raise unless this batch can be written. Another process may have created or dropped one of its families."""
         self.check_open()
         if batch.family_max >= self._family_count:
             self._see_families()
@@ -618,7 +649,7 @@ cdef enum Phase:
     GENERAL         # the Python base class does the work
 
 
-cdef object UNWRITTEN = object()
+cdef object UNWRITTEN = object()    # the transaction has not written the key; None stands for a delete
 
 
 @cython.auto_pickle(False)
@@ -664,6 +695,7 @@ cdef class PointTransaction:
 
     @cython.final
     cdef void release(self) noexcept:
+        """Release the snapshot."""
         cdef TailCore tail = self.tail
         if tail is not None:
             self.tail = None
@@ -691,7 +723,7 @@ cdef class PointTransaction:
                 general.rollback()
                 return general
             for key in self.reads:
-                general.get(key[1:])
+                general.get(key[1:])    # without the family's byte
             for key, value in self.writes.items():
                 if value is None:
                     general.delete(key)
@@ -709,6 +741,7 @@ cdef class PointTransaction:
         self.general()._check()
 
     cdef inline bint takes(self, key, family) noexcept:
+        """Return True if this class can handle a call with this key. The general transaction also raises all errors."""
         return (self.tail is not None and self.phase == POINTS and family is None and type(key) is bytes
                 and PyBytes_GET_SIZE(key) <= KEY_BYTES_MAX and self.db._state == STATE_OPEN)
 
@@ -731,8 +764,8 @@ cdef class PointTransaction:
 
     def put(self, key, value, *, ttl=None, ttl_ms=None, family=None, **options):
         """Store `value` under `key` at the commit. `ttl` (a `timedelta`) or `ttl_ms` counts from now."""
-        cdef bint is_plain = ttl is None and ttl_ms is None and not options
-        if self.takes(key, family) and is_plain and type(value) is bytes and len(<bytes>value) <= VALUE_BYTES_MAX:
+        cdef bint has_no_options = ttl is None and ttl_ms is None and not options
+        if self.takes(key, family) and has_no_options and type(value) is bytes and len(<bytes>value) <= VALUE_BYTES_MAX:
             self.writes[key] = value
         else:
             return self.general().put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family, **options)

@@ -30,6 +30,7 @@ def send(folder: Folder, request: bytes, operation: str, timer: StallTimer) -> l
 
 
 def continue_helper(folder: Folder) -> None:
+    """Send SIGCONT to the helper process, in case it has been stopped."""
     fill_standard_descriptors()
     with socket.socket(socket.AF_UNIX) as connection:
         if connect(connection, folder):
@@ -76,7 +77,7 @@ def _continue_peer(connection: socket.socket, page: ControlPage) -> None:
     """Send SIGCONT to the helper, which has stored its process id in `page` before it began to listen."""
     with contextlib.suppress(OSError):  # it has ended, or belongs to another user
         if LINUX:  # the helper may be in another PID namespace, and the kernel names it as ours does, or as 0
-            pid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+            pid, _uid, _gid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         else:
             pid = page[Word.HOLDER]
         if pid > 0:
@@ -89,20 +90,25 @@ class StallTimer:
 
     def __init__(self, page: ControlPage) -> None:
         self.page = page
-        self._beat = page[Word.BEAT]
-        self.silent_s = 0.0
-        self._writing = page[Word.LOCK], page[Word.SEQUENCE]  # the slot that had the lock at the last check
-        self._stuck_s = 0.0
+        self._heartbeats = page[Word.BEAT]
+        self.silent_s = 0.0  # the time since the holder's last heartbeat
+        self._writing = page[Word.LOCK], page[Word.SEQUENCE]  # the lock's owner and the sequence at the last check
+        self._stuck_s = 0.0  # the time for which one slot has had the lock without writing
 
     def spend(self, pause_s: float, *, connected: bool) -> None:
+        """Count a pause in the wait for an answer. Heartbeats count only if the member is `connected` to the holder."""
         page = self.page
-        # A holder that waits for a stopped member still sends heartbeats.
-        writing, self._writing = self._writing, (page[Word.LOCK], page[Word.SEQUENCE])
-        self._stuck_s = self._stuck_s + pause_s if writing[0] and writing == self._writing else 0.0
+
+        # A holder that waits for a stopped member still sends heartbeats, so watch the lock too.
+        owner, sequence = page[Word.LOCK], page[Word.SEQUENCE]
+        is_stuck = owner != 0 and (owner, sequence) == self._writing
+        self._writing = owner, sequence
+        self._stuck_s = self._stuck_s + pause_s if is_stuck else 0.0
         if self._stuck_s >= page.timeout_s:
-            raise page.stopped(writing[0])
-        beat, self._beat = self._beat, page[Word.BEAT]
-        self.silent_s = 0.0 if connected and beat != self._beat else self.silent_s + pause_s
+            raise page.stopped(owner)
+
+        earlier, self._heartbeats = self._heartbeats, page[Word.BEAT]
+        self.silent_s = 0.0 if connected and earlier != self._heartbeats else self.silent_s + pause_s
         if self.silent_s >= page.timeout_s:
             raise Busy(
                 f"{page.path}: process {page[Word.HOLDER]} holds it and has not answered for {page.timeout_s:g} s",

@@ -1,13 +1,30 @@
 """The `DB` of one process in a shared directory.
 
+An LSM engine normally belongs to one process, because its memtable and its list of tables are in that process's memory.
+Python programs use processes where others use threads, so the workers of a web server all want the same directory.
+Sending each call to a server process would cost a round trip and that server's GIL, and a call that is in flight when
+the server dies has an unknown outcome.
+
+So the processes share the write-ahead log instead. Each open handle is a *member*, and maps the log's last segment and
+a small *control page*, which has a lock, the end of the log and the newest sequence number. SQLite's WAL mode
+coordinates its processes in a similar way. Reads work like those of a RocksDB secondary instance, which tails the log
+and the manifest, except that every read catches up first:
+
     put, write, commit    this process appends to the log, under the control page's lock (_ext/shared/db.pyx)
     get, scan, snapshot   this process follows the log to its end, and then reads its own tail (tail.py)
     flush, compact, ...   requests to the holder (member.py, holder.py), as is the next segment of the log
 
-There is no holder until one is needed. Until then a process that writes rarely syncs each write itself.
+Three invariants hold:
 
-No write passes through another process. No write is therefore in flight when the holder dies, and none is ever sent
-twice.
+1. The log is the only order of writes. A write has happened once the control page's sequence includes it, and every
+   read that begins later sees it, in any process.
+2. No write passes through another process. So none is in flight when that process dies, and none is sent twice.
+3. Only one process at a time changes the manifest, the tables or the list of segments. That role is the *holder*.
+
+The holder is normally a helper process, so that no member waits for another member's GIL. Starting one costs more than
+a short program takes in all, so there is none until there is work for it. Until then a process that writes rarely syncs
+each write itself. The files have the formats of any other directory, so a takeover after the holder's death is an
+ordinary recovery. docs/internals/formats/shared.md describes the control page and the locks.
 """
 
 from __future__ import annotations
@@ -46,7 +63,7 @@ from nokv.engine.shared.files import PinnedFiles, staged
 from nokv.engine.shared.folder import TIMEOUT_S, WATCHING_BYTE, Word, retire
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
 from nokv.engine.shared.member import Member, sleep_on
-from nokv.engine.shared.tail import Tail, Tails
+from nokv.engine.shared.tail import STATE_CLOSED, STATE_OPEN, Tail, Tails
 from nokv.engine.tree.versions import VersionSet
 from nokv.engine.wal.end import NO_END, record_end
 from nokv.engine.wal.recovery import segment_name
@@ -68,9 +85,9 @@ CHECK_NS = 50_000_000  # a process that writes checks this often that a holder e
 # Without a holder, a process may spend this much time on its own syncs at once, and this share of its time in the long
 # run. Beyond that, starting a helper is cheaper. A sync counts as at least SYNC_S_MIN.
 OWN_SYNCS_S, OWN_SYNCS_SHARE, SYNC_S_MIN = 0.05, 0.01, 0.001
-START_RETRY_S = 3.0
+START_RETRY_S = 3.0  # the pause before a process starts another helper for its syncs
 CLEANED_BYTES_MIN = 8 << 20  # in a smaller directory, garbage starts no helper
-RESERVED_PAUSE_S = 0.001
+RESERVED_PAUSE_S = 0.001  # how often a writer looks whether a reservation of the log has ended
 
 _shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
 
@@ -101,18 +118,21 @@ class SharedDB(SharedCore, DB):
         self._family_id = partial(_family_id, weakref.ref(self))
         self._mutex = interrupt_safe(threading.RLock())  # guards joining and catching up
         self._tails = Tails(setup, partial(_family_number, weakref.ref(self)))
-        self._reads = {"gets": 0, "scans": 0}  # counted by earlier tails
-        self._caught_up = 0.0
-        self._member: Member | None = None
-        self._joined_sequence = 0
-        self._joined_end = NO_END  # the end of the log when this process joined
-        self._closed_synced = False
+        self._earlier_gets = self._earlier_scans = 0  # counted by earlier tails
+        self._caught_up = 0.0  # the time of the last `_catch_up`
+        self._reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
+
+        self._member: Member | None = None  # None before the first use, and after a fork
+        self._joined_sequence = 0  # the newest sequence when this process joined
+        self._joined_end = NO_END  # the end of the log at that time
+
         self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
         self._start_at = 0.0  # no helper is started for syncs before this time
         self._synced_end = NO_END  # how far this process has synced the log by itself
         self._synced_writes = 0  # how many writes this handle had made before its last successful sync
-        self._reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
-        self._state = 0
+        self._closed_synced = False  # the close has synced everything, so a late `sync` has nothing to do
+
+        self._state = STATE_OPEN
         _shared_databases.add(self)
 
     def _membership(self) -> tuple[Member, ControlPage]:
@@ -135,10 +155,6 @@ class SharedDB(SharedCore, DB):
                 self._joined_end = self._page[Word.SEGMENT], self._page[Word.END]
             return self._member, self._page
 
-    def _forget_directory(self) -> None:
-        self._set_tail(None)
-        self._forget_page()
-
     def _forget_page(self) -> None:
         """Drop the state that depends on the control page. The tail stays, but is compared with the manifest before its
         next use."""
@@ -147,7 +163,14 @@ class SharedDB(SharedCore, DB):
         self._append_to(None, 0)
         self._names = self._check_at_ns = self._delete_check_at_ns = 0
 
+    @property
+    def _has_log_failed(self) -> bool:
+        """Whether a write or a sync has failed in any process, after which all members are read-only."""
+        page = self._page
+        return page is not None and bool(page[Word.FAILED])
+
     def _ask(self, operation: str, *arguments: object) -> Any:
+        """Send a request to the holder, and return its answer. See `Member.ask`."""
         self._check_open()
         member, page = self._membership()
         page.check_outside()
@@ -159,7 +182,7 @@ class SharedDB(SharedCore, DB):
 
     def _note_refusal(self) -> None:
         """Call this when the program gets ReadOnly. If the log has failed, the close then need not report that."""
-        if (page := self._page) is not None and page[Word.FAILED]:
+        if self._has_log_failed:
             self._access.has_refused = True
 
     # -- reads --------------------------------------------------------------------------------------------------------
@@ -187,7 +210,7 @@ class SharedDB(SharedCore, DB):
         _, page = self._membership()
         with self._mutex, typed_os_errors(self.path, "read"):
             self._check_open()
-            names = page[Word.NAMES]
+            names = page[Word.NAMES]  # first, so that a change during the read causes another one
             self._families = families = self._tails.manifest.read().families
             self._family_count = max(self._family_count, *(number + 1 for number in families.values()))
             mark_dropped(self._family_handles, families)
@@ -197,7 +220,8 @@ class SharedDB(SharedCore, DB):
         old, self._tail = self._tail, tail
         if old is not None and old is not tail:
             old.retire()
-            self._reads = {"gets": self._reads["gets"] + old._gets, "scans": self._reads["scans"] + old._scans}
+            self._earlier_gets += old._gets
+            self._earlier_scans += old._scans
 
     @property
     def _versions(self) -> VersionSet:
@@ -240,8 +264,10 @@ class SharedDB(SharedCore, DB):
         member.folder.check_page()
         self._await_turn(page)
         usable, epoch, number, capacity = page.position()
-        writer, mapped = self._writer, self._epoch
-        if usable and (writer is None or mapped != epoch):
+        writer, mapped_epoch = self._writer, self._epoch
+
+        # Either the log has moved to a segment that this process has not mapped yet,
+        if usable and (writer is None or mapped_epoch != epoch):
             with typed_os_errors(self.path, "written"):
                 try:
                     file = self._files.reopen_log(self._segment_path(number), capacity)
@@ -250,12 +276,15 @@ class SharedDB(SharedCore, DB):
                     if page[Word.EPOCH] == epoch:  # else the segment has been filled and freed meanwhile
                         raise
             return
+
+        # or the segment is full, or the holder has taken the log for itself.
         lacks_room = not usable or (writer is not None and not writer.fits(size))
         if lacks_room and not member.make_room_alone(epoch, size):
             self._ask_for_room(member, epoch, size, usable=usable, deletes=deletes)
 
     @staticmethod
     def _ask_for_room(member: Member, epoch: int, size: int, *, usable: bool, deletes: bool) -> None:
+        """Wait until the holder lets members append. On a full disk, a record that only deletes may use the reserve."""
         try:
             if usable:
                 member.ask("room", epoch, size)
@@ -289,13 +318,14 @@ class SharedDB(SharedCore, DB):
         """Let only this thread write during the block, so that its transactions cannot conflict. Reads and background
         work continue. Other writers raise Busy after `_reserved_timeout_s`, and those of release 0.3.0 do not wait."""
         _, page = self._membership()
-        nested = page[Word.RESERVED] == page.slot and not page.is_reserved()  # a greenlet of this thread has it
+        # Another greenlet of this thread may have the reservation. If this one gives up waiting, it must not end that.
+        belongs_to_other = page[Word.RESERVED] == page.slot and not page.is_reserved()
         try:
             self._await_turn(page, reserve=True)
-            nested = False
+            belongs_to_other = False
             yield
         finally:
-            if not nested:
+            if not belongs_to_other:
                 page.unreserve()
 
     def _after_write(self) -> None:
@@ -306,25 +336,36 @@ class SharedDB(SharedCore, DB):
         if member is None or page is None:
             return
         with contextlib.suppress(NoKVError, OSError):
-            if not (page[Word.HOLDER] and page.has_holder()):
-                affordable = self._own_syncs_paid_at - now < OWN_SYNCS_S / OWN_SYNCS_SHARE
-                alone = not page[Word.HOLDER] and not member.in_process  # a holder that has ended may have left work
-                if not (alone and affordable and self._may_sync_alone()) and now >= self._start_at:
-                    self._start_at = now + START_RETRY_S
-                    with contextlib.suppress(NoKVError, ImportError):
-                        member.provide_holder_soon()
-                if not (member.in_process or (page[Word.HOLDER] and page.has_holder())):
-                    self._dirty = False  # first, because another thread may write during the sync
-                    is_synced = False
-                    try:
-                        is_synced = self._sync_alone(page)
-                    finally:
-                        if not is_synced:
-                            self._dirty = True
-                    cost_s = max(time.monotonic() - now, SYNC_S_MIN)
-                    self._own_syncs_paid_at = max(self._own_syncs_paid_at, now) + cost_s / OWN_SYNCS_SHARE
+            if not _has_syncing_holder(page):
+                self._start_holder_for_syncs(member, page, now)
+                # A helper takes a while to start. This process syncs meanwhile, and comes here with each write.
+                if not member.in_process and not _has_syncing_holder(page):
+                    self._sync_and_charge(page, now)
                     return
-            self._start_at, self._check_at_ns = 0.0, time.monotonic_ns() + CHECK_NS
+            self._start_at = 0.0
+            self._check_at_ns = time.monotonic_ns() + CHECK_NS
+
+    def _start_holder_for_syncs(self, member: Member, page: ControlPage, now: float) -> None:
+        """Start a holder, unless it is cheaper that this process goes on syncing its own writes."""
+        is_affordable = self._own_syncs_paid_at - now < OWN_SYNCS_S / OWN_SYNCS_SHARE
+        never_had_holder = not page[Word.HOLDER] and not member.in_process  # one that has ended may have left work
+        if (never_had_holder and is_affordable and self._may_sync_alone()) or now < self._start_at:
+            return
+        self._start_at = now + START_RETRY_S
+        with contextlib.suppress(NoKVError, ImportError):  # the caller then syncs by itself
+            member.provide_holder_soon()
+
+    def _sync_and_charge(self, page: ControlPage, began: float) -> None:
+        """Sync without a holder, and charge the time since `began` to this process's share."""
+        self._dirty = False  # first, because another thread may write during the sync
+        is_synced = False
+        try:
+            is_synced = self._sync_alone(page)
+        finally:
+            if not is_synced:
+                self._dirty = True
+        cost_s = max(time.monotonic() - began, SYNC_S_MIN)
+        self._own_syncs_paid_at = max(self._own_syncs_paid_at, began) + cost_s / OWN_SYNCS_SHARE
 
     def _after_delete(self) -> None:
         """Start a helper if the deletes may have made enough garbage, because only a holder cleans up.
@@ -336,6 +377,7 @@ class SharedDB(SharedCore, DB):
             return
         with contextlib.suppress(NoKVError, OSError, ImportError):
             if not page.has_holder() and self.table_bytes() >= CLEANED_BYTES_MIN:
+                # Without range deletes and value files, a delete frees at most one value that fits into a table.
                 is_bounded = not self._range_deletes and not self._fresh()._view.version.values
                 value_bytes_max = self._setup.lsm_options.value_file_threshold
                 if is_bounded and 0 < self._deletes * value_bytes_max < WASTE_BYTES_MIN:
@@ -345,8 +387,10 @@ class SharedDB(SharedCore, DB):
 
     def _may_sync_alone(self) -> bool:
         """Return False if the segment has been hard-linked, which makes it part of a backup. A holder moves on."""
-        writer = self._writer
-        return writer is not None and self._files.identity(self._segment_path(writer.number))[2] == 1
+        if (writer := self._writer) is None:
+            return False
+        _device, _inode, links, *_ = self._files.identity(self._segment_path(writer.number))
+        return links == 1
 
     def _segment_path(self, number: int) -> str:
         return f"{self.path}/{WAL_DIRECTORY}/{segment_name(number)}"
@@ -359,6 +403,8 @@ class SharedDB(SharedCore, DB):
 
     def _sync_alone(self, page: ControlPage) -> bool:
         """Sync the log without the holder. Return False if that is not possible."""
+        # 1. Syncing the mapped segment suffices only if it is the active one, and all earlier ones are on disk. These
+        # words are read without the lock, so the epoch is read before and after the end.
         settled = page[Word.SETTLED]
         if settled != page[Word.EPOCH]:
             return False
@@ -367,6 +413,8 @@ class SharedDB(SharedCore, DB):
             return False
         if page[Word.EPOCH] != epoch:  # `end` may be that of the next segment
             return False
+
+        # 2. Sync. The kernel may drop the pages after a failure, so no member may write again.
         try:
             writer.file.sync()
         except OSError as error:
@@ -375,6 +423,8 @@ class SharedDB(SharedCore, DB):
             page[Word.FAILED] = 1
             message = f"{self.path} is read-only: sync failed: {error}"
             raise ReadOnly(message, cause=str(error), hint="close it in all processes and reopen") from error
+
+        # 3. Record how far the log is on disk. If another process's sync has failed, this one's success proves nothing.
         if not page[Word.FAILED]:
             self._synced_end = max(self._synced_end, (writer.number, end))
         if not page[Word.HOLDER]:  # without this mark, the next open would have to copy the segment
@@ -398,7 +448,7 @@ class SharedDB(SharedCore, DB):
             return  # a holder has synced everything and closed, and nothing can be appended before the next one
         try:
             if self._writer is None and not page[Word.HOLDER]:
-                self._remove_obstacle(0, False)
+                self._remove_obstacle(0, deletes=False)  # map the segment, so that the sync needs no helper
             if self._sync_alone(page):
                 return
         except ReadOnly:
@@ -427,7 +477,8 @@ class SharedDB(SharedCore, DB):
         while True:
             # While another process drops a family, the tail gets the deletion before `check` can see the drop.
             # The control page's sequence advances only after both, so a commit during a drop is checked again.
-            sequence = self._membership()[1][Word.SEQUENCE]
+            _, page = self._membership()
+            sequence = page[Word.SEQUENCE]
             if self._write_after(batch, sequence, check(), sync):
                 return
 
@@ -504,7 +555,7 @@ class SharedDB(SharedCore, DB):
             return link_tables(versions, directory)
 
     def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
-        paths = [[one if isinstance(one, str) else one.table.path for one in group] for group in groups]
+        paths = [[each if isinstance(each, str) else each.table.path for each in group] for group in groups]
         self._check_open()
         with typed_os_errors(self.path, "written"), staged(self._setup.files, self.path, paths) as names:
             self._ask("ingest", names)
@@ -529,21 +580,22 @@ class SharedDB(SharedCore, DB):
 
     def stats(self) -> Stats:
         """Return the holder's counters and gauges. The read and write counters cover only this handle."""
-        found: dict[str, Any] = self._ask("stats")
-        tail, (member, page) = self._fresh(), self._membership()
+        stats: dict[str, Any] = self._ask("stats")
+        tail = self._fresh()
+        member, page = self._membership()
         with self._mutex:
             snapshots = sum(len(each._snapshot_sequences()) for each in self._tails.live)
-        found["entries"].update(memtable=len(tail._view.mem), sequence=tail.sequence, snapshots=snapshots)
-        found["write"].update(puts=self._puts, deletes=self._deletes, range_deletes=self._range_deletes)
-        found["write"].update(batches=self._batches, bytes=self._written_bytes)
-        found["write"].update(pauses=page.pauses, paused_ms=int(page.paused_s * 1000))
-        found["read"] = {"gets": self._reads["gets"] + tail._gets, "scans": self._reads["scans"] + tail._scans}
-        found["shared"] = {
+        stats["entries"].update(memtable=len(tail._view.mem), sequence=tail.sequence, snapshots=snapshots)
+        stats["write"].update(puts=self._puts, deletes=self._deletes, range_deletes=self._range_deletes)
+        stats["write"].update(batches=self._batches, bytes=self._written_bytes)
+        stats["write"].update(pauses=page.pauses, paused_ms=int(page.paused_s * 1000))
+        stats["read"] = {"gets": self._earlier_gets + tail._gets, "scans": self._earlier_scans + tail._scans}
+        stats["shared"] = {
             "holder_pid": page[Word.HOLDER],
             "is_holder": member.holder is not None,
             "takeovers": page[Word.TERM] - 1,
         }
-        return cast("Stats", found)
+        return cast("Stats", stats)
 
     @property
     def _is_removed(self) -> bool:
@@ -589,18 +641,22 @@ class SharedDB(SharedCore, DB):
             self._forked()
         if self._page is not None:
             self._page.check_outside()
+
+        # 1. All copies that this process has unpickled are one handle, which stays open until the last one closes.
         if self._copies:
             from nokv.engine.copies import is_last_copy
 
             if not is_last_copy(self):
-                if self._dirty and not (self._page is not None and self._page[Word.FAILED]):
+                if self._dirty and not self._has_log_failed:
                     self.sync()
                 self._report_failure()
                 return
         self._withdraw_ticket()
+
         try:
+            # 2. Make this handle's writes durable. A holder in this process does that when it closes, below.
             self._report_failure()
-            if not self.closed and not (self._page is not None and self._page[Word.FAILED]):
+            if not self.closed and not self._has_log_failed:
                 if self._dirty and self._member is not None and self._member.holder is None:
                     with contextlib.suppress(Closed):  # by another thread
                         self._sync_log()
@@ -608,9 +664,11 @@ class SharedDB(SharedCore, DB):
                 self._await_cleaning_helper()
                 self._record_end()
         finally:
+            # 3. Unmap everything and leave, even after an error.
             with self._mutex:
-                self._state = 1
-                self._forget_directory()
+                self._state = STATE_CLOSED
+                self._set_tail(None)
+                self._forget_page()
                 self._tails.close()
             if self._member is not None:
                 self._member.leave()
@@ -629,8 +687,9 @@ class SharedDB(SharedCore, DB):
             raise ReadOnly(f"{self.path}: the last writes may not be on the disk: {cause}", cause=cause, hint=hint)
 
     def _await_cleaning_helper(self) -> None:
-        """If this is the last member, and a holder's close would clean up, see to it that there is a holder. A helper
-        that arrives after the last member has left does nothing."""
+        """Start a holder and wait for it, if this is the last member and the holder's close would remove garbage.
+
+        The wait is needed, because a helper that arrives after the last member has left does nothing."""
         member, page = self._member, self._page
         if member is None or page is None or page[Word.SEQUENCE] == self._joined_sequence:
             return
@@ -675,11 +734,13 @@ class SharedDB(SharedCore, DB):
             return
         if (member := self._member) is not None and member.pid == os.getpid():
             with contextlib.suppress(NoKVError):  # there is no caller to report to
+                # The collector may run this on one of the engine's threads, for which the close would wait in turn.
                 member.leave(wait=not threading.current_thread().name.startswith("nokv-"))
 
     def _forked(self) -> None:
         """Reset the handle in the child of a fork. The child joins the directory when it first uses the handle."""
-        member, self._member, self._page = self._member, None, None
+        member = self._member
+        self._member = self._page = None
         if not self._mutex.acquire(blocking=False):  # another thread of the parent was moving the tail
             self._set_tail(None)
         self._mutex = interrupt_safe(threading.RLock())
@@ -719,6 +780,11 @@ class _SharedLog:
         self._mark.close()
 
 
+def _has_syncing_holder(page: ControlPage) -> bool:
+    """Return True if there is a holder, and not just a member that has claimed the role to add a segment."""
+    return bool(page[Word.HOLDER]) and page.has_holder()
+
+
 def _unpickled(ticket: Ticket, path: str, arguments: dict[str, Any]) -> DB:
     from nokv.engine.copies import directory_identity, is_foreign, shared_copy
 
@@ -728,6 +794,8 @@ def _unpickled(ticket: Ticket, path: str, arguments: dict[str, Any]) -> DB:
     return copy
 
 
+# The handle gives the callbacks below to its own parts. They refer to it weakly, so that a handle that the program
+# drops leaves the directory at once, and not at the next garbage collection.
 def _alive(reference: weakref.ref[SharedDB]) -> SharedDB:
     db = reference()
     if db is None:

@@ -63,10 +63,11 @@ SENT_BYTE = 3  # this byte is locked by each member whose handle has been pickle
 KEPT_BYTE = 4  # this byte is locked by each process that keeps an unpickled handle for later tasks
 WORKERS_S = 2.0  # how long a close waits for those processes, which may be stopped or busy
 CLOSE_PAUSE_S = 0.001
-FOLDER = os.O_RDONLY | os.O_DIRECTORY
+FOLDER = os.O_RDONLY | os.O_DIRECTORY  # the flags for opening a directory
 
 
 def _header(version: int) -> bytes:
+    """Return the start of a control page: the magic, the version, and a checksum of both."""
     head = MAGIC + struct.pack("<I", version)
     return head + struct.pack("<I", crc32c(head))
 
@@ -76,7 +77,9 @@ FIRST_HEADER = _header(1)  # written by release 0.2.0
 
 
 class Word(enum.IntEnum):
-    """The indexes of the control page's words, as in `Words` of controlpage.pxd."""
+    """The indexes of the control page's words, as in `Words` of controlpage.pxd.
+
+    docs/internals/formats/shared.md says what each word means."""
 
     LOCK = 8
     SEQUENCE = 9
@@ -107,7 +110,8 @@ class Word(enum.IntEnum):
 def check_header(data: bytes, path: str) -> None:
     """Raise Corruption or NotSupported unless `data` is a control page that this version can use."""
     hint = "close the directory in all processes, and open it again"
-    if not data.startswith(MAGIC) or data[12:16] != struct.pack("<I", crc32c(data[:12])) or len(data) < PAGE_BYTES:
+    version = int.from_bytes(data[len(MAGIC) : len(MAGIC) + 4], "little")
+    if len(data) < PAGE_BYTES or not data.startswith(_header(version)):
         raise Corruption("the control page of the shared directory is damaged", path=path, hint=hint)
     if data.startswith(FIRST_HEADER):
         raise NotSupported(
@@ -121,7 +125,7 @@ def check_header(data: bytes, path: str) -> None:
 def retire(page: ControlPage) -> bool:
     """Make all reads and writes fail from now on. Return True once no append is under way and the holder has ended."""
     page[Word.RETIRED] = page[Word.FAILED] = 1
-    page.count(Word.MANIFEST)
+    page.count(Word.MANIFEST)  # every read then takes the slow path, which looks at RETIRED
     page.wake()
     page.timeout_s = DYING_S
     with contextlib.suppress(OSError, NoKVError):  # a process is stopped, or another thread has closed the page
@@ -134,6 +138,7 @@ def retire(page: ControlPage) -> bool:
 
 
 def try_lock(descriptor: Descriptor, kind: int) -> bool:
+    """Take a shared or exclusive `flock` without waiting. Return False if another process is in the way."""
     try:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -156,7 +161,9 @@ class Folder:
         self.is_copy = False  # the handle was unpickled from another process; see workers.py
         self._sent: Descriptor | None = None  # has the lock on SENT_BYTE
         self._locks: list[Descriptor] = []  # on the directory, and on LOCK
-        self._is_shared_elsewhere = False
+        self._is_shared_elsewhere = False  # the last attempt has met the members of another machine
+
+        # A process that is exiting may still have the directory locked, so a refusal counts only if it lasts.
         for _ in range(int(DYING_S / PAUSE_S)):
             with self._gate(TIMEOUT_S), contextlib.ExitStack() as undo:
                 undo.callback(self._remove_if_empty)
@@ -177,37 +184,47 @@ class Folder:
     def _join(self) -> ControlPage | None:
         """Lock the directory and return the control page. Return None if a process that is not a member has the
         directory."""
-        at = self.directory.fd
-        page = self._helper_slot() if self._helper else None
-        self._locks.append(Descriptor(at, ".", FOLDER))
-        first = not self._helper and try_lock(self._locks[0], fcntl.LOCK_EX)
-        if not try_lock(self._locks[0], fcntl.LOCK_SH):
+        helper_page = self._helper_slot() if self._helper else None
+
+        # 1. Lock the directory. Only the first member can get the exclusive lock, which it then makes a shared one.
+        directory = Descriptor(self.directory.fd, ".", FOLDER)
+        self._locks.append(directory)
+        is_first = not self._helper and try_lock(directory, fcntl.LOCK_EX)
+        if not try_lock(directory, fcntl.LOCK_SH) or not self._share_lock_file(is_first=is_first):
             return None
-        with contextlib.suppress(FileNotFoundError):
-            if first and is_linked_lock(os.lstat(LOCK_FILE, dir_fd=at)):  # a copy must not share our lock
-                os.unlink(LOCK_FILE, dir_fd=at)
-        # The others would mistake a new one for a restored backup.
-        if first or os.access(LOCK_FILE, os.F_OK, dir_fd=at):
-            try:
-                self._locks.append(Descriptor(at, LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_EXCL))
-                inherit(self._locks[1].fileno(), self.directory, LOCK_FILE)
-            except FileExistsError:
-                self._locks.append(Descriptor(at, LOCK_FILE, os.O_RDWR))
-            has_others = first and not try_lock(self._locks[1], fcntl.LOCK_EX)
-            may_share = try_lock(self._locks[1], fcntl.LOCK_SH)
-            self._is_shared_elsewhere = has_others and may_share
-            if has_others or not may_share:
-                return None
-            self._files.watch_lock(LOCK_FILE, self._locks[1].fileno())
-        if page is not None:
-            return page
-        if first:
+
+        # 2. Take a slot. If another process has the shared lock but no slot is taken, that process is not a member.
+        if helper_page is not None:
+            return helper_page
+        if is_first:
             self._make_page()
         with contextlib.suppress(FileNotFoundError):
             page = self._map_page()
-            if first or page.has_others():
+            if is_first or page.has_others():
                 return page
         return None
+
+    def _share_lock_file(self, *, is_first: bool) -> bool:
+        """Take the shared lock on LOCK. Return False if a process that is not a member on this machine has it."""
+        at = self.directory.fd
+        with contextlib.suppress(FileNotFoundError):
+            if is_first and is_linked_lock(os.lstat(LOCK_FILE, dir_fd=at)):  # a copy must not share our lock
+                os.unlink(LOCK_FILE, dir_fd=at)
+        if not is_first and not os.access(LOCK_FILE, os.F_OK, dir_fd=at):
+            return True  # It has been removed, and the other members would mistake a new one for a restored backup.
+        try:
+            self._locks.append(lock := Descriptor(at, LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_EXCL))
+            inherit(lock.fileno(), self.directory, LOCK_FILE)
+        except FileExistsError:
+            self._locks.append(lock := Descriptor(at, LOCK_FILE, os.O_RDWR))
+
+        has_others = is_first and not try_lock(lock, fcntl.LOCK_EX)
+        may_share = try_lock(lock, fcntl.LOCK_SH)
+        self._is_shared_elsewhere = has_others and may_share
+        if has_others or not may_share:
+            return False
+        self._files.watch_lock(LOCK_FILE, lock.fileno())
+        return True
 
     def _helper_slot(self) -> ControlPage:
         """Take the slot of a helper process. Raise Closed if all members have ended while the helper was starting.
@@ -265,9 +282,9 @@ class Folder:
                     self._own_folder()
                     gate = Descriptor(at, SHARED_DIRECTORY, FOLDER | os.O_NOFOLLOW)
                     stack.callback(gate.close)
-                    passed = try_lock(gate, fcntl.LOCK_EX) and os.path.samestat(
-                        os.fstat(gate.fileno()), self._own_folder()
-                    )
+                    is_locked = try_lock(gate, fcntl.LOCK_EX)
+                    # The lock is worthless if the folder has been removed and created again since it was opened.
+                    passed = is_locked and os.path.samestat(os.fstat(gate.fileno()), self._own_folder())
                 except FileNotFoundError:  # the last member has just removed it
                     if self._helper or not os.fstat(at).st_nlink:  # or the whole directory is gone
                         raise
@@ -286,38 +303,43 @@ class Folder:
                 self.admit(".", made.fileno(), 0o700)
 
     def _own_folder(self) -> os.stat_result:
-        found = os.lstat(SHARED_DIRECTORY, dir_fd=self.directory.fd)
-        if not stat.S_ISDIR(found.st_mode):
+        """Return the status of the folder. Raise unless it is a real directory that this user may share."""
+        folder = os.lstat(SHARED_DIRECTORY, dir_fd=self.directory.fd)
+        if not stat.S_ISDIR(folder.st_mode):
             raise in_the_way(f"{self.path}/{SHARED_DIRECTORY}")
-        outer, me = os.fstat(self.directory.fd), os.geteuid()
-        of_group = outer.st_mode & stat.S_IWGRP and found.st_gid == outer.st_gid and found.st_mode & stat.S_IWGRP
-        if found.st_uid != me and not of_group and (me, found.st_uid) != (0, outer.st_uid):
+        outer, user = os.fstat(self.directory.fd), os.geteuid()
+        is_of_group = folder.st_gid == outer.st_gid and outer.st_mode & folder.st_mode & stat.S_IWGRP
+        root_joins_owner = user == 0 and folder.st_uid == outer.st_uid
+        if folder.st_uid != user and not is_of_group and not root_joins_owner:
             raise Locked(
-                f"{self.path} is shared by processes of another user ({found.st_uid})",
+                f"{self.path} is shared by processes of another user ({folder.st_uid})",
                 hint="run as that user, or make the directory writable for a common group before it is opened; "
                 f"if none of them runs any more, move {self.path}/{SHARED_DIRECTORY} away",
             )
-        return found
+        return folder
 
     def admit(self, name: str, at: int, mode: int) -> None:
         """Give a file that we created to the directory's owner, and to its group if the group may write the
         directory."""
         outer = os.fstat(self.directory.fd)
         own = os.stat(name, dir_fd=at, follow_symlinks=False)
-        user = own.st_uid if os.geteuid() else outer.st_uid
+        user = own.st_uid if os.geteuid() else outer.st_uid  # only root can give a file away
         in_group = own.st_gid == outer.st_gid
         if (own.st_uid != user or not in_group) and may_chown():
             with contextlib.suppress(PermissionError):  # another member owns it, or we are not in the group
                 os.chown(name, user, outer.st_gid, dir_fd=at, follow_symlinks=False)
                 in_group = True
+        if in_group and outer.st_mode & stat.S_IWGRP:
+            mode |= mode >> 3  # the group gets the owner's permissions
         with contextlib.suppress(PermissionError):
-            os.chmod(name, mode | mode >> 3 if in_group and outer.st_mode & stat.S_IWGRP else mode, dir_fd=at)
+            os.chmod(name, mode, dir_fd=at)
 
     def _make_page(self) -> None:
+        """Replace what earlier members have left in the folder by a new control page."""
         self._empty()
         folder = f"{self.path}/{SHARED_DIRECTORY}"
         for name in self._files.listdir(folder):
-            if name in SHARED_FILES:
+            if name in SHARED_FILES:  # `_empty` has left it, so it is the user's file
                 raise in_the_way(f"{folder}/{name}")
         with open(os.open(PAGE_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=self.inside.fd), "wb") as file:
             overwrite_in_place(file.fileno())
@@ -332,6 +354,7 @@ class Folder:
         return descriptor
 
     def _map_page(self) -> ControlPage:
+        """Map the control page, and take a slot in it."""
         descriptor = Descriptor(self.inside.fd, PAGE_FILE, os.O_RDWR)
         check_header(os.pread(descriptor.fileno(), PAGE_BYTES, 0), self.path)
         self._map = memoryview(LogMap(self.path, PAGE_BYTES, False, self.inside, PAGE_FILE))
@@ -367,24 +390,31 @@ class Folder:
         `continue_helper` if that takes long. The last process removes the folder. If that fails, the folder stays as it
         would after a crash."""
         with contextlib.ExitStack() as stack:
+            # 1. Tell the helper that this member closes, and was not killed. It then closes the engine properly.
             closing = None
             if not self._helper:
                 with contextlib.suppress(OSError):
                     closing = stack.enter_context(contextlib.closing(self.open_page()))
                     closing.mark(CLOSING_BYTE)
+
+            # 2. Give up the locks and the slot.
             try:
                 self._await_workers()
             finally:
                 finish_first(self._release)
+
+            # 3. The program may copy or open the directory next, so the last member waits for the helper's end.
             with contextlib.suppress(OSError):
-                gone = closing is not None and _outlive_helper(closing, continue_helper)
-                if closing and gone and os.fstat(closing.fileno()).st_nlink:
-                    finish_first(self._release)  # the helper has died
-                reap_helpers(self.page[Word.HOLDER] if gone and self.page[Word.HELPER] else 0)
+                ended_helper = 0
+                if closing is not None and _outlive_helper(closing, continue_helper):
+                    if os.fstat(closing.fileno()).st_nlink:  # the helper has died before it removed the folder
+                        finish_first(self._release)
+                    ended_helper = self.page[Word.HOLDER] if self.page[Word.HELPER] else 0
+                reap_helpers(ended_helper)
 
     def _release(self) -> None:
         """Give up the directory, and remove the folder if no other process has it. The slot goes last, so a process
-        that waits for the slot finds all the rest done."""
+        that waits for the slot finds everything else done."""
         with self.exclusively() as alone:
             self._unlock()
             with contextlib.suppress(OSError), contextlib.ExitStack() as locks:
@@ -417,11 +447,13 @@ class Folder:
             yield locked
 
     def _empty(self) -> None:
+        """Remove NoKV's files from the folder."""
         for name in own_shared_files(self._files, f"{self.path}/{SHARED_DIRECTORY}"):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(name, dir_fd=self.inside.fd)
 
     def _remove_if_empty(self) -> None:
+        """Remove the folder if it is empty, and its mode shows that NoKV has created it."""
         with contextlib.suppress(OSError):
             if os.lstat(SHARED_DIRECTORY, dir_fd=self.directory.fd).st_mode & 0o777 in SHARED_MODES:
                 os.rmdir(SHARED_DIRECTORY, dir_fd=self.directory.fd)
@@ -434,7 +466,7 @@ def _outlive_helper(descriptor: Descriptor, continue_helper: Callable[[], object
             return False
         if not descriptor.sees_helper():
             return True
-        if pauses % round(STOPPED_S / CLOSE_PAUSE_S) == 0:
+        if pauses % round(STOPPED_S / CLOSE_PAUSE_S) == 0:  # it may have been stopped
             continue_helper()
         time.sleep(CLOSE_PAUSE_S)
     return False

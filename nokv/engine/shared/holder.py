@@ -4,6 +4,10 @@
 It creates and syncs log segments, flushes, compacts and writes the manifest. Its engine receives the members' writes by
 reading the log, as a recovery does. No user reads or writes that engine. A takeover is therefore an ordinary open that
 postpones the replay of the log.
+
+The end of the log is *lent* to the members (log.py). The few operations that the engine must order among the writes,
+such as an ingest, take it back for their duration. The `on_` methods answer the members' requests, each on a thread of
+its own. Two more threads replay the log and create the next segment ahead of time, so that members rarely wait.
 """
 
 from __future__ import annotations
@@ -68,20 +72,24 @@ class Holder:
         self._member = folder.page  # the slot that this process has as a member
         self.retiring = False  # another helper should take over
         self._synced = -1  # the control page's SYNC_WANTED at the last sync
-        self._rotating = threading.Lock()
+        self._is_open = False  # the constructor has succeeded
+        self._rotating = threading.Lock()  # held during a requested change of the segment
         self._compacting = threading.Lock()  # held during a requested compaction
         # Held while reading the log or while it is taken back from the members. Acquire it before the engine's locks.
         self._log_lock = threading.RLock()
-        self._opened = threading.Event()
-        self._reading = StepQueue(reader := ThreadExecutor("nokv-read-log"))
-        self._preparing = StepQueue(preparer := ThreadExecutor("nokv-next-log"))
+        self._opened = threading.Event()  # requests wait until the open has succeeded or failed
+        reader, preparer = ThreadExecutor("nokv-read-log"), ThreadExecutor("nokv-next-log")
         self._threads = (reader, preparer)
+        self._reading, self._preparing = StepQueue(reader), StepQueue(preparer)
+
         with contextlib.ExitStack() as undo:
             undo.callback(page.descriptor.close)
             check_open(setup.path, STANDALONE, read_mode(setup.path, setup.files))
             if not setup.files.exists(f"{setup.path}/CURRENT"):
                 check_new(setup.files, setup.path, not page[Word.SEGMENT], False)
             check_end(setup.files, setup.path, page)
+
+            # 1. Stop the members' appends, so that the recovery finds the end of the log standing still.
             page.timeout_s = LEAVING_S
             page[Word.HOLDER], page[Word.HELPER] = os.getpid(), kind
             with page:
@@ -90,18 +98,22 @@ class Holder:
                 page.count(Word.TERM)
             if folder.has_lost_page:  # the members have not been stopped
                 folder.check_page()
-            # Early, so that members see heartbeats during the recovery.
+
+            # 2. Listen already, so that members see heartbeats during the recovery.
             reserve = Reserve(setup.files, f"{setup.path}/{WAL_DIRECTORY}")  # even a socket needs room
             self._server = reserve.spend(partial(Server, folder, self._answer, self._heartbeat))
             undo.callback(self._server.stop)
             undo.callback(self._opened.set)
+
+            # 3. Recover, and lend the log to the members again.
             self._engine = engine = _open_engine(setup)
             undo.callback(engine.close)
             self._wal = engine._wal
-            self._finds_work = len(self._wal.segments()) > 1 or engine._versions.pick() is not None
+            self._has_inherited_work = len(self._wal.segments()) > 1 or engine._versions.pick() is not None
             page[Word.FAILED] = 0
             self._wal.is_watched = partial(page.descriptor.is_marked, WATCHING_BYTE)
             self._wal.attach(page, engine.sequence)
+            self._is_open = True
             undo.pop_all()
 
     def begin(self) -> None:
@@ -112,18 +124,19 @@ class Holder:
             background.cleaner.measures_at_close = True  # The members' writes may be older than this holder.
             if background.cleaner.may_have_waste():  # the unread log may hold deletes
                 background.reclaimer.start()
-        if self._finds_work:  # most opens need no more threads
-            self._soon(self._reading, self._take_up)
+        if self._has_inherited_work:  # most opens need no more threads
+            self._soon(self._reading, self._resume_work)
 
     # -- in the background --------------------------------------------------------------------------------------------
     def tick(self) -> bool:
         """Replay and sync the members' writes. Return True if another call is needed even without further writes.
 
         The member's thread calls this once in each `sync_interval_ms` while members write."""
-        page, paced = self._page, self._heartbeat()
+        page = self._page
+        is_paced = self._heartbeat()  # the pace must be lifted again, even if the members stop writing
         if self._engine._access.refusal:
             page[Word.FAILED] = 1
-        if page[Word.HELPER] and self._server.is_unreachable():
+        if page[Word.HELPER] and self._server.is_unreachable():  # the next helper creates a new socket
             self.retiring = True
         if page[Word.SEQUENCE] != self._engine.sequence:
             self._soon(self._reading, self._keep_up)
@@ -131,16 +144,17 @@ class Holder:
             self._synced = wanted
             with contextlib.suppress(ReadOnly):  # the control page records the failure, and the next write raises it
                 self._wal.sync_all(background=True)
-        return paced
+        return is_paced
 
     def _heartbeat(self) -> bool:
         """Count a heartbeat and set the write pace. Return True if writers are slowed. This method must not block."""
         self._page.count(Word.BEAT)
-        if hasattr(self, "_wal"):
+        if self._is_open:
             self._page[Word.PACE] = self._pace()
         return bool(self._page[Word.PACE])
 
     def _pace(self) -> int:
+        """Return the delay in nanoseconds for each KiB that the members write."""
         view, setup = self._engine._view, self._setup
         if self._engine._access.last_error is not None:  # a compaction that has failed is not worth waiting for
             return 0
@@ -148,10 +162,11 @@ class Holder:
         return pace_ns_per_kib(view.version.files(), unflushed, setup.options, setup.lsm_options)
 
     def _soon(self, steps: StepQueue, step: Step) -> None:
+        """Run `step` on the thread of this queue."""
         with contextlib.suppress(RuntimeError):  # there is no thread: `on_room` does the work when it is needed
             steps.submit(self._engine, step)
 
-    def _take_up(self, _engine: object) -> None:
+    def _resume_work(self, _engine: object) -> None:
         """Resume the flushes and compactions that earlier holders have left."""
         with contextlib.suppress(OSError, ReadOnly, RuntimeError):  # the next flush tries again
             background = self._engine._writable()
@@ -161,6 +176,7 @@ class Holder:
                 background.shorten_log(self._engine)
 
     def _keep_up(self, _engine: object) -> None:
+        """Replay the members' new records, and begin the next segment before they run out of room."""
         with contextlib.suppress(OSError, ReadOnly):  # a member that runs out of room gets the same error
             self._read_log_for_deletes()
             epoch = self._page[Word.EPOCH]
@@ -168,6 +184,7 @@ class Holder:
                 self._wal.move_on(epoch, 0)
 
     def _prepare(self, _engine: object) -> None:
+        """Create the file of the next segment ahead of time."""
         with contextlib.suppress(OSError, ReadOnly):  # as above
             self._wal.prepare(rapid=True)
 
@@ -188,7 +205,7 @@ class Holder:
             for reader, end, path in self._wal.unread(sealed_only=sealed_only):
                 if flushes and len(engine._view.mem) and writer._log_is_long(engine._view.mem):
                     writer.replace_memtable(engine)
-                while reader.offset < end:
+                while reader.offset < end:  # in pieces, between which a full memtable is replaced
                     stop = min(end, reader.offset + min(READ_BYTES, buffer_bytes))
                     try:
                         engine._replay_segment(reader, stop, engine.sequence, path)
@@ -196,7 +213,7 @@ class Holder:
                             raise Corruption("a record of the log is damaged", path=path, offset=reader.offset)
                     except (Corruption, MemoryError) as error:
                         engine._access.refuse_writes(engine, f"the log cannot be read: {error!r}")
-                        engine._writable()
+                        engine._writable()  # this raises the refusal
                     if flushes and engine._view.mem.used_bytes >= buffer_bytes:
                         writer.replace_memtable(engine)
 
@@ -206,7 +223,7 @@ class Holder:
         ends."""
         engine = self._engine
         with self._log_lock:
-            self._read_log()
+            self._read_log()  # most of it, while the members can still append
             self._wal.take_back()
             try:
                 self._read_log()
@@ -222,8 +239,9 @@ class Holder:
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def _answer(self, operation: str, *arguments: Any) -> object:
+        """Run the `on_` method of a request. ConnectionAbortedError makes the member send it again."""
         self._opened.wait()
-        if not hasattr(self, "_wal"):
+        if not self._is_open:
             raise ConnectionAbortedError  # the open has failed: the member asks the next holder, or becomes it
         method: Callable[..., object] | None = getattr(self, f"on_{operation}", None)
         if method is None:
@@ -251,10 +269,11 @@ class Holder:
         with contextlib.nullcontext() if self._wal.lent else self._log_lock:  # a replay does not keep members out
             self._wal.segments()  # this reads the control page, which may record a failure
             self._engine._writable()
-        if self._wal.active is not None and not self._wal.active.fits(0):
+        if self._wal.active is not None and not self._wal.active.fits(0):  # a full segment keeps them out too
             self.on_room(self._page[Word.EPOCH], 0)
 
     def on_room(self, epoch: int, size: int) -> None:
+        """Begin a segment with room for `size` bytes, unless another member's request has ended the `epoch` already."""
         with self._rotating:
             if self._page[Word.EPOCH] != epoch:
                 return
@@ -300,7 +319,7 @@ class Holder:
         epoch = self._page[Word.EPOCH]
         if self._page[Word.END] > self._setup.options.wal_segment_bytes:
             # The segment was made for a large record, and a flush cannot free it while it is the active one.
-            with self._rotating, contextlib.suppress(OSError):  # a full disk needs the rest all the more
+            with self._rotating, contextlib.suppress(OSError):  # on a full disk, go on and free what can be
                 self._wal.move_on(epoch, 0)
         self._read_log_for_deletes()
         self._engine._compact_now(partial(remove_garbage, self._engine._versions, size))
@@ -343,7 +362,7 @@ class Holder:
         engine = self._engine
         try:
             self.hurry()
-            # They wait for this close, and the next holder resumes the compaction.
+            # Other members have to wait for this close, so stop the compaction. The next holder resumes it.
             if self._page.has_others(self._member):
                 engine._versions.runner.stop()
             self._server.stop()

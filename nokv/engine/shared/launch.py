@@ -83,10 +83,12 @@ def spawn_helper(setup: Setup, slot: int) -> bool:
 
 
 def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: int) -> list[object]:
+    """Start a helper process, and return its report about the open. Without `waiting`, return no report at once."""
     options = setup.options._asdict() | setup.lsm_options._asdict()
     settings = json.dumps({"path": setup.path, "options": options, "slot": slot})
     paths = [os.path.dirname(nokv.__path__[0]), *(path for path in sys.path if os.path.isabs(path))]
-    command, environment = [python, "-I", "-S", *["-B"] * sys.dont_write_bytecode, "-c", PROGRAM], None
+    flags = ["-I", "-S", "-B"] if sys.dont_write_bytecode else ["-I", "-S"]
+    command, environment = [python, *flags, "-c", PROGRAM], None
     if getattr(sys, "frozen", False):
         # The helper may outlive us, so it unpacks its own files. A fork would end the process that removes them again.
         command = ["/bin/sh", "-c", '"$@" &', "sh", python, "nokv helper"]
@@ -109,7 +111,7 @@ def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: 
                     stderr=subprocess.DEVNULL,  # if it kept our pipe open, the reader of our output would block
                     start_new_session=True,  # Ctrl-C and Ctrl-Z are for the member
                 )
-        process.wait()
+        process.wait()  # only for the process that detaches the helper
         if waiting is None:
             return []
         ours.settimeout(BEAT_S)

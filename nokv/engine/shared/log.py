@@ -51,7 +51,7 @@ class _EndLock:
     def __init__(self, wal: LentWal, inner: QuietLock) -> None:
         self._wal = wal
         self._inner = inner
-        self._exits: list[contextlib.ExitStack] = []
+        self._exits: list[contextlib.ExitStack] = []  # one for each level of nesting
 
     def __enter__(self) -> None:
         with contextlib.ExitStack() as stack:
@@ -71,7 +71,7 @@ class LentWal(Wal):
     `take_back` and `unread`."""
 
     has_refused = True  # Each member reports a failure itself.
-    lent = False
+    lent = False  # members may append
     leaving = False  # the holder wants to close, and waits no longer for a member that is stopped with the lock
     _page: ControlPage | None = None
     _named = 0  # the segment that this holder last wrote to the control page
@@ -110,6 +110,7 @@ class LentWal(Wal):
             self._lend_at(sequence)
 
     def _lend_at(self, sequence: int) -> None:
+        """Lend the log, and make the members read the manifest and the families again."""
         with self._lock:
             self.page.count(Word.MANIFEST)
             self.page.count(Word.NAMES)
@@ -131,6 +132,7 @@ class LentWal(Wal):
             self._named = 0  # the epoch ends here, because the engine may now leave the segment and remove it
 
     def lock_page(self, stack: contextlib.ExitStack) -> None:
+        """Lock the control page until `stack` closes. This waits for a stopped member unless the holder is leaving."""
         while True:
             try:
                 return stack.enter_context(self.page)
@@ -141,6 +143,7 @@ class LentWal(Wal):
                     raise ReadOnly(str(error), cause=str(error), hint=error.hint) from None
 
     def read_page(self) -> None:
+        """Take over what the members have appended, and close the page to them. The caller has its lock."""
         if self.active is None:
             return
         end = self.active.end
@@ -153,6 +156,7 @@ class LentWal(Wal):
             self.failure = "a sync failed in another process"
 
     def write_page(self) -> None:
+        """Tell the members where to append next. A new segment begins a new epoch. The caller has the lock."""
         page, active = self.page, self.active
         if active is None:
             return
@@ -250,7 +254,7 @@ class LentWal(Wal):
         capacity = min(max(self._wanted_bytes, FIRST_SEGMENT_BYTES), self._segment_bytes)
         if 2 * payload_size > capacity:
             capacity += payload_size + PAGE
-        return -(-capacity // PAGE) * PAGE
+        return (capacity + PAGE - 1) // PAGE * PAGE
 
     def is_far_ahead(self) -> bool:
         """Return True if the engine must replay the sealed segments before members get a new one.
@@ -260,5 +264,6 @@ class LentWal(Wal):
         return self._named not in (self._read_to[0], self._found)
 
     def is_nearly_full(self) -> bool:
+        """Return True if less than a quarter of a segment is left for the members."""
         end, capacity = self.page[Word.END], self.page[Word.CAPACITY]
         return capacity - end < min(capacity, self._segment_bytes) // 4

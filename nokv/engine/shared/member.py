@@ -1,20 +1,33 @@
-"""A process's membership in a shared directory. A member joins, sends requests to the holder, starts one when there is
-work for it, and leaves.
+"""A process's membership in a shared directory: joining, finding or starting the holder, and leaving.
 
-A member normally has no thread. It gets one if it runs the holder itself, or if it has mapped so much that it must let
-go of removed files while it is idle. That thread wakes ten times a second while processes write, and otherwise sleeps
-on the control page. The modules for holders, helpers and requests are imported on first use, because a short program
-pays for each import.
+db.py explains the design. This module solves one part of it: at most one process may be the holder, any process may
+die or be stopped at any time, and most programs should never pay for starting a holder.
+
+The kernel decides who the holder is. It is the owner of a lock on one byte of the control page's file, so the role is
+free as soon as its process has died, without an election or a timeout. A member that needs the holder sends its request
+(`ask`). If no process listens, it starts a helper process, which claims the role, and sends the request again. Two
+members may do that at once, and then one of the helpers finds the byte locked and exits. For short work, such as the
+recovery of the log or a new segment, a member claims the role itself and gives it back at once (`_resume`).
+
+A member with `in_process` starts no helper, and runs the holder on threads of its own. The helper process is itself
+such a member. So is a program that has passed its own clock, or that cannot start a Python interpreter.
+
+A member normally has no thread. It gets one if it runs the holder, or if it has mapped so much that it must let go of
+removed files while it is idle. That thread wakes ten times a second while processes write, and otherwise sleeps on the
+control page. The modules for holders, helpers and requests are imported on first use, because a short program pays for
+each import. `Member.check` states the invariants.
 """
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import os
 import threading
 import time
 import warnings
 from collections.abc import Callable
+from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any
 
 from nokv._ext.shared.controlpage import ControlPage
@@ -43,52 +56,95 @@ RESUME_PAUSES = 100  # how long a joining member polls for another one's recover
 START_MS = 500  # a member that starts a helper announces that ten times a second, and is replaced after this silence
 
 
+class _Resumed(enum.Enum):
+    """The outcome of a member's attempt to open the log without a holder."""
+
+    FAILED = enum.auto()  # the caller has to ask a holder
+    DONE = enum.auto()  # this member or another one has done it
+    LOG_IS_LONG = enum.auto()  # this member has done it, and a holder should now flush the log
+
+
 class Member:
     """One handle's membership. Any thread may call the methods.
 
     The member's thread calls `on_wake` whenever it wakes, and periodically for as long as that returns True. `kind` is
     MEMBER except in a helper process."""
 
-    folder: Folder
+    folder: Folder  # set by `join`, and missing if that could not lock the directory
 
     def __init__(self, setup: Setup, on_wake: Callable[[], bool], kind: HolderKind = HolderKind.MEMBER) -> None:
-        self._kind = kind
-        self.in_process = setup.in_process
-        self._seen: tuple[int, ...] = ()  # the control page's counters at the last check
         self.pid = os.getpid()
-        self.holder: Holder | None = None
+        self.in_process = setup.in_process  # also becomes True if no helper process can be started
+        self.holder: Holder | None = None  # set while this member's thread is the holder
         self._setup = setup
+        self._kind = kind
+        self._is_helper = kind is not HolderKind.MEMBER
+        self._spawned_in = -1  # the term in which this member last started a helper without waiting
+        self._leaving = False  # once set, it stays set, and requests raise Closed
+
+        # The member's thread. The mutex is held while it is started, and while a member without one leaves.
+        self._thread: threading.Thread | None = None
+        self._mutex = interrupt_safe(threading.RLock())
         self._on_wake = on_wake
         self._wakes = Wakeup()
-        self._leaving = False
-        self._spawned_in = -1  # the term in which this member last started a helper without waiting
+        self._seen: tuple[int, ...] = ()  # the result of `_activity` at the last tick
+        self._has_ticked, self._left = Signal(), Signal()
         self._error: Exception | None = None  # the error that ended the thread
         self._refusal: Exception | None = None  # the error of the last takeover
-        self._stepped, self._left = Signal(), Signal()
-        self._thread: threading.Thread | None = None
-        # held while the thread is started, and while a member without one leaves
-        self._mutex = interrupt_safe(threading.RLock())
 
+    def check(self) -> None:
+        """Assert the invariants of a member that has joined. The models call this after every step."""
+        page = self.folder.page
+        with self._mutex:
+            has_thread, holder = self._thread is not None, self.holder
+        assert self.in_process or not self._is_helper, "a helper process would start another one"
+        assert holder is None or self.in_process, "a member that leaves the work to helpers is the holder"
+        assert holder is None or has_thread, "no thread ticks the holder"
+        if self._left.is_set():
+            assert self._leaving, "the thread has ended, but requests are still accepted"
+            assert self.holder is None, "the holder has outlived the member's thread"
+        if self._leaving:
+            return
+        assert not self.folder.has_left, "the member has lost its slot"
+        if holder is not None:
+            assert page.has_holder(), "the holder has lost its lock"
+            assert page[Word.HOLDER] == self.pid, "the control page names another holder"
+
+        with page:  # Other members append meanwhile, so the words are consistent only under the lock.
+            assert page[Word.SETTLED] <= page[Word.EPOCH], "a future epoch counts as synced"
+            assert page[Word.CLOSED] <= page[Word.EPOCH], "a future epoch counts as closed"
+            if page[Word.OPEN]:
+                assert page[Word.SEGMENT], "members may append, but there is no segment"
+                assert page[Word.END] <= page[Word.PENDING] <= page[Word.CAPACITY], "the log ends outside its segment"
+
+    # -- joining and leaving ------------------------------------------------------------------------------------------
     def join(self) -> ControlPage:
         """Join, and return the control page once the directory can be read. After an error or an interrupt, no lock is
         held."""
         try:
-            # A finalizer that used the handle here would wait for this very join.
+            # 1. Take a slot, and recover the log if that has not been done. A finalizer that used the handle here
+            # would wait for this very join.
             with typed_os_errors(self._setup.path), collector_paused:
                 finish_first(self._enter)
                 page = self.folder.page
-                has_work = self._replace_limited_helper() or (not self.in_process and bool(self._resume()))
+                wants_holder = self._replace_limited_helper()
+                if not wants_holder and not self.in_process:
+                    wants_holder = self._resume() is _Resumed.LOG_IS_LONG
+
+            # 2. A member that runs holders itself tries to become one in the first tick of its thread.
             if self.in_process:
                 self._start_thread()
-                _wait(self._stepped)
+                _wait(self._has_ticked)
                 if self._error is not None:
                     raise self._error
-            if self._kind:  # a helper has one attempt
+
+            # 3. See to it that the log is open.
+            if self._is_helper:  # It has one attempt, and the member that started it gets the error.
                 if self._refusal is not None:
                     raise self._refusal
-            elif not page[Word.SEGMENT]:
+            elif not page[Word.SEGMENT]:  # No process has recovered the log yet.
                 self.ask("wait")
-            elif has_work:
+            elif wants_holder:
                 with contextlib.suppress(NoKVError):  # the log can be read, and the write that needs a holder raises it
                     self.provide_holder()
         except BaseException:
@@ -100,31 +156,33 @@ class Member:
     def _enter(self) -> None:
         files, path = self._setup.files, self._setup.path
         reserve = Reserve(files, f"{path}/{WAL_DIRECTORY}")  # the control page needs room, even on a full disk
-        self.folder = reserve.spend(lambda: Folder(files, path, helper=bool(self._kind)))
+        self.folder = reserve.spend(lambda: Folder(files, path, helper=self._is_helper))
 
-    def _resume(self, room: int | None = None, epoch: int = 0) -> bool | None:
-        """Recover the log unless another process does so, and return True if there is work for a holder. Return None if
-        the log could not be opened this way. With `room`, add a segment, unless the `epoch` is over."""
-        folder, long = self.folder, []
+    def _resume(self, room: int | None = None, epoch: int = 0) -> _Resumed:
+        """Recover the log as a temporary holder, or wait briefly while another process does so.
+
+        With `room`, add a segment that takes a record of this size, unless the `epoch` is over."""
+        folder, outcome = self.folder, _Resumed.FAILED
 
         def is_done() -> bool:
             return bool(folder.page[Word.SEGMENT]) if room is None else folder.page[Word.EPOCH] != epoch
 
         def resume() -> None:
+            nonlocal outcome
             if (page := folder.claim()) is not None:
-                with contextlib.closing(page.descriptor):
+                with contextlib.closing(page.descriptor):  # this gives the holder's role back
                     if not is_done():
-                        long.append(resume_log(self._setup, page, room))
+                        outcome = _Resumed.LOG_IS_LONG if resume_log(self._setup, page, room) else _Resumed.DONE
 
         # This process may have a resource limit that a helper can lift. Otherwise the helper reports the same error.
         with contextlib.suppress(OSError):
             for _ in range(RESUME_PAUSES):
                 if is_done():
-                    return any(long)
+                    return _Resumed.DONE if outcome is _Resumed.FAILED else outcome
                 finish_first(resume)
-                if not long:
+                if outcome is _Resumed.FAILED:
                     time.sleep(PAUSE_S)
-        return None
+        return _Resumed.FAILED
 
     def make_room_alone(self, epoch: int, size: int) -> bool:
         """Add a segment to the log, if there has been no holder or the last one has closed. Return False if the caller
@@ -132,24 +190,25 @@ class Member:
         page = self.folder.page
         if self.in_process or page[Word.FAILED] or self._is_starting():
             return False
+        # A holder that has died, unlike one that has closed, may have left work that only the next holder can finish.
         if page[Word.HOLDER] and (page[Word.CLOSED] != epoch or page.has_holder()):
             return False
         self._check_joined()
         with collector_paused:  # a finalizer that wrote here would wait for this very call
             self._await_other_member()
-            has_work = self._resume(size, epoch)
+            resumed = self._resume(size, epoch)
         try:
-            if has_work:
+            if resumed is _Resumed.LOG_IS_LONG:
                 self.provide_holder()
             elif page[Word.HOLDER]:  # the members have needed one before, and their next writes may leave garbage
                 self.provide_holder_soon()
         except ImportError as error:  # a deployment has removed NoKV's files, and the segment is there without them
             message = f"{self._setup.path}: no helper process ({error}), so the log grows until this program restarts"
             warnings.warn(message, RuntimeWarning, stacklevel=1)
-        return has_work is not None and bool(page[Word.OPEN])
+        return resumed is not _Resumed.FAILED and bool(page[Word.OPEN])
 
     def _await_other_member(self) -> None:
-        """Wait briefly while another member adds a segment."""
+        """Wait briefly while another member adds a segment. It then has the holder's lock, but leaves HOLDER at 0."""
         page = self.folder.page
         for _ in range(RESUME_PAUSES):
             if page[Word.HOLDER] or not page.has_holder():
@@ -160,12 +219,14 @@ class Member:
         """Leave the directory, and raise any error of the holder's close. An interrupt ends the wait for that close,
         which continues in the background."""
         with self._mutex:
-            first, self._leaving = not self._leaving, True
+            was_leaving, self._leaving = self._leaving, True
             if self._thread is None:
-                if first and hasattr(self, "folder"):
+                if not was_leaving and hasattr(self, "folder"):
                     with typed_os_errors(self._setup.path):
                         self.folder.leave(self._continue_helper)
                 return
+
+        # The thread closes the holder and leaves the folder, so that an interrupt of the caller cannot stop halfway.
         if (holder := self.holder) is not None:
             holder.hurry()
         self._wake()
@@ -175,6 +236,12 @@ class Member:
             if error is not None:
                 raise error
 
+    def has_left(self, timeout_s: float) -> bool:
+        """Wait for up to `timeout_s` until the member's thread has left the directory."""
+        self._left.wait(timeout_s)
+        return self._left.is_set()
+
+    # -- the member's thread ------------------------------------------------------------------------------------------
     @property
     def has_thread(self) -> bool:
         return self._thread is not None
@@ -200,51 +267,51 @@ class Member:
         self._wakes.send()
         self.folder.page.wake()
 
-    # -- the member's thread ------------------------------------------------------------------------------------------
     def _run(self) -> None:
+        """Tick until the member leaves. Then close the holder, if this is it, and leave the folder."""
         try:
             with typed_os_errors(self._setup.path), contextlib.ExitStack() as stack:
                 stack.callback(self.folder.leave, self._continue_helper)
                 stack.callback(self._resign)
-                with collector_paused:  # a finalizer that used the handle here would wait for this very step
-                    pause_s = self._step()
-                    self._stepped.set()
+                with collector_paused:  # a finalizer that used the handle here would wait for this very tick
+                    pause_s = self._tick()
+                    self._has_ticked.set()
                 while not self._leaving or (self.holder is not None and not self.holder.may_close()):
                     self._pause(pause_s)
-                    pause_s = self._step()
+                    pause_s = self._tick()
         except Exception as error:  # `join`, `ask` or `leave` raises it
             self._error = error
         finally:
             self._leaving = True
             self._left.set()
-            self._stepped.set()
+            self._has_ticked.set()
 
     def _pause(self, pause_s: float | None) -> None:
         """Sleep for this long, or with None until something happens on the control page. `_wake` ends both."""
         page = self.folder.page
         if pause_s is None:
-            ticket = page.arm()
-            if (
-                not self._wakes.is_pending()
-                and self._seen == self._look()
-                and not (self.holder and self.holder.retiring)
-            ):
+            ticket = page.arm()  # first, so that anything that happens after the checks below ends the sleep
+            is_retiring = self.holder is not None and self.holder.retiring
+            if not self._wakes.is_pending() and self._seen == self._activity() and not is_retiring:
                 sleep_on(page, ticket, SLEEP_S_MAX)
         self._wakes.take(pause_s or 0)
 
-    def _look(self) -> tuple[int, ...]:
+    def _activity(self) -> tuple[int, ...]:
+        """Return the control page's counters that change with each write, flush and new segment of any process."""
         page = self.folder.page
         return page[Word.SEQUENCE], page[Word.MANIFEST], page[Word.EPOCH]
 
-    def _step(self) -> float | None:
-        """Return the time until the next step, or None if there is nothing to do until a process writes."""
-        seen, self._seen = self._seen, self._look()
-        busy = self._on_wake() or seen != self._seen or self._leaving
+    def _tick(self) -> float | None:
+        """Do the holder's periodic work, or try to become the holder.
+
+        Return the time until the next tick, or None if there is nothing to do until a process writes."""
+        seen_before, self._seen = self._seen, self._activity()
+        busy = self._on_wake() or seen_before != self._seen or self._leaving
         if self.holder is not None:
             busy = self.holder.tick() or busy
             self._leaving = self._leaving or self.holder.retiring
-        elif self._kind and seen:
-            return WATCH_S  # a helper that has not become the holder is about to leave
+        elif self._is_helper and seen_before:
+            return WATCH_S  # a helper that has not become the holder in its first tick is about to leave
         elif self.in_process and not self._leaving and not self.folder.page.has_holder():
             try:
                 self._take_over()
@@ -254,11 +321,15 @@ class Member:
                 self._refusal = error
                 return RETRY_S
             busy = True
+
         if not busy:
             return None
-        return WATCH_S if self.holder is None or self._leaving else self._setup.options.sync_interval_ms / 1000
+        if self.holder is None or self._leaving:
+            return WATCH_S
+        return self._setup.options.sync_interval_ms / 1000  # the holder's tick is the members' background sync
 
     def _take_over(self) -> None:
+        """Become the holder, unless another process is faster."""
         from nokv.engine.shared.holder import Holder
 
         with typed_os_errors(self._setup.path):
@@ -267,19 +338,28 @@ class Member:
                 self.holder = Holder(self._setup, self.folder, page, self._kind)
                 self.holder.begin()  # only now, so that a caller that gets an answer finds `holder` set
 
-    # -- helpers ------------------------------------------------------------------------------------------------------
+    def _resign(self) -> None:
+        if self.holder is not None:
+            try:
+                self.holder.close()
+            finally:
+                self.holder = None
+
+    # -- helper processes ---------------------------------------------------------------------------------------------
     def provide_holder(self) -> None:
         """Start a helper if there is no holder, or let this member's thread become the holder. Raises the errors of the
         helper's open. Another process may still be starting one when this returns."""
         if not self.in_process and not self.folder.page.has_holder():
             self.folder.page.position()  # raises Busy behind a stopped writer, which a helper could not pass either
             self._start_helper()
-        if self.in_process:
+        if self.in_process:  # `_start_helper` sets this if it cannot start one
             self._start_thread()
             self._wake()
 
     def provide_holder_soon(self) -> None:
-        """Like `provide_holder`, but do not wait for the helper, unless the last one that was started so never came."""
+        """Start a helper if there is no holder, without waiting for it.
+
+        If the last helper that was started this way never became the holder, this waits, so that its error shows."""
         page = self.folder.page
         if self.in_process or self._spawned_in == page[Word.TERM]:
             self.provide_holder()
@@ -289,14 +369,16 @@ class Member:
             self._spawned_in = page[Word.TERM]
             self._announce_start()
             if spawn_helper(self._setup, page.slot):
-                page[Word.STARTING] = time.monotonic_ns() // 1_000_000 + START_MS - 1  # nothing will renew it
+                # Nothing will renew the announcement, so it is dated ahead, which makes it last twice as long.
+                page[Word.STARTING] = _monotonic_ms() + START_MS - 1
             else:
                 page[Word.STARTING] = 0
                 self.provide_holder()
 
     def _is_starting(self) -> bool:
+        """Return True if some member has recently announced that it is starting a helper."""
         since = self.folder.page[Word.STARTING]
-        return bool(since) and abs(time.monotonic_ns() // 1_000_000 - since) < START_MS
+        return bool(since) and abs(_monotonic_ms() - since) < START_MS
 
     def _start_helper(self) -> None:
         """Start a helper unless another member is doing so. Members coordinate through a timestamp, because a stopped
@@ -312,7 +394,7 @@ class Member:
                 page[Word.STARTING] = 0
 
     def _announce_start(self) -> None:
-        self.folder.page[Word.STARTING] = time.monotonic_ns() // 1_000_000
+        self.folder.page[Word.STARTING] = _monotonic_ms()
 
     def _continue_helper(self) -> None:
         from nokv.engine.shared.asking import continue_helper
@@ -322,7 +404,7 @@ class Member:
     def _replace_limited_helper(self) -> bool:
         """End a helper whose resource limits this process does not have. Return True if there was one."""
         page = self.folder.page
-        if page[Word.HELPER] != HolderKind.LIMITED_HELPER or self._kind:
+        if page[Word.HELPER] != HolderKind.LIMITED_HELPER or self._is_helper:
             return False
         from nokv.engine.shared.asking import StallTimer, send
         from nokv.engine.shared.launch import is_limited
@@ -341,18 +423,6 @@ class Member:
         page[Word.STARTING] = 0
         return True
 
-    def has_left(self, timeout_s: float) -> bool:
-        """Wait for up to `timeout_s` until the member's thread has left the directory."""
-        self._left.wait(timeout_s)
-        return self._left.is_set()
-
-    def _resign(self) -> None:
-        if self.holder is not None:
-            try:
-                self.holder.close()
-            finally:
-                self.holder = None
-
     # -- asking the holder --------------------------------------------------------------------------------------------
     def ask(self, operation: str, *arguments: object) -> Any:
         """Send a request to the current or next holder, and return its answer. There is no time limit while the holder
@@ -363,15 +433,18 @@ class Member:
         from nokv.engine.shared.asking import StallTimer, send
         from nokv.engine.shared.requests import encode, outcome
 
-        request, page, refusal = encode(operation, *arguments), self.folder.page, self._refusal
+        request, page = encode(operation, *arguments), self.folder.page
+        earlier_refusal = self._refusal  # its cause may be gone, so only a takeover that fails from now on counts
         timer = StallTimer(page)
         while True:
             self._check_joined()
-            if self._refusal is not refusal and self._refusal is not None:
+            if self._refusal is not earlier_refusal and self._refusal is not None:
                 raise self._refusal
             with typed_os_errors(page.path, "reached"):
                 if (answer := send(self.folder, request, operation, timer)) is not None:
                     return outcome(answer)
+
+                # There is no holder, or it has ended before it answered. Provide one, and send the request again.
                 try:
                     if page[Word.FAILED] and not self.in_process and not page.has_holder():
                         cause, hint = "a write or a sync failed", "close it in all processes and reopen"
@@ -386,6 +459,7 @@ class Member:
             timer.spend(PAUSE_S, connected=False)
 
     def _check_joined(self) -> None:
+        """Raise if this member has left, or can no longer reach the other processes."""
         if self._leaving:
             raise Closed("the database is closed", hint="open it again with nokv.open") from self._error
         self.folder.check_page()
@@ -396,10 +470,14 @@ class Member:
 def sleep_on(page: ControlPage, ticket: int, timeout_s: float = -1) -> None:
     """Call `ControlPage.wait`. Sleep briefly instead if gevent or eventlet has turned threads into greenlets, which
     must not block."""
-    if isinstance(time.sleep, type(len)):
+    if isinstance(time.sleep, BuiltinFunctionType):  # those libraries replace it
         page.wait(ticket, timeout_s)
     else:
         time.sleep(WATCH_S if timeout_s < 0 else min(timeout_s, WATCH_S))
+
+
+def _monotonic_ms() -> int:
+    return time.monotonic_ns() // 1_000_000
 
 
 def _wait(flag: Signal) -> None:

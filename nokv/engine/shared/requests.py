@@ -29,8 +29,8 @@ __all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_messa
 
 MESSAGE_BYTES_MAX = 16 << 20
 ADDRESS_BYTES_MAX = 103  # the longest path of a socket on macOS
-BEAT_S = 0.1
-_FRAME = struct.Struct("<II")
+BEAT_S = 0.1  # the interval of the holder's heartbeats, and so of all checks for them
+_FRAME = struct.Struct("<II")  # the length and the checksum of a message
 
 
 def encode(kind: str, *fields: object) -> bytes:
@@ -54,6 +54,7 @@ def read_message(receive: Callable[[int], bytes]) -> list[Any]:
 
 
 def _exactly(receive: Callable[[int], bytes], size: int) -> bytes:
+    """Receive `size` bytes. Raises EOFError."""
     data = bytearray()
     while len(data) < size:
         if not (piece := receive(min(size - len(data), 1 << 16))):
@@ -110,13 +111,13 @@ def connect(connection: socket.socket, folder: Folder) -> bool:
 
 
 class Server:
-    """Answers each request on its own thread. It calls `beat`, which counts a heartbeat, ten times a second while a
-    request is open or `beat` returns True. Otherwise it sleeps."""
+    """Answers each request on its own thread. It calls `heartbeat` ten times a second while a request is open or
+    `heartbeat` returns True. Otherwise it sleeps."""
 
-    def __init__(self, folder: Folder, answer: Callable[..., object], beat: Callable[[], bool]) -> None:
+    def __init__(self, folder: Folder, answer: Callable[..., object], heartbeat: Callable[[], bool]) -> None:
         self._folder = folder
         self._answer = answer
-        self._beat = beat
+        self._heartbeat = heartbeat
         self._stopping = False
         self._serving: list[threading.Thread] = []
         self._thread = threading.Thread(target=self._listen, name="nokv-holder", daemon=True)
@@ -157,7 +158,7 @@ class Server:
             except OSError:  # out of descriptors; without heartbeats, members report the holder as stalled
                 time.sleep(0 if self._stopping else BEAT_S)
                 continue
-            busy = self._beat() or any(map(threading.Thread.is_alive, self._serving))
+            busy = self._heartbeat() or any(map(threading.Thread.is_alive, self._serving))
 
     def _begin(self, connection: socket.socket) -> None:
         thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
@@ -169,6 +170,8 @@ class Server:
             self._serving = [*filter(threading.Thread.is_alive, self._serving), thread]
 
     def _serve(self, connection: socket.socket) -> None:
+        """Answer one request. "begun" tells the member that it may have taken effect, even if no answer follows."""
+
         def receive(size: int) -> bytes:
             for _ in range(int(TIMEOUT_S / BEAT_S)):
                 try:
@@ -203,7 +206,7 @@ class Server:
         self.close_sockets()
         for thread in self._serving:
             while thread.is_alive():
-                self._beat()
+                self._heartbeat()
                 thread.join(BEAT_S)
 
     def close_sockets(self) -> None:

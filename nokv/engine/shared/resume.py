@@ -37,12 +37,16 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
     `page` has claimed the holder's role. With `room`, members continue in a new segment that takes a record of that
     size. Raises the errors of an open."""
     check_end(setup.files, setup.path, page)
+
+    # 1. If the log is in use, stop the members' appends.
     if room is not None:
         with interrupt_safe(page):  # as at a takeover, so members wait for a holder if this process dies
             page[Word.OPEN] = 0
             page.count(Word.EPOCH)
         if not page[Word.SEGMENT]:  # a full disk has refused those stores, so the members have not been stopped
             raise OSError(errno.ENOSPC, "the control page cannot be written", setup.path)
+
+    # 2. Recover as an open does, but without replaying a record.
     if not setup.files.exists(f"{setup.path}/CURRENT"):
         check_new(setup.files, setup.path, True, False)
     versions = VersionSet(setup.path, setup.files, setup.lsm_options, clock=setup.clock)
@@ -55,6 +59,8 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
             wal.add_segment(room)
         else:
             wal.record_end()  # the last writer may have been killed, and a member that only reads records nothing
+
+        # 3. Tell the members where to append.
         assert wal.active is not None
         with interrupt_safe(page):
             page[Word.SEQUENCE] = sequence

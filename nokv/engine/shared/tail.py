@@ -29,8 +29,9 @@ from nokv.engine.wal.follow import Follower
 from nokv.env.locks import interrupt_safe
 from nokv.errors import Busy, Corruption, InvariantError, NoKVError, NotFound
 
-__all__ = ["Tail", "Tails"]
+__all__ = ["STATE_CLOSED", "STATE_OPEN", "Tail", "Tails"]
 
+STATE_OPEN, STATE_CLOSED = 0, 1  # the values of `_state`, as in _ext/read/view.pxd
 LARGE_RECORD_BYTES = 4 << 20  # a record that exceeds this and a memtable is read from the tables, after its flush
 RETIRED_BUFFERS_MAX = 3  # the memory that snapshots may keep in earlier tails, in write buffers
 
@@ -46,6 +47,8 @@ class _NoWrites:
 
 
 class Tail(TailCore):
+    """A read-only store with the tables of `versions`, whose memtable is filled from the log."""
+
     def __init__(self, setup: Setup, versions: VersionSet, find_family: Callable[[object], int]) -> None:
         self.versions = versions
         self._find_family = find_family
@@ -60,7 +63,7 @@ class Tail(TailCore):
         self._follower = Follower(setup.files, f"{setup.path}/{WAL_DIRECTORY}")
         self._follower.number = versions.log_number
         self._segment: LiveSegmentReader | None = None
-        self._state = 0
+        self._state = STATE_OPEN
 
     def _family_number(self, family: object) -> int:
         """Return the id of a family, which may have been created after this tail's manifest was read."""
@@ -127,7 +130,7 @@ class Tail(TailCore):
         self._segment = None
 
     def close(self) -> None:
-        self._state = 1
+        self._state = STATE_CLOSED
         self.retire()
         self._view = View(MemTable(1), (), Version([]))
         self.versions.close()
@@ -145,20 +148,26 @@ class Tails:
 
     def newest(self, tail: Tail | None, page: ControlPage, flush: Callable[[], None]) -> Tail:
         """Return `tail` or a new one, with every write that has returned. `flush` is called for a very large record."""
-        failures, flushed = 0, False
+        # The holder flushes and frees segments at any time, without regard to readers. So this reads optimistically,
+        # and starts again from the newer manifest if a part of the log has gone.
+        failures, has_flushed = 0, False
         for _ in range(ATTEMPTS_MAX):
+            # 1. Keep the tail if its tables still have the data of the manifest, and otherwise begin a new one.
             target, manifest = page[Word.SEQUENCE], page[Word.MANIFEST]
             versions = self.manifest.read()
             if tail is None or tail.broken or not (tail.versions is versions or tail.adopt(versions)):
                 tail = Tail(self._setup, versions, self._find_family)
                 tail.may_skip = True  # a program may have lost writes that it did not log
                 self.live.add(tail)
+
+            # 2. Follow the log. Every member would copy a very large record, so first try to get it into a table.
             try:
                 if not tail.reach(target) and tail.oversized:
-                    if not flushed:
-                        flushed = True
+                    if not has_flushed:
+                        has_flushed = True
                         flush()
-                        tail = tail if not tail.may_skip else None
+                        if tail.may_skip:  # it is new, and step 3 has not confirmed it
+                            tail = None
                         continue
                     tail.record_bytes_max = 0
                     tail.reach(target)
@@ -171,6 +180,7 @@ class Tails:
                 if failures >= ATTEMPTS_SURE:
                     raise
             else:
+                # 3. Missing sequences were never logged if the manifest is unchanged. Otherwise they may be flushed.
                 if not tail.skipped or self.manifest.read() is versions:
                     tail.may_skip = False
                     tail.manifest = self._seen = manifest
@@ -192,6 +202,7 @@ class Tails:
         return self._seen != page[Word.MANIFEST]
 
     def drop_removed_tables(self, page: ControlPage) -> None:
+        """Read the manifest again, which unmaps the tables that it no longer names."""
         self._seen = page[Word.MANIFEST]
         if any(self.manifest.versions.current.levels):  # a member that only writes has none, and should map none
             with contextlib.suppress(NoKVError, OSError):  # the next read gets the same error

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.engine.shared.folder import Word
 from nokv.testing.clock import FakeClock
 from tests.counts import count
 from tests.support.knobs import drawn_from
@@ -54,6 +55,8 @@ def test_handles_that_come_and_go_agree_with_a_dict(join, path, seed):
             assert all(owner.closed or dict(snapshot) == seen for owner, snapshot, seen in snapshots)
         else:
             assert db.get(key) == model.get(key)
+        for handle in handles:
+            handle._member.check()
     with nokv.open(path, read_only=True) as reader:
         assert dict(reader) == model
     for db in handles:
@@ -62,6 +65,24 @@ def test_handles_that_come_and_go_agree_with_a_dict(join, path, seed):
     with nokv.open(path) as alone:
         assert dict(alone) == model
         alone.check()
+
+
+@pytest.mark.parametrize(
+    ("word", "message"),
+    [(Word.HOLDER, "names another holder"), (Word.END, "ends outside its segment"), (Word.CLOSED, "counts as closed")],
+)
+def test_a_members_check_finds_a_broken_invariant(join, word, message):
+    db = join(sync_interval_ms=60_000)
+    db.flush()  # The holder is now idle, and does not touch the page meanwhile.
+    member, page = db._membership()
+    member.check()
+    right = page[word]
+    page[word] = 1 << 40
+    try:
+        with pytest.raises(AssertionError, match=message):
+            member.check()
+    finally:
+        page[word] = right
 
 
 @pytest.mark.sample(3)
@@ -273,3 +294,5 @@ def test_interleaved_transactions_conflict_exactly_when_a_read_key_was_written(j
             assert txn.closed and handles[0].get_many(KEYS) == [model.get(key) for key in KEYS]
             with pytest.raises(nokv.Closed):
                 rng.choice([txn.commit, txn.scan, txn.__enter__, lambda txn=txn: txn.put(b"a", b"")])()
+        for handle in handles:
+            handle._member.check()
