@@ -235,7 +235,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
         def renew(txn: Transaction) -> int:
             entry = txn.get(name)
-            return self._put(txn, name, renewed(entry, self._stamp(), expires_ms), expires_ms) if entry else 0
+            return self._put(txn, name, renewed(entry, self._access_time(), expires_ms), expires_ms) if entry else 0
 
         self._store.wrote(size := self._store.write(renew))
         return size > 0
@@ -374,13 +374,13 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     def _pairs(self) -> Iterator[tuple[Any, Any]]:
         return ((key, value) for key, entry in self._scan() if (value := self._value(entry, MISSING)) is not MISSING)
 
-    def _stamp(self) -> int:
+    def _access_time(self) -> int:
         sweeper = self._store.sweeper
-        return 0 if sweeper is None else sweeper.stamp
+        return 0 if sweeper is None else sweeper.access_time
 
     def _entry(self, key: Any, name: bytes, value: Any, expires_ms: int, tag: bytes) -> bytes:
         whole = encode_key(key, self._serializer) if name[self._cut] == HASHED else b""
-        return encode_entry(value, self._stamp(), expires_ms, tag, self._serializer, whole)
+        return encode_entry(value, self._access_time(), expires_ms, tag, self._serializer, whole)
 
     def _put(self, target: Any, name: bytes, entry: bytes, expires_ms: int) -> int:
         """Write an entry to the database or a transaction. Return its size, or 0 if it is too large."""

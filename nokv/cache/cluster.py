@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import nokv
 from nokv.cache.settings import Settings
-from nokv.cache.store import STAMP_S, UNOPENED, Store
+from nokv.cache.store import REFRESH_S, UNOPENED, Store
 from nokv.env.hosts import threads_are_safe
 from nokv.errors import NoKVError
 
@@ -76,7 +76,7 @@ class ClusterStore(Store):
     def _note(self) -> None:
         idle_rounds = 0
         try:
-            while idle_rounds < IDLE_ROUNDS_MAX and not self._stopping.wait(STAMP_S):
+            while idle_rounds < IDLE_ROUNDS_MAX and not self._stopping.wait(REFRESH_S):
                 idle_rounds += 1
                 if self.read:
                     idle_rounds = 0

@@ -42,7 +42,7 @@ __all__ = [
 # The kinds of entries. The high four bits are the format's version.
 BYTES, TEXT, INTEGER, JSON, PICKLE, SERIALIZED, RECORD, KEYED = range(0x10, 0x18)
 DETAILED = 0x08  # set in the kind if an expiry and a tag follow the head
-HEAD = struct.Struct("<BI")  # kind, stamp
+HEAD = struct.Struct("<BI")  # kind, access time
 DETAILS = struct.Struct("<QI")  # expiry in Unix ms or 0, length of the tag
 NUMBER = struct.Struct("<q")  # the mode of a record, or the length of a long key
 SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
@@ -232,7 +232,7 @@ def _from_repr(node: ast.expr | None, serializer: Serializer | None) -> Any:
 
 # -- entries ----------------------------------------------------------------------------------------------------------
 def encode_entry(
-    value: Any, stamp: int, expires_ms: int, tag: bytes, serializer: Serializer | None, key: bytes = b""
+    value: Any, access_time: int, expires_ms: int, tag: bytes, serializer: Serializer | None, key: bytes = b""
 ) -> bytes:
     """Return an entry. It includes `key` if that is given, which is for a key that is too long to be the name."""
     kind = type(value)
@@ -253,15 +253,15 @@ def encode_entry(
     else:
         code, body = JSON, _json()[0](_to_json(value)).encode(errors="surrogatepass")
     if expires_ms or tag:
-        return b"".join((HEAD.pack(code | DETAILED, stamp), DETAILS.pack(expires_ms, len(tag)), tag, body))
-    return HEAD.pack(code, stamp) + body
+        return b"".join((HEAD.pack(code | DETAILED, access_time), DETAILS.pack(expires_ms, len(tag)), tag, body))
+    return HEAD.pack(code, access_time) + body
 
 
-def renewed(entry: bytes, stamp: int, expires_ms: int) -> bytes:
-    """Return the entry with another stamp and expiry. Its value is not decoded."""
+def renewed(entry: bytes, access_time: int, expires_ms: int) -> bytes:
+    """Return the entry with another access time and expiry. Its value is not decoded."""
     tag = entry_details(entry)[1]
     body = entry[17 + len(tag) if entry[0] & DETAILED else 5 :]
-    return b"".join((HEAD.pack(entry[0] | DETAILED, stamp), DETAILS.pack(expires_ms, len(tag)), tag, body))
+    return b"".join((HEAD.pack(entry[0] | DETAILED, access_time), DETAILS.pack(expires_ms, len(tag)), tag, body))
 
 
 def entry_details(entry: bytes) -> tuple[int, bytes]:

@@ -17,14 +17,13 @@ from nokv.api.arguments import successor
 from nokv.cache.codec import BYTES, DETAILED, DETAILS, HEAD, entry_details
 from nokv.cache.keyspace import MARK, Adapter
 from nokv.cache.settings import decode_settings
-from nokv.cache.sweeper import stored_stamp
+from nokv.cache.sweeper import stored_access_time
 from nokv.errors import PreconditionFailed
 
 __all__ = ["EarlierKeys", "copying_steps", "is_cache_row"]
 
-STAMP_SLACK = (
-    1 << 24
-)  # a stamp is never this far above the stored one; four bytes of text or of noise nearly always are
+# An access time is never this far above the stored one. Four bytes of text or of noise nearly always are.
+ACCESS_TIME_SLACK = 1 << 24
 NUMBER_MAX = 1 << 48  # expiries and positions are below this
 BATCH_ROWS_MAX, BATCH_BYTES_MAX = 256, 1 << 20
 HEAD_BYTES, HASHED_KEY_BYTES, TOKEN_BYTES = HEAD.size, 33, 12
@@ -39,7 +38,7 @@ def is_cache_row(name: bytes, value: bytes, read_state: Callable[[], bytes | Non
     if kind == b"e":
         return _is_key(key) and _is_entry(value, read_state)
     if kind == b"u":
-        return _is_key(key) and len(value) == 4 and _is_stamp(value, read_state)
+        return _is_key(key) and len(value) == 4 and _is_access_time(value, read_state)
     if kind == b"x":
         return _is_key(key) and len(value) == 8 and int.from_bytes(value, "little") < NUMBER_MAX
     if kind == b"o":
@@ -51,7 +50,7 @@ def is_cache_row(name: bytes, value: bytes, read_state: Callable[[], bytes | Non
     if name == b"c":
         return decode_settings(value) is not None
     if name == b"s":
-        return stored_stamp(value) is not None
+        return stored_access_time(value) is not None
     return name == b"t" and len(value) == 16
 
 
@@ -64,16 +63,17 @@ def _is_entry(value: bytes, read_state: Callable[[], bytes | None]) -> bool:
         return False
     if value[0] & DETAILED and len(value) < HEAD_BYTES + DETAILS.size:
         return False
-    return value[4] == 0 or _is_stamp(value[1:HEAD_BYTES], read_state)  # a stamp with a high byte of 0 is small
+    # An access time whose highest byte is 0 is below the slack, which saves the call.
+    return value[HEAD_BYTES - 1] == 0 or _is_access_time(value[1:HEAD_BYTES], read_state)
 
 
 def _is_position(data: bytes) -> bool:
     return len(data) == 8 and int.from_bytes(data) < NUMBER_MAX
 
 
-def _is_stamp(data: bytes, read_state: Callable[[], bytes | None]) -> bool:
-    stamp = int.from_bytes(data, "little")
-    return stamp < STAMP_SLACK or stamp < STAMP_SLACK + (stored_stamp(read_state()) or 0)
+def _is_access_time(data: bytes, read_state: Callable[[], bytes | None]) -> bool:
+    access_time = int.from_bytes(data, "little")
+    return access_time < ACCESS_TIME_SLACK or access_time < ACCESS_TIME_SLACK + (stored_access_time(read_state()) or 0)
 
 
 class EarlierKeys(Adapter):

@@ -20,7 +20,7 @@ from nokv.api.arguments import successor
 from nokv.cache.codec import Malformed, decode_value, encode_entry
 from nokv.cache.keyspace import MARK
 from nokv.cache.settings import Settings, decode_settings, limit_of
-from nokv.cache.sweeper import stored_stamp
+from nokv.cache.sweeper import stored_access_time
 from nokv.engine.directory.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.files import OsFiles
@@ -114,7 +114,7 @@ def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
     caches: dict[str, Settings | None] = {}
     for prefix in prefixes:
         settings = decode_settings(db.get(prefix + b"c"))
-        if settings is None and stored_stamp(db.get(prefix + b"s")) is not None:
+        if settings is None and stored_access_time(db.get(prefix + b"s")) is not None:
             settings = {}
         caches[prefix.removeprefix(MARK)[:-1].decode(errors="replace")] = settings
     return caches, other_keys or any(db._versions.families.values())

@@ -43,7 +43,7 @@ __all__ = ["Batch", "Store", "log", "scan"]
 T = TypeVar("T")
 
 NOTE_S = 0.02  # a process collects the keys that it reads for this long, and then records them in one batch
-STAMP_S = 0.25  # a process that only writes fetches the stamp and the settings this rarely, as that reads the log
+REFRESH_S = 0.25  # a process that only writes fetches the access time and the settings this rarely; it reads the log
 LOG_S = 60.0  # a failure that lasts is logged this often
 ATTEMPTS_MAX = 8
 FALLBACK = "_fallback"  # the option of an unpickled cache: its settings, in case none are stored where it arrives
@@ -94,7 +94,7 @@ class Store(StoreCore):
         self.pending = changes  # the constructor's settings, until they are stored
         self._loaded = False
         self._stored: bytes | None = None
-        self._stamp_due = self._log_due = 0.0
+        self._refresh_due = self._log_due = 0.0
         _stores.add(self)
 
     def open(self) -> None:
@@ -212,13 +212,14 @@ class Store(StoreCore):
             self.sweeper = None
         else:
             sweeper = Sweeper(self.prefix, max(limit, SIZE_LIMIT_MIN), evicts=self.size_limit is not None)
-            sweeper.note(db, set())  # before another thread stamps an entry with it
+            sweeper.note(db, set())  # before another thread writes an entry with it
             self.sweeper = sweeper
 
     # -- the work between calls ---------------------------------------------------------------------------------------
     def attend(self) -> None:
-        """Note the recent reads, and fetch the stamp and the settings. Raises Unavailable if the cluster does not
-        answer, so that the call that follows need not wait for it too."""
+        """Note the recent reads, and fetch the current access time and the settings.
+
+        Raises Unavailable if the cluster does not answer, so that the call that follows need not wait for it too."""
         self.due = monotonic() + NOTE_S
         try:
             self._exchange(self.db)
@@ -227,7 +228,7 @@ class Store(StoreCore):
             raise Unavailable(f"the cache {self.location} does not answer", hint=error.hint) from error
         except NoKVError as error:
             if not self._loaded:  # without its settings, a write might evict what has to stay
-                self.due = self._stamp_due = 0.0
+                self.due = self._refresh_due = 0.0
             if not self._loaded or self.closed or isinstance(error, Unavailable):
                 raise
             self.report("noting its reads", error)
@@ -237,8 +238,8 @@ class Store(StoreCore):
             self._relocate(db)
             db = self.db
         read, self.read = self.read, set()
-        if fetches := monotonic() > self._stamp_due or not self._loaded:
-            self._stamp_due = monotonic() + STAMP_S
+        if fetches := monotonic() > self._refresh_due or not self._loaded:
+            self._refresh_due = monotonic() + REFRESH_S
             self.load_settings(db)
         if (read or fetches) and (sweeper := self.sweeper) is not None:
             sweeper.note(db, read)
@@ -254,7 +255,7 @@ class Store(StoreCore):
                     self.report("an eviction", error)
 
     def _sweep(self, db: Database) -> None:
-        self._stamp_due = 0.0
+        self._refresh_due = 0.0
         self._exchange(db)
         if (sweeper := self.sweeper) is not None and sweeper.credit < 0:
             self._pay(sweeper, db)

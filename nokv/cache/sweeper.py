@@ -5,9 +5,9 @@ A *hand* moves over the entries in the order of their keys, one *slice* at a tim
 removes the entries that are older than the cutoff, and counts the others. When it has passed them all, a *round* ends,
 and the count gives the cutoff for the next one.
 
-Stamps count the bytes that all processes have written, so they need no clock. Each write is counted as a share of the
-size limit at that time, so stamps keep rising when the cache is opened with another limit. An entry has the stamp of
-its write. A later read is noted under a key of its own, so that reading never rewrites a value.
+The clock for access times counts the bytes that all processes have written, so no real clock is needed. Each write
+counts as a share of the size limit at that time, so the clock keeps rising when the cache is opened with another limit.
+An entry has the time of its write. A later read is noted under a key of its own, so reading never rewrites a value.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = ["STEPS_PER_LIMIT", "Sweeper", "engine_options", "stored_size", "stored_stamp"]
+__all__ = ["STEPS_PER_LIMIT", "Sweeper", "engine_options", "stored_access_time", "stored_size"]
 
-STAMPS_PER_LIMIT = 64  # the stamp rises this often while the size limit is written once
+TICKS_PER_LIMIT = 64  # the access time rises this often while the size limit is written once
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
 STEPS_PER_LIMIT = 256  # a process reports its writes this often while it writes the size limit once
 KEPT_SHARE = 2 / 3  # a cutoff spares this share of the room
@@ -42,7 +42,7 @@ SLICES_PER_LIMIT = 32  # a slice is at most this part of the limit, so that litt
 SLICE_KEYS_MAX, SLICE_BYTES_MAX = 4096, 64 << 20
 NOTED_MAX = 200_000  # keys that a process remembers having noted; then it forgets them all
 UNCOUNTED = 1 << 62  # the size of the entries until a round has counted them
-# These are stored like the sizes of negative stamps, because release 0.4.0 accepts no further fields in the state.
+# These are stored like the sizes of negative access times, because release 0.4.0 accepts no further fields.
 COUNTERS = {-1: "held", -2: "withheld", -3: "round_written", -4: "round_evicted"}
 
 
@@ -109,8 +109,8 @@ class _State:
         self.round_evicted = 0
 
     @property
-    def stamp(self) -> int:
-        return min(self.written * STAMPS_PER_LIMIT // UNITS_PER_LIMIT, 0xFFFFFFFF)
+    def access_time(self) -> int:
+        return min(self.written * TICKS_PER_LIMIT // UNITS_PER_LIMIT, 0xFFFFFFFF)
 
     def end_round(self, room: int) -> None:
         """Correct `held` by the count, and choose the next cutoff. If all entries fitted, that evicts nothing."""
@@ -131,11 +131,11 @@ class _State:
 
         state = cls()
         try:
-            written, hand, stamp, share, pairs = json.loads(data or b"")
+            written, hand, access_time, share, pairs = json.loads(data or b"")
             sizes = {int(each): int(size) for each, size in pairs}
             state.written = int(written)
             state.hand = bytes.fromhex(hand)
-            state.cutoff = Cutoff(int(stamp), float(share), _random())
+            state.cutoff = Cutoff(int(access_time), float(share), _random())
         except (ValueError, TypeError, OverflowError, RecursionError):
             return None
         for number, name in COUNTERS.items():
@@ -148,13 +148,13 @@ class _State:
 
         counters = [(number, getattr(self, name)) for number, name in COUNTERS.items()]
         pairs = [*counters, *self.census.sizes.items()]
-        return json.dumps([self.written, self.hand.hex(), self.cutoff.stamp, self.cutoff.share, pairs]).encode()
+        return json.dumps([self.written, self.hand.hex(), self.cutoff.access_time, self.cutoff.share, pairs]).encode()
 
 
-def stored_stamp(data: bytes | None) -> int | None:
-    """Return the stamp in the state of a sweeper, or None if `data` is something else."""
+def stored_access_time(data: bytes | None) -> int | None:
+    """Return the access time in the state of a sweeper, or None if `data` is something else."""
     state = _State.parse(data)
-    return None if state is None else state.stamp
+    return None if state is None else state.access_time
 
 
 def stored_size(data: bytes | None, size_limit: int) -> int:
@@ -178,7 +178,7 @@ class Sweeper:
         self._entries, self._notes, self._state = prefix + b"e", prefix + b"u", prefix + b"s"
         self.step_bytes = _step_bytes(size_limit)
         self._noted: set[bytes] = set()
-        self.stamp = 0
+        self.access_time = 0
         self.restart()
 
     def restart(self) -> None:
@@ -186,19 +186,19 @@ class Sweeper:
         self.credit = int(_random() * self.step_bytes)
 
     def note(self, db: Database, keys: set[bytes]) -> None:
-        """Fetch the current stamp, and record that these entries have been read."""
-        self._set_stamp(_State.decode(db.get(self._state)))
+        """Fetch the current access time, and record that these entries have been read."""
+        self._set_access_time(_State.decode(db.get(self._state)))
         if keys := keys - self._noted:
-            stamp, cut = self.stamp.to_bytes(4, "little"), len(self._entries)
+            access_time, cut = self.access_time.to_bytes(4, "little"), len(self._entries)
             notes = [self._notes + key[cut:] for key in keys]
             found = db.get_many(notes)
-            if stale := [(note, stamp) for note, old in zip(notes, found, strict=True) if old != stamp]:
+            if stale := [(note, access_time) for note, old in zip(notes, found, strict=True) if old != access_time]:
                 db.put_many(stale)
             self._noted |= keys
 
-    def _set_stamp(self, state: _State) -> None:
-        if state.stamp != self.stamp or len(self._noted) > NOTED_MAX:
-            self.stamp, self._noted = state.stamp, set()
+    def _set_access_time(self, state: _State) -> None:
+        if state.access_time != self.access_time or len(self._noted) > NOTED_MAX:
+            self.access_time, self._noted = state.access_time, set()
 
     def pay(self, db: Database, replaced: int = 0) -> None:
         """Record the bytes that have been written, and evict for them. Call it when `credit` is negative.
@@ -221,7 +221,7 @@ class Sweeper:
 
     def overflows(self, db: Database) -> bool:
         """Return True if the last round has found more entries than fit, so that this one evicts."""
-        return _State.decode(db.get(self._state)).cutoff.stamp >= 0
+        return _State.decode(db.get(self._state)).cutoff.access_time >= 0
 
     def withhold(self, db: Database, size: int) -> None:
         """Take this much of the entries' room, down to half of the limit. Later writes give it back gradually."""
@@ -312,7 +312,7 @@ class Sweeper:
         """Evict the old entries of a slice. Return the count of the others, and the size of the evicted ones."""
         cut = len(self._entries)
         scan = db.scan(self._notes + start, self._notes + end if end else successor(self._notes))
-        notes = {self._entries + key[cut:]: stamp for key, stamp in scan}
+        notes = {self._entries + key[cut:]: access_time for key, access_time in scan}
         victims, sizes = select_victims(pairs, notes, cutoff, ENTRY_OVERHEAD, SEPARATE_BYTES)
 
         def remove(txn: Transaction) -> None:
@@ -329,8 +329,8 @@ class Sweeper:
     def _count(self, state: _State, kept: Census, evicted: int, *, last: bool) -> None:
         state.held -= evicted
         state.round_evicted += evicted
-        for stamp, size in kept.sizes.items():
-            state.census.add(stamp, size)
+        for access_time, size in kept.sizes.items():
+            state.census.add(access_time, size)
         if last:
             state.end_round(self._room(state))
 
@@ -344,5 +344,5 @@ class Sweeper:
             return state
 
         state = db.run(step)
-        self._set_stamp(state)
+        self._set_access_time(state)
         return state

@@ -19,34 +19,34 @@ def take_slice(scan, Py_ssize_t bytes_max, Py_ssize_t keys_max, Py_ssize_t overh
     return pairs, b""
 
 
-cdef inline int64_t stamp_at(bytes data, Py_ssize_t offset) noexcept:
-    """Return the stamp at this offset, or 0 if `data` is too short."""
+cdef inline int64_t access_time_at(bytes data, Py_ssize_t offset) noexcept:
+    """Return the access time at this offset, or 0 if `data` is too short."""
     return get_fixed32(<const uint8_t*>data + offset) if data is not None and len(data) >= offset + 4 else 0
 
 
 def select_victims(list pairs not None, dict notes not None, cutoff, Py_ssize_t overhead, Py_ssize_t separate_bytes):
-    """Return the pairs that `cutoff` evicts, and a dict with the bytes of the other pairs for each stamp.
+    """Return the pairs that `cutoff` evicts, and a dict with the bytes of the other pairs for each access time.
 
-    `notes` maps keys to the stamps of their last reads. The notes of the entries that stay are removed from it. The key of an
+    `notes` maps keys to the access times of their last reads. The notes of the entries that stay are removed from it. The key of an
     entry with at least `separate_bytes` counts twice."""
     cdef list victims = []
     cdef dict sizes = {}
-    cdef int64_t stamp, oldest = cutoff.stamp
+    cdef int64_t access_time, oldest = cutoff.access_time
     cdef Py_ssize_t size
     cdef bytes key, entry, note
     for pair in pairs:
         key, entry = pair
-        stamp, size = stamp_at(entry, 1), len(key) + len(entry) + overhead
+        access_time, size = access_time_at(entry, 1), len(key) + len(entry) + overhead
         if len(entry) >= separate_bytes:
             size += len(key) + overhead
         note = notes.get(key) if notes else None
         if note is not None:
-            stamp = max(stamp, stamp_at(note, 0))
+            access_time = max(access_time, access_time_at(note, 0))
             size += len(key) + overhead
-        if stamp < oldest or (stamp == oldest and cutoff.evicts(stamp)):
+        if access_time < oldest or (access_time == oldest and cutoff.evicts(access_time)):
             victims.append(pair)
             continue
-        sizes[stamp] = sizes.get(stamp, 0) + size
+        sizes[access_time] = sizes.get(access_time, 0) + size
         if note is not None:
             del notes[key]
     return victims, sizes

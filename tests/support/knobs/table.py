@@ -101,7 +101,7 @@ SHARED: Table = {
 
 CACHE: Table = {
     "cache.store.NOTE_S": (0.001,),  # it also keeps `attend` from calling itself
-    "cache.store.STAMP_S": (0.0,),
+    "cache.store.REFRESH_S": (0.0,),
     "cache.sweeper.NOTED_MAX": (1,),
     "cache.sweeper.SLICE_BYTES_MAX": (1, 3000),
     "cache.sweeper.SLICE_KEYS_MAX": (1, 3),

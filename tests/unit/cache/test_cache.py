@@ -88,10 +88,10 @@ def test_damaged_entries_raise_typed_errors():
 
 def test_a_census_keeps_the_newest_bytes():
     census = Census()
-    for stamp in range(100):
-        census.add(stamp // 10, 10)
+    for access_time in range(100):
+        census.add(access_time // 10, 10)
     cutoff = census.cutoff(250)
-    assert sum(not cutoff.evicts(stamp // 10) for stamp in range(100)) == 25 and not cutoff.evicts(8)
+    assert sum(not cutoff.evicts(access_time // 10) for access_time in range(100)) == 25 and not cutoff.evicts(8)
     assert not census.cutoff(1000).evicts(0)
 
 
@@ -113,7 +113,7 @@ def test_a_larger_size_limit_does_not_make_new_entries_look_old(tmp_path):
         for each in (before, after):
             each.credit = -(8 << 20)
             each.pay(db)
-        assert (before.stamp, after.stamp) == (8 * 64, 8 * 64 + 4 * 64)
+        assert (before.access_time, after.access_time) == (8 * 64, 8 * 64 + 4 * 64)
 
 
 @pytest.mark.parametrize("size_limit", [1 << 20, 1 << 30, 1 << 40, None])

@@ -167,7 +167,7 @@ def test_each_write_to_a_full_cache_evicts_about_its_size(tmp_path):
     with nokv.open(tmp_path) as db:
         sweeper, rng, counts = Sweeper(b"cache/", 1 << 20), Random(0), []
         for _ in range(500):
-            db.put(b"cache/eb" + rng.randbytes(8), b"\x10" + sweeper.stamp.to_bytes(4, "little") + bytes(8000))
+            db.put(b"cache/eb" + rng.randbytes(8), b"\x10" + sweeper.access_time.to_bytes(4, "little") + bytes(8000))
             sweeper.credit -= 8037
             sweeper.pay(db)
             counts.append(db.count(prefix=b"cache/e"))
@@ -179,7 +179,7 @@ def test_the_state_keeps_the_form_that_release_0_4_reads():
     state.held, state.withheld = 5, 7
     state.census.add(3, 100)
     _, _, _, _, pairs = json.loads(state.encode())
-    assert all(type(stamp) is type(size) is int for stamp, size in pairs)
+    assert all(type(access_time) is type(size) is int for access_time, size in pairs)
     again = _State.decode(state.encode())
     assert (again.held, again.withheld, again.census.sizes) == (5, 7, {3: 100})
     assert _State.decode(b'[9, "", -1, 0.0, []]').held > 1 << 50  # so its entries are counted first
