@@ -74,10 +74,12 @@ __all__ = [
 # dirties a whole folio, and every later sync would write up to a megabyte instead of a page.
 ZEROED_BYTES_MAX = 1 << 20
 BLOCK_BYTES = 4096
+READABLE = stat.S_IRUSR | stat.S_IRGRP | stat.S_IROTH
 EXTENTS_MAX = 100  # maximum number of extents that are examined to find a file's last one
 _HERE = Directory()  # always refers to the process's current directory
 
 
+# The functions below offer what only some `Files` can do, with a fallback for the others.
 def hold(files: Files, path: str) -> Files:
     """Return files that keep resolving `path` to the directory that has this name now.
 
@@ -141,7 +143,8 @@ def read_uncached(files: Files, path: str, start: int, size: int) -> bytes | Non
         return None
     with contextlib.suppress(OSError), open(files._open(path, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as file:
         if files.size(path) > BLOCK_BYTES:  # a smaller file may be stored in its inode, and is then read from the cache
-            with mmap.mmap(-1, size + -size % BLOCK_BYTES) as aligned:
+            blocks = (size + BLOCK_BYTES - 1) // BLOCK_BYTES
+            with mmap.mmap(-1, blocks * BLOCK_BYTES) as aligned:  # O_DIRECT needs whole blocks of aligned memory
                 return aligned[: min(size, os.preadv(file.fileno(), [aligned], start))]
     return None
 
@@ -281,17 +284,19 @@ def _named(path: str, other: str | None = None) -> Iterator[None]:
 
 
 class OsFiles:
-    """`nokv.env.Files` over the operating system."""
+    """`nokv.env.Files` over the operating system.
+
+    `hold` returns a second object, which resolves the names below one directory through a descriptor, and passes all
+    other names to the object that made it. Each operation therefore begins with `_place` or `_change`, which turn a
+    path into a directory and a name in it."""
 
     __slots__ = ("_below", "_directory", "_held", "_inner", "_lock", "_outer", "_reserve_inode")
     _below: str  # the prefix of the paths of files in `_directory`
-    _directory: str
-    _lock: (
-        tuple[str, tuple[int, int]] | None
-    )  # the name and (device, inode) of the lock file that we took in `_directory`
+    _directory: str  # the path for which `_held` stands
+    _lock: tuple[str, tuple[int, int]] | None  # the name and (device, inode) of our lock file in `_directory`
     _held: Directory | None
-    _outer: OsFiles | None
-    _inner: list[OsFiles]
+    _outer: OsFiles | None  # the object whose `hold` has made this one
+    _inner: list[OsFiles]  # the holds that end with this one
     _reserve_inode: int | None  # the file that `reserve` has last written
 
     def __new__(cls, *_args: object, **_options: object) -> Self:  # so that subclasses need not call __init__
@@ -344,7 +349,8 @@ class OsFiles:
 
     def free_bytes(self, directory: str) -> int:
         """Return the space that is left on the disk of `directory`, or 0 if that is unknown."""
-        return self.disk_space(directory)[0]
+        free, _size = self.disk_space(directory)
+        return free
 
     def disk_space(self, directory: str) -> tuple[int, int]:
         """Return (free bytes, size in bytes) of the disk of `directory`, or (0, 0) if they are unknown."""
@@ -369,9 +375,10 @@ class OsFiles:
         Raise OSError if the lock file is not the one that we took. The directory's files were then replaced while it
         was open, for example by a backup, and our files must not be mixed with them."""
         if self._lock is not None and self._held is not None:
-            with contextlib.suppress(FileNotFoundError):
-                found = os.stat(self._lock[0], dir_fd=self._held.fd)
-                if (found.st_dev, found.st_ino) != self._lock[1]:
+            name, inode = self._lock
+            with contextlib.suppress(FileNotFoundError):  # a lock file that was merely removed does no harm
+                about = os.stat(name, dir_fd=self._held.fd)
+                if (about.st_dev, about.st_ino) != inode:
                     raise OSError(errno.ESTALE, "the directory's files were replaced while it was open", path)
         return self._place(path)
 
@@ -424,20 +431,21 @@ class OsFiles:
         if not size:
             self.remove(path)
             return
-        held = self.reserved_bytes(path)
+        old_size = self.reserved_bytes(path)
         at, name = self._change(path)
-        fd = self._open(path, os.O_WRONLY | os.O_NOFOLLOW) if held else create_file(path, at, name)
+        fd = self._open(path, os.O_WRONLY | os.O_NOFOLLOW) if old_size else create_file(path, at, name)
         try:
             self._reserve_inode = os.fstat(fd).st_ino
-            reserve_blocks(fd, held, size, piece_bytes)
+            reserve_blocks(fd, old_size, size, piece_bytes)
         except OSError:
-            if size > held:
+            if size > old_size:
                 raise
         else:
             return
         finally:
             os.close(fd)
-        self.remove(path)  # a copy-on-write file system may need room to shorten a file, but not to remove it
+        # Shortening has failed. A copy-on-write file system may need room for that, but not to remove the file.
+        self.remove(path)
         self.reserve(path, size, piece_bytes)
 
     def data_end(self, path: str) -> int:
@@ -486,6 +494,7 @@ class OsFiles:
         return identity(path, *self._place(path))
 
     def makedirs(self, path: str) -> None:
+        """Create a directory and its missing parents, each with the owner of its parent, and sync their names."""
         missing = []
         while path and not self._is_directory(path):
             missing.append(path)
@@ -508,7 +517,7 @@ class OsFiles:
             return True
         while not self.exists(os.path.join(path, "CURRENT")):
             path, below = os.path.dirname(path), path
-            if path == below:
+            if path == below:  # the top of the path has been reached
                 return False
         return True
 
@@ -534,9 +543,10 @@ class OsFiles:
         """Return True if `target` may become another name of `source`: it has the readers of that database's files."""
         directory = os.path.dirname(target) or "."
         file, folder = self._stat(source), self._stat(directory)
-        if (file.st_mode ^ self._stat(f"{directory}/CURRENT").st_mode) & 0o444:
+        readers = file.st_mode & READABLE
+        if readers != self._stat(f"{directory}/CURRENT").st_mode & READABLE:
             return False
-        if file.st_mode & 0o444 == 0o444:
+        if readers == READABLE:  # Every user can read it. Only root could give a copy a better owner.
             return file.st_uid == folder.st_uid or os.geteuid() != 0
         return (file.st_uid, file.st_gid) == (folder.st_uid, folder.st_gid)
 
@@ -559,28 +569,35 @@ class OsFiles:
         """Lock the file `path`. In a held directory, lock the directory too, because people remove lock files to clean
         up or to force an unlock. Releasing the lock also ends the `hold`."""
         kind = (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB
-        lock = FileLock([], self if self._held is not None else None)
+        fds: list[int] = []
+        lock = FileLock(fds, self if self._held is not None else None)
         try:
             with _named(path):
+                # 1. Lock the directory.
                 if self._held is not None and os.path.dirname(path) == self._directory:
-                    lock._fds.append(self._open(self._directory, os.O_RDONLY | os.O_DIRECTORY))
+                    fds.append(self._open(self._directory, os.O_RDONLY | os.O_DIRECTORY))
                     try:
-                        fcntl.flock(lock._fds[0], kind)
+                        fcntl.flock(fds[-1], kind)
                     except BlockingIOError:
                         raise
                     except OSError:  # a network file system that locks files only
-                        os.close(lock._fds.pop())
-                lock._fds.append(self._open(path, os.O_RDONLY) if shared else self._open_lock(path))
-                fcntl.flock(lock._fds[-1], kind)
-                if not shared and len(lock._fds) == 2 and is_linked_lock(self._stat(path, follow=False)):
-                    # A hard-linked copy has the same lock file, and opening one directory must not lock the other.
+                        os.close(fds.pop())
+                has_directory = bool(fds)
+
+                # 2. Lock the file.
+                fds.append(self._open(path, os.O_RDONLY) if shared else self._open_lock(path))
+                fcntl.flock(fds[-1], kind)
+
+                # 3. A hard-linked copy has the same lock file, and opening one directory must not lock the other.
+                # Replacing the file is safe only under the directory's lock.
+                if has_directory and not shared and is_linked_lock(self._stat(path, follow=False)):
                     self.remove(path)
                     own = self._create_lock(path)
-                    os.close(lock._fds.pop())
-                    lock._fds.append(own)
+                    os.close(fds.pop())
+                    fds.append(own)
                     fcntl.flock(own, kind)
-                if len(lock._fds) == 2:
-                    self.watch_lock(os.path.basename(path), lock._fds[1])
+                if has_directory:
+                    self.watch_lock(os.path.basename(path), fds[-1])
             return lock
         except BaseException:
             lock.abandon()
@@ -591,7 +608,7 @@ class OsFiles:
             return self._open(path, os.O_RDWR)
         try:
             return self._create_lock(path)
-        except FileExistsError:
+        except FileExistsError:  # another process was faster
             return self._open(path, os.O_RDWR)
 
     def _create_lock(self, path: str) -> int:
