@@ -1,5 +1,9 @@
 """Keys and entries of a cache as bytes. See docs/internals/formats/cache.md.
 
+A key must have the same bytes in every process, which a pickle does not. So text and bytes are stored as they are, and
+any other key as a Python literal with its sets and dicts sorted. A value only has to come back equal and with its type.
+It is a head and a body, which is JSON unless the value is bytes, text or an integer, or the program has a serializer.
+
 Modules that only some keys and values need are imported on first use, because a short program pays for each import.
 """
 
@@ -22,7 +26,7 @@ if TYPE_CHECKING:
     from nokv.cache.stable_pickle import SetForms
 
 __all__ = [
-    "HEAD",
+    "HEAD_BYTES",
     "Malformed",
     "Pickled",
     "Record",
@@ -45,8 +49,10 @@ DETAILED = 0x08  # set in the kind if an expiry and a tag follow the head
 HEAD = struct.Struct("<BI")  # kind, access time
 DETAILS = struct.Struct("<QI")  # expiry in Unix ms or 0, length of the tag
 NUMBER = struct.Struct("<q")  # the mode of a record, or the length of a long key
+HEAD_BYTES, DETAILS_BYTES, NUMBER_BYTES = HEAD.size, DETAILS.size, NUMBER.size
+PICKLE_PROTOCOL = 5
 SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
-METHODS = (("dumps", "loads"), ("encode", "decode"), ("dump_json", "validate_json"))
+METHODS = (("dumps", "loads"), ("encode", "decode"), ("dump_json", "validate_json"))  # of a program's serializer
 _COLLECTIONS: dict[str, Any] = {"tuple": tuple, "set": set, "frozenset": frozenset, "dict": dict}
 _MALFORMED = (LookupError, ValueError, TypeError, ArithmeticError, AttributeError, RecursionError, struct.error)
 
@@ -91,7 +97,7 @@ def make_serializer(given: Any) -> Serializer | None:
     elif given == "pickle":
         import pickle
 
-        return Serializer(PICKLE, partial(pickle.dumps, protocol=5), pickle.loads)
+        return Serializer(PICKLE, partial(pickle.dumps, protocol=PICKLE_PROTOCOL), pickle.loads)
     raise UsageError(f"unknown serializer {given!r}", hint='"json", "pickle", or an object with dumps and loads')
 
 
@@ -114,7 +120,10 @@ def converts_numpy(serializer: Serializer | None, use: Use) -> bool:
 
 
 def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, pickled: SetForms) -> str:
-    """`texts` and `pickled` have the forms of the sets so far, because many objects may refer to one large set."""
+    """Do the work of `stable_repr`.
+
+    `texts` and `pickled` have the forms of the sets so far, because many objects may refer to one large set."""
+    # 1. The built-in types
     kind = type(value)
     if kind in SCALARS:
         return repr(value)
@@ -127,19 +136,26 @@ def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, 
         return "{" + ",".join(pairs if use is Use.ARGUMENT else sorted(pairs)) + "}"
     if kind is set or kind is frozenset:
         if id(value) not in texts:
-            texts[id(value)] = value, "{" + ",".join(sorted(map(inner, value))) + "}" if value else "set()"
-        return str(texts[id(value)][1])
+            members = ",".join(sorted(map(inner, value)))
+            texts[id(value)] = value, "{" + members + "}" if value else "set()"  # the set is kept, so its id is too
+        _, text = texts[id(value)]
+        return str(text)
     if converts_numpy(serializer, use) and (plain := python_scalar(value)) is not value:
         return inner(plain)
-    # Only pickle is known to keep the whole state of an object.
+
+    # 2. The classes that objects.py can take apart. Only pickle is known to keep the whole state of an object, so this
+    # is preferred to any other serializer.
     distrusted = use is Use.ARGUMENT and serializer is not None and serializer.kind != PICKLE
     try:
         if (described := describe(value, use, records=serializer is None or distrusted)) is not None:
-            return described[0] + inner(tuple(described[1]))
+            type_name, parts = described
+            return type_name + inner(tuple(parts))
     except Exception:  # a serializer may raise anything
         # A class with its own `__getstate__` may leave out the attribute that pickle has just refused.
         if serializer is None or serializer.kind != PICKLE or not _chooses_state(kind):
             raise
+
+    # 3. Any other object is identified by what the serializer makes of it.
     if serializer is None:
         raise UsageError(
             f"a {kind.__name__} cannot be part of a cache key",
@@ -148,7 +164,7 @@ def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, 
     if use is Use.ARGUMENT and serializer.kind == PICKLE:
         from nokv.cache.stable_pickle import stable_pickle
 
-        data = stable_pickle(value, 5, pickled)
+        data = stable_pickle(value, PICKLE_PROTOCOL, pickled)
     else:
         data = serializer.dumps(value)
     if distrusted and not _is_preserved(value, serializer.loads(data)):
@@ -176,6 +192,7 @@ def _is_preserved(value: Any, loaded: Any) -> bool:
 
 
 def encode_key(key: Any, serializer: Serializer | None = None) -> bytes:
+    """Return a key or a tag as bytes: `s` and its text, `b` and its bytes, or `r` and its `stable_repr`."""
     if isinstance(key, str):
         return b"s" + key.encode(errors="surrogatepass")
     if type(key) is bytes:
@@ -251,7 +268,8 @@ def encode_entry(
     elif serializer and kind not in SCALARS:
         code, body = serializer.kind, serializer.dumps(value)
     else:
-        code, body = JSON, _json()[0](_to_json(value)).encode(errors="surrogatepass")
+        dumps, _ = _json()
+        code, body = JSON, dumps(_to_json(value)).encode(errors="surrogatepass")
     if expires_ms or tag:
         return b"".join((HEAD.pack(code | DETAILED, access_time), DETAILS.pack(expires_ms, len(tag)), tag, body))
     return HEAD.pack(code, access_time) + body
@@ -259,37 +277,53 @@ def encode_entry(
 
 def renewed(entry: bytes, access_time: int, expires_ms: int) -> bytes:
     """Return the entry with another access time and expiry. Its value is not decoded."""
-    tag = entry_details(entry)[1]
-    body = entry[17 + len(tag) if entry[0] & DETAILED else 5 :]
+    _, tag = entry_details(entry)
+    body = _body(entry)
     return b"".join((HEAD.pack(entry[0] | DETAILED, access_time), DETAILS.pack(expires_ms, len(tag)), tag, body))
 
 
 def entry_details(entry: bytes) -> tuple[int, bytes]:
     """Return the expiry in Unix ms, or 0, and the encoded tag, or b""."""
-    if len(entry) < 17 or not entry[0] & DETAILED:
+    tag_start = HEAD_BYTES + DETAILS_BYTES
+    if len(entry) < tag_start or not entry[0] & DETAILED:
         return 0, b""
-    expires_ms, size = DETAILS.unpack_from(entry, 5)
-    return expires_ms, entry[17 : 17 + size]
+    expires_ms, tag_size = DETAILS.unpack_from(entry, HEAD_BYTES)
+    return expires_ms, entry[tag_start : tag_start + tag_size]
+
+
+def _body(entry: bytes) -> bytes:
+    """Return the part of an entry after its head, its expiry and its tag."""
+    if not entry or not entry[0] & DETAILED:
+        return entry[HEAD_BYTES:]
+    _, tag = entry_details(entry)
+    return entry[HEAD_BYTES + DETAILS_BYTES + len(tag) :]
 
 
 def long_key(entry: bytes) -> bytes:
-    """Return the encoded key that an entry includes."""
-    start = 17 + len(entry_details(entry)[1]) if entry[:1] == bytes([KEYED | DETAILED]) else 5
-    return entry[start + 8 :][: int.from_bytes(entry[start : start + 8], "little")]
+    """Return the encoded key that a KEYED entry includes."""
+    body = _body(entry)
+    key_size = int.from_bytes(body[:NUMBER_BYTES], "little")
+    return body[NUMBER_BYTES : NUMBER_BYTES + key_size]
 
 
 def decode_value(entry: bytes, serializer: Serializer | None) -> Any:
     """Return the value of an entry. Raises Malformed, UnknownClass, UsageError if the entry needs another serializer,
     and the errors of the serializer."""
     try:
-        code, start = entry[0], 5
+        # 1. Find the kind and the start of the value. The body of a KEYED entry is a key and then another entry.
+        code, start = entry[0], HEAD_BYTES
         while True:
             if code & DETAILED:
-                code, start = code ^ DETAILED, start + 12 + DETAILS.unpack_from(entry, start)[1]
+                _, tag_size = DETAILS.unpack_from(entry, start)
+                code ^= DETAILED
+                start += DETAILS_BYTES + tag_size
             if code != KEYED:
                 break
-            start += 13 + abs(NUMBER.unpack_from(entry, start)[0])
-            code = entry[start - 5]
+            (key_size,) = NUMBER.unpack_from(entry, start)
+            inner = start + NUMBER_BYTES + abs(key_size)  # a damaged, negative size must not lead back into a loop
+            code, start = entry[inner], inner + HEAD_BYTES
+
+        # 2. Decode it. A serializer's errors are the program's to see, so it is called outside this block.
         if code == BYTES:
             return entry[start:]
         if code == TEXT:
@@ -297,9 +331,11 @@ def decode_value(entry: bytes, serializer: Serializer | None) -> Any:
         if code == INTEGER:
             return int(entry[start:], 16)
         if code == JSON:
-            return _json()[1](entry[start:].decode("utf-8", "surrogatepass"))
+            _, loads = _json()
+            return loads(entry[start:].decode("utf-8", "surrogatepass"))
         if code == RECORD:
-            return Record(NUMBER.unpack_from(entry, start)[0], decode_value(entry[start + 8 :], None))
+            (mode,) = NUMBER.unpack_from(entry, start)
+            return Record(mode, decode_value(entry[start + NUMBER_BYTES :], None))
     except UnknownClass:
         raise
     except _MALFORMED as error:
@@ -308,6 +344,7 @@ def decode_value(entry: bytes, serializer: Serializer | None) -> Any:
 
 
 def _load(kind: int, data: bytes, serializer: Serializer | None) -> Any:
+    """Restore what a serializer of this kind has written. Raises UsageError if the cache has another one."""
     if serializer and serializer.kind == kind:
         return serializer.loads(data)
     if kind == PICKLE:
@@ -333,7 +370,8 @@ def _to_json(value: Any) -> Any:
         items = map(list, value.items()) if kind is dict else value
         return {"": [kind.__name__, [_to_json(item) for item in items]]}
     if (described := describe(value)) is not None:
-        return {"": [described[0], _to_json(described[1])]}
+        type_name, parts = described
+        return {"": [type_name, _to_json(parts)]}
     if (plain := python_scalar(value)) is not value:
         return _to_json(plain)
     raise UsageError(
@@ -353,6 +391,7 @@ def _from_json(fields: dict[str, Any]) -> Any:
 
 @cache
 def _json() -> tuple[Callable[[Any], str], Callable[[str], Any]]:
+    """Return the functions `dumps` and `loads` for the JSON of entries."""
     import json
 
     # Escapes would turn two lone surrogates in a row into one character.

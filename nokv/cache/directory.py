@@ -1,5 +1,13 @@
 """The store of a cache in a directory. It opens the database again after a release, notices when files are removed or
 damaged, and then follows the other processes to a new database or makes one (healing.py).
+
+People delete cache directories while programs run, and disks damage files. Other processes may still have a damaged
+database mapped, so it is not repaired in place. Its successor is a new *generation* in a folder of its own (layout.py),
+and the highest generation counts. Each process notices by itself that its database is no longer the current one: from
+an error of a call (`recover`), or from the periodic look at the files (`attend`).
+
+All of this applies only to a cache with a size limit, whose entries may be lost anyway. A cache without one keeps its
+database, and raises the error.
 """
 
 from __future__ import annotations
@@ -47,24 +55,29 @@ T = TypeVar("T")
 DISKCACHE_FILE = "cache.db"
 PAGE_FILE = f"{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
 CULL_BYTES_MIN = 1024
-LIST_S = 1.0
+LIST_S = 1.0  # the directory is listed at most this often, to find a later generation
 REOPEN_S = 1.0  # after a failed open, calls fail at once for this long
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+# These errors come from the circumstances of a process. The files may be intact, so they must not be replaced.
 NOT_DAMAGE = (*NO_SPACE, errno.EACCES, errno.EPERM, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)
 
 
 class DirectoryStore(Store):
+    """A `Store` in a shared directory, or in a read-only one. `db` is UNOPENED after a release or a failed open."""
+
     key_bytes_max = 1 << 16
 
     def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
         super().__init__(location, namespace, changes, options)
         self._generation = 0
-        self._listed = (monotonic(), 0)  # when the directory was last listed, and its time of change then
+        self._listed_at = monotonic()  # when the directory was last listed
+        self._listed_mtime_ns = 0  # its time of change then
         self._label: Label | None = None  # as it was when the database was last known to be intact
         self._opened_for: int | None = None  # the size limit that the engine's options suit
         self._timeout_s: float | None = None
         self._blocks: set[object] = set()  # the open transactions of `reserved`
-        self._refusal: tuple[float, NoKVError] | None = None  # the time and the error of a failed open
+        self._refusal: NoKVError | None = None  # the error of a failed open
+        self._refused_at = 0.0
         self._space = DiskSpace(self.prefix)
 
     @property
@@ -73,6 +86,7 @@ class DirectoryStore(Store):
 
     # -- opening ------------------------------------------------------------------------------------------------------
     def open(self) -> None:
+        """Open the database. A cache with a size limit also starts on a full disk, and then only has misses."""
         try:
             self._open()
         except NoKVError as error:
@@ -80,7 +94,8 @@ class DirectoryStore(Store):
             if self.size_limit is None or not (damaged or _caused_by(error, NO_SPACE)):
                 raise
             self.report("its open", error)
-        names = (DISKCACHE_FILE, f"000/{DISKCACHE_FILE}")
+
+        names = (DISKCACHE_FILE, f"000/{DISKCACHE_FILE}")  # of a Cache, and of the first shard of a FanoutCache
         if not self.settings.get("imported") and any(os.path.isfile(f"{self.location}/{name}") for name in names):
             message = (
                 f"{self.location} holds a cache of diskcache, whose entries NoKV does not see. To copy them, call "
@@ -89,8 +104,9 @@ class DirectoryStore(Store):
             warnings.warn(message, stacklevel=4)
 
     def _open(self) -> None:
-        if self._refusal is not None and monotonic() < self._refusal[0] + REOPEN_S:
-            raise self._refusal[1].with_traceback(None)
+        """Open the newest generation. If it is damaged, make the next one and open that."""
+        if self._refusal is not None and monotonic() < self._refused_at + REOPEN_S:
+            raise self._refusal.with_traceback(None)
         try:
             for attempt in range(ATTEMPTS_MAX):
                 self._generation = generations(self.location)[-1]
@@ -107,16 +123,18 @@ class DirectoryStore(Store):
                         raise
             raise Busy(f"the cache {self.location} is replaced faster than it can be opened", hint="try again")
         except NoKVError as error:
-            self._refusal = monotonic(), error
+            self._refusal, self._refused_at = error, monotonic()
             raise
 
     def _open_generation(self) -> bool:
         """Open the database. Return False if it has been replaced meanwhile."""
         path = generation_path(self.location, self._generation)
-        if not self._loaded:
+        if not self._loaded:  # The engine's options depend on the size limit, so take it from the label for now.
             self.settings |= Label(self.location).limits.get(self.namespace, {}) | self.pending
             self.size_limit = limit_of(self.settings)
-        options = engine_options(self.size_limit) | self.options | ({"create": False} if self._generation else {})
+        options = engine_options(self.size_limit) | self.options
+        if self._generation:  # only healing.py creates a later generation
+            options["create"] = False
         db: Any = nokv.open(path, shared=not self.read_only, read_only=self.read_only, **options)
         try:
             self._opened_for = self.size_limit
@@ -135,7 +153,8 @@ class DirectoryStore(Store):
         return True
 
     def _holds_only_caches(self, db: Any) -> bool:
-        return not survey(db)[1]
+        _, has_other_data = survey(db)
+        return not has_other_data
 
     def load_settings(self, db: Any, changes: Settings | None = None) -> None:
         before = self.settings
@@ -145,6 +164,7 @@ class DirectoryStore(Store):
             self._update_label(database_of(db))
 
     def _update_label(self, db: Any) -> None:
+        """Copy this cache's limits to the label. A new namespace also records what else the database holds."""
         if self.read_only:
             return
         label = Label(self.location)
@@ -169,6 +189,7 @@ class DirectoryStore(Store):
         if self.options.get("durability") != "sync":
             return super().write(step)
 
+        # The sync is separate, because after its failure the write has happened, and `run` must not repeat it.
         def commit(db: Any) -> T:
             answer: T = db.run(step, sync=False)
             _sync_written(db)
@@ -183,6 +204,7 @@ class DirectoryStore(Store):
         is raised, although the cache heals."""
 
         def begin(db: Any) -> tuple[Any, Any]:
+            """Reserve the log and begin the transaction. `run` may repeat this, so a failure releases the log."""
             with contextlib.ExitStack() as undo:
                 undo.enter_context(db._reserved())
                 txn = db.transaction(sync=False)
@@ -199,14 +221,17 @@ class DirectoryStore(Store):
                 stack.callback(self._blocks.discard, stack)
                 db, txn = self.run(begin)
                 stack.callback(txn.rollback)
-                yield (batch := Batch(self, txn))
+                batch = Batch(self, txn)
+                yield batch
                 try:
                     txn.commit()
                 except Conflict as error:
                     message = "a process of an earlier release wrote during the transaction, which was discarded"
                     raise Busy(message, hint="try again") from error
         except (Corruption, ReadOnly) as error:
-            if db is not UNOPENED and self.location in f"{error} {getattr(error, 'path', '')}":  # not another database
+            # The program's block may have used another database, whose errors say nothing about this one.
+            is_ours = self.location in f"{error} {getattr(error, 'path', '')}"
+            if db is not UNOPENED and is_ours:
                 with contextlib.suppress(NoKVError):  # the caller gets the first error
                     self.recover(db, error)
             raise
@@ -217,7 +242,10 @@ class DirectoryStore(Store):
     def is_reserved(self) -> bool:
         """Return True if a write might have to wait, or would happen beside this thread's block of `reserved`."""
         with contextlib.suppress(NoKVError, OSError):
-            return bool(self._blocks) or (not self.read_only and self.db._membership()[1].is_reserved())
+            if self._blocks or self.read_only:
+                return bool(self._blocks)
+            _, page = self.db._membership()
+            return bool(page.is_reserved())
         return False
 
     def _pay(self, sweeper: Sweeper, db: Any) -> None:
@@ -281,6 +309,7 @@ class DirectoryStore(Store):
             self.report("a write", error)
 
     def _attend(self, db: Any) -> None:
+        # A new size limit needs other engine options. After the release, `db` raises Closed, and `run` reopens it.
         if db is not UNOPENED and self._opened_for != self.size_limit and not self._blocks:
             self.release()
             self.due = monotonic() + NOTE_S
@@ -297,14 +326,16 @@ class DirectoryStore(Store):
         stays with its database when the directory is moved."""
         db._check_open()
         if self.size_limit is None and not self.read_only:
-            return not db._membership()[0].folder.is_removed
+            member, _ = db._membership()
+            return not member.folder.is_removed
         if self._has_successor():
             return False
         if self.read_only:
             return True
-        try:
-            found = os.stat(f"{generation_path(self.location, self._generation)}/{PAGE_FILE}")
-            return os.path.samestat(found, os.fstat(db._membership()[1].descriptor.fileno()))
+        try:  # The path must still lead to the control page that this process has open.
+            at_path = os.stat(f"{generation_path(self.location, self._generation)}/{PAGE_FILE}")
+            _, page = db._membership()
+            return os.path.samestat(at_path, os.fstat(page.descriptor.fileno()))
         except OSError as error:
             db._check_open()  # another thread may have closed the descriptor
             return error.errno in NOT_DAMAGE  # for example after the process has given up its privileges
@@ -312,12 +343,12 @@ class DirectoryStore(Store):
     def _has_successor(self) -> bool:
         """Return True if there is a later generation. It is the next one, unless the directory was emptied while a
         process repaired it. Only a listing shows that, so the directory is listed now and then if it has changed."""
-        if monotonic() > self._listed[0] + LIST_S:
+        if monotonic() > self._listed_at + LIST_S:
             with contextlib.suppress(OSError):
                 changed_ns = os.stat(self.location).st_mtime_ns
-                if changed_ns != self._listed[1] and generations(self.location)[-1] > self._generation:
+                if changed_ns != self._listed_mtime_ns and generations(self.location)[-1] > self._generation:
                     return True
-                self._listed = monotonic(), changed_ns
+                self._listed_at, self._listed_mtime_ns = monotonic(), changed_ns
         return os.access(generation_path(self.location, self._generation + 1), os.F_OK)
 
     # -- healing ------------------------------------------------------------------------------------------------------
@@ -330,7 +361,7 @@ class DirectoryStore(Store):
         with self.mutex:
             if self.closed:
                 return False
-            if db is not self.db:
+            if db is not self.db:  # another thread has replaced it already
                 return True
             if db is not UNOPENED and not self._abandon(db, error, attempt):
                 return False
@@ -341,7 +372,7 @@ class DirectoryStore(Store):
         """Give up a database that is damaged or has been replaced. Return False if it is neither, or has to stay."""
         if db.closed or self.size_limit is None:
             return False
-        if self.read_only:
+        if self.read_only:  # It cannot heal, but a writer may have done so: open the directory again, once.
             if attempt or isinstance(error, ReadOnly):
                 return False
         elif not self._seems_current(db):
@@ -370,9 +401,10 @@ class DirectoryStore(Store):
         from nokv.cache.healing import replace_generation
 
         label = Label(self.location)
-        if not label.limits and self._label is not None:
+        if not label.limits and self._label is not None:  # the file is lost too, so use this process's copy
             label.decode(self._label.encode())
-        if label.must_keep or (not label.limits and not self._generation and error.hint == in_the_way("").hint):
+        may_be_foreign = not label.limits and not self._generation and _is_in_the_way(error)  # it never was a cache
+        if label.must_keep or may_be_foreign:
             return False
         try:
             outcome = replace_generation(self.location, self._generation, self.namespace, label)
@@ -387,14 +419,15 @@ class DirectoryStore(Store):
         return outcome is not None
 
     def _shows_damage(self, error: NoKVError, *, opening: bool) -> bool:
+        """Return True if `error` means that the files are damaged, so that a new database would work."""
         path = generation_path(self.location, self._generation)
         if isinstance(error, Locked):  # by processes whose control page has been removed
             return not os.path.lexists(f"{path}/{PAGE_FILE}") and has_shared_lock(path)
-        if isinstance(error, NotFound):
+        if isinstance(error, NotFound):  # unless the program has opened a missing cache with create=False
             return self._generation > 0 or not opening or bool(self.options.get("create", True))
         if isinstance(error, (ReadOnly, Unavailable, InvariantError)):
             return not _caused_by(error, NOT_DAMAGE)
-        return isinstance(error, Corruption) or error.hint == in_the_way("").hint
+        return isinstance(error, Corruption) or _is_in_the_way(error)
 
     # -- the handle ---------------------------------------------------------------------------------------------------
     def note_reads(self) -> None:
@@ -414,7 +447,7 @@ class DirectoryStore(Store):
 
     def release(self) -> None:
         with self.mutex:
-            if self._blocks and not self.closed:
+            if self._blocks and not self.closed:  # a transaction still needs the database
                 return
             self._refusal = None
             try:
@@ -439,6 +472,11 @@ def _sync_written(db: Any) -> None:
 def _close(db: Any) -> None:
     with contextlib.suppress(NoKVError):  # it is damaged, or another error is on its way
         db.close()
+
+
+def _is_in_the_way(error: NoKVError) -> bool:
+    """Return True for the error that says that a file with one of our names is not ours. Only its hint shows that."""
+    return error.hint == in_the_way("").hint
 
 
 def _caused_by(error: NoKVError, numbers: tuple[int, ...]) -> bool:

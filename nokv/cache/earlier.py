@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Any
 
 from nokv.api.arguments import successor
-from nokv.cache.codec import BYTES, DETAILED, DETAILS, HEAD, entry_details
+from nokv.cache.codec import BYTES, DETAILED, DETAILS, HEAD_BYTES, entry_details
 from nokv.cache.keyspace import MARK, Adapter
 from nokv.cache.settings import decode_settings
 from nokv.cache.sweeper import stored_access_time
@@ -26,14 +26,17 @@ __all__ = ["EarlierKeys", "copying_steps", "is_cache_row"]
 ACCESS_TIME_SLACK = 1 << 24
 NUMBER_MAX = 1 << 48  # expiries and positions are below this
 BATCH_ROWS_MAX, BATCH_BYTES_MAX = 256, 1 << 20
-HEAD_BYTES, HASHED_KEY_BYTES, TOKEN_BYTES = HEAD.size, 33, 12
+HASHED_KEY_BYTES = 33  # "h" and a SHA-256
+TOKEN_BYTES = 12  # of a lease
 
 Row = tuple[bytes, bytes]
 
 
 def is_cache_row(name: bytes, value: bytes, read_state: Callable[[], bytes | None]) -> bool:
     """Return True if a cache can have written this row. `name` is the part of the key after the namespace and its
-    slash, and `read_state` returns the state of the namespace's sweep."""
+    slash, and `read_state` returns the state of the namespace's sweep.
+
+    docs/internals/formats/cache.md lists the kinds of rows."""
     kind, key = name[:1], name[1:]
     if kind == b"e":
         return _is_key(key) and _is_entry(value, read_state)

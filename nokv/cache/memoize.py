@@ -36,7 +36,9 @@ FAILED, FAILED_MS = b"failed", 1000
 PAUSE_MIN_S, PAUSE_MAX_S = 0.001, 0.05
 KEY_CHARACTERS_MAX = 200  # longer arguments are replaced by their hash
 BYPASS_FACTOR = 4  # after waiting for an unreachable cache, calls do without it for this many times as long
-RECEIVED_MAX = 16
+RECEIVED_MAX = 16  # at this size, `_received` is emptied
+RENEWALS_PER_LEASE = 4
+TOKEN_BYTES = 12  # earlier.py recognises a lease by this size
 
 _all_scalars = SCALARS.issuperset
 _computing: ContextVar[tuple[str, ...]] = ContextVar("computing", default=())
@@ -55,25 +57,27 @@ class Leases:
         _leases.add(self)
 
     def forked(self) -> None:
-        self._held: dict[bytes, bytes] = {}
+        """Start without leases. Those of a fork's parent stay the parent's."""
+        self._held: dict[bytes, bytes] = {}  # the key of each lease, by its token
         self._mutex = interrupt_safe(threading.RLock())  # a finalizer may call a memoized function
         self._renewing = False
 
     def take(self, name: str) -> bytes | None:
         """Return a token for `release`, None if another caller has the lease, or FAILED if the last one failed."""
-        key, token = self._prefix + name.encode(errors="surrogatepass"), os.urandom(12)
+        key, token = self._prefix + name.encode(errors="surrogatepass"), os.urandom(TOKEN_BYTES)
         if (found := self._swap(key, None, token)) is not None:
             return FAILED if found == FAILED else None
         with self._mutex:
             self._held[token] = key
-            if start := not self._renewing and threads_are_safe():
-                self._renewing = True
-        if start:
+            needs_thread = not self._renewing and threads_are_safe()
+            self._renewing |= needs_thread
+        if needs_thread:
             with contextlib.suppress(RuntimeError):  # Python is shutting down: the lease lasts LEASE_MS
                 threading.Thread(target=self._renew, name="nokv-leases", daemon=True).start()
         return token
 
     def release(self, token: bytes, *, failed: bool = False) -> None:
+        """End a lease. With `failed`, tell the waiters that no result is coming."""
         if (key := self._held.pop(token, None)) is not None:
             with contextlib.suppress(NoKVError):  # the lease ends by itself
                 self._swap(key, token, FAILED if failed else None)
@@ -92,8 +96,9 @@ class Leases:
         return self._store.write(swap)
 
     def _renew(self) -> None:
+        """Renew this process's leases until it has none. This runs on a thread of its own."""
         while True:
-            time.sleep(LEASE_MS / 4000)
+            time.sleep(LEASE_MS / 1000 / RENEWALS_PER_LEASE)
             with self._mutex:
                 if not (held := self._held.copy()):
                     self._renewing = False
@@ -124,8 +129,8 @@ class Memo:
         self.name = _full_name(function) if name is None else name
         self.wait_s = float("inf") if wait is None else wait
         self._serializer: Serializer | None = cache._serializer
-        self._id = os.urandom(16)
-        self._bypass_until = 0.0
+        self._id = os.urandom(16)  # the key in `_received`
+        self._bypass_until = 0.0  # calls do without an unreachable cache until this time
         self._logged = False
 
     def key_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -150,11 +155,8 @@ class Memo:
         if self.key is not None:
             text = f"={stable_repr(args, serializer, Use.ARGUMENT)}"
         else:
-            if (
-                "numpy" in sys.modules
-                and converts_numpy(serializer, Use.ARGUMENT)
-                and not _all_scalars(map(type, args))
-            ):
+            may_have_numpy = "numpy" in sys.modules and converts_numpy(serializer, Use.ARGUMENT)
+            if may_have_numpy and not _all_scalars(map(type, args)):
                 args = tuple(map(python_scalar, args))  # A tuple of scalars has a shorter text than others.
             text = repr(args) if _all_scalars(map(type, args)) else stable_repr(args, serializer, Use.ARGUMENT)
             if kwargs:
@@ -166,21 +168,29 @@ class Memo:
         return self.name + text
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result of a call: from the cache, from another caller that is computing it, or by computing it."""
+        # 1. Look it up.
         if (entry := self.entry_of(args, kwargs)) is None:
             return self.function(*args, **kwargs)
         if (value := self.get(entry)) is not MISSING:
             return value
+
+        # 2. Wait until this caller gets the lease, or another one has stored the result.
         pause_s, deadline = PAUSE_MIN_S, time.monotonic() + self.wait_s
         while (token := self._take(entry, deadline)) is None:
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
             if (value := self.get(entry, again=True)) is not MISSING:
                 return value
-        _computing.set((*(outer := _computing.get()), entry))
+
+        # 3. Compute it. With a lease, look once more: its last owner may have stored the result just before it let go.
+        outer = _computing.get()
+        _computing.set((*outer, entry))
         failed = False  # after an interrupt, the next waiter gets the lease
         try:
             if token == FAILED or (value := self.get(entry, again=True)) is MISSING:
-                failed = not self.put(entry, value := self.function(*args, **kwargs))
+                value = self.function(*args, **kwargs)
+                failed = not self.put(entry, value)
             return value
         except Exception:
             failed = True
@@ -190,6 +200,7 @@ class Memo:
             self._release(token, failed)
 
     async def call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Do what `call` does, for a coroutine function. The calls of the cache block, so they run on threads."""
         import asyncio
 
         def release_later(taking: asyncio.Future[bytes | None]) -> None:
@@ -206,16 +217,19 @@ class Memo:
             try:
                 if (token := await asyncio.shield(taking)) is not None:
                     break
-            except asyncio.CancelledError:
+            except asyncio.CancelledError:  # The thread goes on, and a lease that it gets would be renewed forever.
                 taking.add_done_callback(release_later)
                 raise
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
-        _computing.set((*(outer := _computing.get()), entry))
+
+        outer = _computing.get()
+        _computing.set((*outer, entry))
         failed = False
         try:
             if token == FAILED or (value := await asyncio.to_thread(self.get, entry, again=True)) is MISSING:
-                failed = not await asyncio.to_thread(self.put, entry, value := await self.function(*args, **kwargs))
+                value = await self.function(*args, **kwargs)
+                failed = not await asyncio.to_thread(self.put, entry, value)
             return value
         except Exception:
             failed = True
@@ -228,7 +242,7 @@ class Memo:
     def clear(self) -> None:
         """Remove all results of the function."""
         for first in "(=#":  # One of these follows the name in a key, so that `f` does not clear `f2`.
-            self.cache._remove_where(lambda *_: True, encode_key(self.name + first))
+            self.cache._entries.remove_where(lambda *_: True, encode_key(self.name + first))
 
     def get(self, entry: Any, *, again: bool = False) -> Any:
         """Return the stored result, or MISSING.
@@ -272,8 +286,10 @@ class Memo:
             self.cache._leases.release(token, failed=failed)
 
     def _failed(self, error: Exception, began: float) -> None:
+        """Deal with an error of a call of the cache that started at the time `began`. Only the first one is logged."""
         if isinstance(error, Unavailable):
-            self._bypass_until = (now := time.monotonic()) + BYPASS_FACTOR * (now - began)
+            now = time.monotonic()
+            self._bypass_until = now + BYPASS_FACTOR * (now - began)
         if not self._logged:
             self._logged = True
             log("%s runs without its cache: %s: %s", self.name, type(error).__name__, error)

@@ -4,7 +4,12 @@ Programs still depend on it: `model_dump(exclude_unset=True)` asks which fields 
 duration depends on the time's zone. A stored record therefore has a supplement, and a memoized argument a digest.
 
 A record may hold thousands of objects, and a Python call for each would cost far more than their JSON. So all objects
-of one class are taken apart together. Annotations are not consulted, because a `str` field may hold an enum.
+of one class are taken apart together, into one *column* of values for each field. Annotations are not consulted,
+because a `str` field may hold an enum.
+
+There are three entry points: `supplement` and its inverse for a value, `key_json` for a key, and `argument_parts` for
+an argument of a memoized function. A *plain* value is one that JSON has as it is, and a set is *shuffled* if its order
+depends on the process's hash seed.
 """
 
 from __future__ import annotations
@@ -35,6 +40,7 @@ _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
 _SETS = (set, frozenset)
 _SHOWN_BY_REPR = frozenset({bytes, date, timedelta, Decimal, UUID, ModuleType})
+_MARSHAL_VERSION = 2  # Later versions of that format depend on which objects are shared or interned.
 _UNSET = "-"  # No field has this name.
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _extra = attrgetter("__pydantic_extra__")
@@ -51,6 +57,7 @@ def supplement(value: Any) -> Any:
 
 
 def _need_supplement(values: list[Any]) -> bool:
+    """Return True if any of these values has an unset field or a named time zone, at any depth."""
     for kind, group in _by_class(values).items():
         if issubclass(kind, datetime):
             if any(issubclass(zone, ZoneInfo) for zone in set(map(type, map(_zone, group)))):
@@ -94,8 +101,12 @@ def with_supplement(value: Any, stored: Any) -> Any:
 
 
 def key_json(value: Any, data: bytes, decode: Callable[[bytes], Any]) -> bytes:
-    """Return the record's JSON `data` in a form that is the same in every process, because its sets are sorted."""
-    if b"[" not in data or not (sets := list(_shuffled_sets([value]))):
+    """Return the record's JSON `data` in a form that is the same in every process, because its sets are sorted.
+
+    In JSON, a set looks like a list, whose order must stay. So this sorts the lists that might be sets, and keeps the
+    new order only where the JSON is still decoded to an equal record."""
+    sets = list(_shuffled_sets([value])) if b"[" in data else []
+    if not sets:
         return data
     tree = json.loads(data)
 
@@ -114,20 +125,25 @@ def key_json(value: Any, data: bytes, decode: Callable[[bytes], Any]) -> bytes:
         if lists and encode_if_equal() is None:  # Only a set stays equal in another order.
             for each, items in zip(lists, given, strict=True):
                 each[:] = items
-            if half := len(lists) // 2:
+            if half := len(lists) // 2:  # Bisect, to find the real lists among them.
                 sort_sets(lists[:half])
                 sort_sets(lists[half:])
 
+    # 1. Collect the lists of the JSON, by their depth.
     levels = [[tree]]
     while inner := [item for node in levels[-1] for item in _items(node) if isinstance(item, (dict, list))]:
         levels.append(inner)
     lists_by_level = [[node for node in level if isinstance(node, list)] for level in levels]
-    # A wrong candidate costs several trials. So only a set whose items are not found is looked for by its size.
+
+    # 2. Choose the candidates. A wrong one costs several trials, so a set is recognised by its items where possible,
+    # and otherwise by its size.
     wanted, listed = Counter(map(_plain_items, sets)), Counter(map(_plain_items, chain(*lists_by_level)))
-    found = {items for items, count in wanted.items() if items is not None and listed[items] >= count}
-    sizes = {len(each) for each in sets if _plain_items(each) not in found}
-    for lists in reversed(lists_by_level):  # The order of a set's items depends on that of the sets inside them.
-        sort_sets([each for each in lists if len(each) in sizes or _plain_items(each) in found])
+    recognised = {items for items, count in wanted.items() if items is not None and listed[items] >= count}
+    sizes = {len(each) for each in sets if _plain_items(each) not in recognised}
+
+    # 3. Sort the deepest first, because the order of a set's items depends on that of the sets inside them.
+    for lists in reversed(lists_by_level):
+        sort_sets([each for each in lists if len(each) in sizes or _plain_items(each) in recognised])
     return encode_if_equal() or data
 
 
@@ -138,6 +154,7 @@ def _plain_items(items: Iterable[Any]) -> frozenset[Any] | None:
 
 
 def _shuffled_sets(values: list[Any]) -> Iterator[Any]:
+    """Yield the shuffled sets in these values, at any depth."""
     for kind, group in _by_class(values).items():
         if issubclass(kind, _SETS):
             yield from filter(_is_shuffled, group)
@@ -165,8 +182,8 @@ def argument_parts(value: Any, data: bytes) -> list[Any]:
     if outline.has_shuffled_sets:  # The JSON then differs between processes.
         data = b""
         outline.replace_json()
-    # Later versions of this format depend on which objects are shared or interned.
-    return [hashlib.sha256(marshal.dumps([data, outline.plain], 2)).hexdigest(), *outline.others]
+    digest = hashlib.sha256(marshal.dumps([data, outline.plain], _MARSHAL_VERSION)).hexdigest()
+    return [digest, *outline.others]
 
 
 class _Known(enum.Enum):
@@ -180,7 +197,10 @@ class _Known(enum.Enum):
 
 
 class _Outline:
-    """The classes, the shape and the plain values of an argument."""
+    """The classes, the shape and the plain values of an argument.
+
+    It is only hashed and never read back, so it need not be decodable. It must be equal in all processes for equal
+    arguments, and differ for arguments that a function can tell apart."""
 
     def __init__(self) -> None:
         self.plain: list[Any] = []
@@ -199,10 +219,12 @@ class _Outline:
                 self.add(group, _Known.DERIVED)
 
     def add(self, values: list[Any], known: _Known) -> None:
+        """Add one column of values."""
         groups = _by_class(values)
         if not groups:
             self.plain.append(values)
         elif any(len(group) < len(values) for group in groups.values()):
+            # The column is mixed. Keep its plain values, and mark the place of each other one by its class.
             marks = {kind: (number,) for number, kind in enumerate(groups)}
             self.plain.append(list(map(marks.get, map(type, values), values)))
         for kind, group in groups.items():
@@ -210,6 +232,7 @@ class _Outline:
             self._add_group(kind, group, known)
 
     def _add_group(self, kind: Any, group: list[Any], known: _Known) -> None:
+        """Add objects of one class: first the state that is no field or item, and then the columns of those."""
         if issubclass(kind, (datetime, time)):
             self._add_zones(list(map(_zone, group)))
             self.plain.append([each.fold for each in group])
@@ -258,6 +281,7 @@ class _Outline:
             self._add_others(group if is_compiled else map(attributes, group))
 
     def _add_zones(self, zones: list[tzinfo | None]) -> None:
+        """Add time zones. Many times share one zone, so each gets its text only once."""
         distinct = dict(zip(map(id, zones), zones, strict=True))
         if all(_has_repr(type(zone)) for zone in distinct.values()):
             texts = {identity: repr(zone) for identity, zone in distinct.items()}
@@ -274,7 +298,9 @@ class _Outline:
             self._add_others({name: item for name, item in vars(one).items() if name not in fields} for one in records)
 
     def _add_model_state(self, kind: type, models: list[Any], known: _Known) -> None:
-        self.plain.append(_have_unset_fields(kind, models) and list(map(sorted, map(_fields_set, models))))
+        """Add what pydantic keeps beside the fields: which were set, the private attributes, and the extra fields."""
+        have_unset = _have_unset_fields(kind, models)
+        self.plain.append([sorted(_fields_set(model)) for model in models] if have_unset else False)
         private = [getattr(model, "__pydantic_private__", None) for model in models]
         if known is _Known.NOTHING:
             self._add_others(private)
@@ -287,6 +313,7 @@ class _Outline:
                 self.add(extra, known)
 
     def _add_others(self, objects: Iterable[Any]) -> None:
+        """Leave objects to the caller, who encodes them as parts of a key, and note their place."""
         self.plain.append(len(self.others))
         self.others.append(list(objects))
 
@@ -319,7 +346,9 @@ def _columns(kind: Any, group: list[Any]) -> list[list[Any]]:
         columns = [[state.get(name, ...) for state in states] for name in names]
     else:
         columns = [[getattr(record, name, ...) for record in group] for name in names]
-    return [list(chain.from_iterable(columns))] if names and len(group) == 1 else columns
+    if names and len(group) == 1:  # The fields of a single record form one column, which saves a call for each.
+        return [list(chain.from_iterable(columns))]
+    return columns
 
 
 def _in_stable_order(items: Any) -> list[Any]:
@@ -406,6 +435,7 @@ def _set_fields(record: Any, fields: dict[str, Any]) -> None:
 
 
 def _with_items(collection: Any, items: list[Any]) -> Any:
+    """Return the collection with these items, or for a dict these values, in place of its own."""
     if isinstance(collection, dict):
         collection.update(zip(list(collection), items, strict=True))
         return collection

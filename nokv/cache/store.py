@@ -45,7 +45,7 @@ T = TypeVar("T")
 NOTE_S = 0.02  # a process collects the keys that it reads for this long, and then records them in one batch
 REFRESH_S = 0.25  # a process that only writes fetches the access time and the settings this rarely; it reads the log
 LOG_S = 60.0  # a failure that lasts is logged this often
-ATTEMPTS_MAX = 8
+ATTEMPTS_MAX = 8  # how often a call follows a database that is replaced
 FALLBACK = "_fallback"  # the option of an unpickled cache: its settings, in case none are stored where it arrives
 
 _stores: weakref.WeakSet[Store] = weakref.WeakSet()
@@ -68,14 +68,16 @@ UNOPENED: Any = _Unopened()
 
 
 class Store(StoreCore):
-    """Any thread may use it. `changes` are the settings that the caller has given, which replace the stored ones.
+    """The database and the settings of one cache. Any thread may use it.
+
+    `changes` are the settings that the caller has given, which replace the stored ones.
 
     `db` is the cache's part of the database (keyspace.py). The fast paths use it directly, after calling `attend` if
     the time `due` has passed. If that raises a NoKVError, they pass it to `retry`."""
 
-    key_bytes_max = 58_232
+    key_bytes_max = 58_232  # in a cluster
     hides_failures = False  # a read that fails is a miss
-    large_bytes = sys.maxsize
+    large_bytes = sys.maxsize  # a larger entry is written inside `room_for`
 
     def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
         self.location, self.namespace = location, namespace
@@ -92,8 +94,8 @@ class Store(StoreCore):
         self.closed = False
         self.mutex = interrupt_safe(threading.RLock())  # held while `db` is replaced
         self.pending = changes  # the constructor's settings, until they are stored
-        self._loaded = False
-        self._stored: bytes | None = None
+        self._loaded = False  # the stored settings have been read
+        self._stored: bytes | None = None  # their row, as it was then
         self._refresh_due = self._log_due = 0.0
         _stores.add(self)
 
@@ -115,6 +117,7 @@ class Store(StoreCore):
         return False
 
     def _relocate(self, db: Any) -> None:
+        """Look for the cache's keys again, unless another thread has replaced `db` meanwhile."""
         keyspace = self.locate(database_of(db))
         with self.mutex:
             if self.db is db:
@@ -205,8 +208,14 @@ class Store(StoreCore):
 
         if merged(data) != decode_settings(data) and not self.read_only:
             data = db.run(store)
-        self.settings, self._stored, self.pending, self._loaded = merged(data), data, {}, True
-        self.size_limit, limit = limit_of(self.settings), cull_limit_of(self.settings)
+        self.settings = merged(data)
+        self._stored = data
+        self.pending = {}
+        self._loaded = True
+
+        # A cache that does not evict by itself may still have a limit for diskcache's `cull`, and counts its writes.
+        self.size_limit = limit_of(self.settings)
+        limit = cull_limit_of(self.settings)
         self.lists_expired = self.settings.get("cull_limit") == 0
         if limit is None or self.read_only:
             self.sweeper = None
@@ -224,7 +233,8 @@ class Store(StoreCore):
         try:
             self._exchange(self.db)
         except Indeterminate as error:
-            self.due = 0.0 if not self._loaded else self.due
+            if not self._loaded:
+                self.due = 0.0
             raise Unavailable(f"the cache {self.location} does not answer", hint=error.hint) from error
         except NoKVError as error:
             if not self._loaded:  # without its settings, a write might evict what has to stay
@@ -234,14 +244,16 @@ class Store(StoreCore):
             self.report("noting its reads", error)
 
     def _exchange(self, db: Database) -> None:
+        """Do the work of `attend`, without its handling of errors."""
         if self.read_only and self._loaded and self._stored is None:  # a writer may have created the cache meanwhile
             self._relocate(db)
             db = self.db
         read, self.read = self.read, set()
-        if fetches := monotonic() > self._refresh_due or not self._loaded:
+        must_refresh = monotonic() > self._refresh_due or not self._loaded
+        if must_refresh:
             self._refresh_due = monotonic() + REFRESH_S
             self.load_settings(db)
-        if (read or fetches) and (sweeper := self.sweeper) is not None:
+        if (read or must_refresh) and (sweeper := self.sweeper) is not None:
             sweeper.note(db, read)
 
     def wrote(self, size: int) -> None:
@@ -255,7 +267,7 @@ class Store(StoreCore):
                     self.report("an eviction", error)
 
     def _sweep(self, db: Database) -> None:
-        self._refresh_due = 0.0
+        self._refresh_due = 0.0  # another process may have raised the limit, so never evict by old settings
         self._exchange(db)
         if (sweeper := self.sweeper) is not None and sweeper.credit < 0:
             self._pay(sweeper, db)
@@ -284,7 +296,8 @@ class Store(StoreCore):
         """Close the database. Unless `closed` is set, a directory is opened again by the next call."""
         with self.mutex:
             self.note_reads()
-            db, self.db, self.due = self.db, UNOPENED, 0.0
+            db, self.db = self.db, UNOPENED
+            self.due = 0.0
             if db is not UNOPENED:
                 db.close()
 
@@ -294,9 +307,8 @@ class Store(StoreCore):
             self.sweeper.restart()
 
     def __del__(self) -> None:
-        if not sys.is_finalizing() and isinstance(
-            database_of(self.db), nokv.DB
-        ):  # a cluster's client may be the caller
+        # Only for a directory: the collector may run this on a thread of the cluster's client, which would deadlock.
+        if not sys.is_finalizing() and isinstance(database_of(self.db), nokv.DB):
             self.note_reads()
 
 
@@ -308,7 +320,8 @@ class Batch:
     large_bytes = sys.maxsize
 
     def __init__(self, store: Store, txn: Transaction) -> None:
-        self.db, self.written = txn, 0
+        self.db = txn
+        self.written = 0
         self.size_limit, self.sweeper, self.read = store.size_limit, store.sweeper, store.read
         self.read_only, self.check_writable = store.read_only, store.check_writable
         self.lists_expired = store.lists_expired
@@ -345,7 +358,7 @@ def scan(
         db = store.run(lambda db: db)
         try:
             for name, entry in db.scan(start, end, reverse=reverse):
-                start, end = (start, name) if reverse else (name + b"\0", end)
+                start, end = (start, name) if reverse else (name + b"\0", end)  # what is left to scan
                 yield name, entry
             return
         except NoKVError as error:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv._ext.shared.sweep import select_victims, take_slice
 from nokv.api.arguments import successor
@@ -37,7 +37,11 @@ RETURN_RATIO = 3  # the entries get one withheld byte back for this many bytes w
 ENTRY_OVERHEAD = 16
 SEPARATE_BYTES = 512  # an entry of this size is stored in a value file, together with a second copy of its key
 PIECE_BYTES_MAX = 16 << 20  # the largest size of a memtable and of a log segment
-L0_FILES_MAX = 16
+L0_FILES_MAX = 16  # a cache that would need more tables in level 0 gets ordinary levels
+LEVEL_BASE_BYTES_MAX = 256 << 20
+STEP_BYTES_MAX = 1 << 20
+ROUNDS_MAX = 3  # for one eviction: the remainder of the current round, one to count, and one to evict
+ACCESS_TIME_MAX = 0xFFFFFFFF  # it is stored in four bytes
 SLICES_PER_LIMIT = 32  # a slice is at most this part of the limit, so that little more is evicted than is needed
 SLICE_KEYS_MAX, SLICE_BYTES_MAX = 4096, 64 << 20
 NOTED_MAX = 200_000  # keys that a process remembers having noted; then it forgets them all
@@ -61,7 +65,7 @@ def engine_options(size_limit: int | None) -> dict[str, Any]:
     if size_limit is None:
         return {}
     piece = min(size_limit // 32, PIECE_BYTES_MAX)
-    l0_files = size_limit // (10 * piece)
+    l0_files = size_limit // (10 * piece)  # this many hold a tenth of the cache
     options = {
         "write_buffer_bytes": piece,
         "wal_segment_bytes": piece,
@@ -71,7 +75,7 @@ def engine_options(size_limit: int | None) -> dict[str, Any]:
     }
     if l0_files > L0_FILES_MAX:
         base = size_limit // 12
-        while base > 256 << 20:
+        while base > LEVEL_BASE_BYTES_MAX:
             base //= 10
         return options | {
             "l0_files_trigger": 6,
@@ -92,6 +96,16 @@ def engine_options(size_limit: int | None) -> dict[str, Any]:
     }
 
 
+class _Slice(NamedTuple):
+    """The entries that one process has claimed by moving the hand over them."""
+
+    start: bytes
+    end: bytes  # empty if it is unbounded
+    pairs: list[tuple[bytes, bytes]]
+    cutoff: Cutoff
+    ends_round: bool
+
+
 class _State:
     """What all processes know about the sweep. It is only advisory, so an unreadable one is replaced by a new one.
 
@@ -110,11 +124,12 @@ class _State:
 
     @property
     def access_time(self) -> int:
-        return min(self.written * TICKS_PER_LIMIT // UNITS_PER_LIMIT, 0xFFFFFFFF)
+        return min(self.written * TICKS_PER_LIMIT // UNITS_PER_LIMIT, ACCESS_TIME_MAX)
 
     def end_round(self, room: int) -> None:
         """Correct `held` by the count, and choose the next cutoff. If all entries fitted, that evicts nothing."""
         kept = sum(self.census.sizes.values())
+        # Writes during the round may have landed behind the hand, so the count alone is only a lower bound.
         self.held = min(max(self.held, kept), kept + self.round_written)
         fitted = kept + self.round_evicted <= room
         self.cutoff = Cutoff() if fitted else self.census.cutoff(int(KEPT_SHARE * room))
@@ -123,6 +138,7 @@ class _State:
 
     @classmethod
     def decode(cls, data: bytes | None) -> _State:
+        """Return the stored state, or a new one if it is missing or unreadable."""
         return cls.parse(data) or cls()
 
     @classmethod
@@ -164,7 +180,7 @@ def stored_size(data: bytes | None, size_limit: int) -> int:
 
 
 def _step_bytes(size_limit: int) -> int:
-    return min(size_limit // STEPS_PER_LIMIT, 1 << 20)
+    return min(size_limit // STEPS_PER_LIMIT, STEP_BYTES_MAX)
 
 
 class Sweeper:
@@ -177,12 +193,13 @@ class Sweeper:
         self._limit = size_limit
         self._entries, self._notes, self._state = prefix + b"e", prefix + b"u", prefix + b"s"
         self.step_bytes = _step_bytes(size_limit)
-        self._noted: set[bytes] = set()
+        self._noted: set[bytes] = set()  # the names whose reads are stored with the current access time
         self.access_time = 0
         self.restart()
 
     def restart(self) -> None:
         """Take the first step after a random number of bytes, so that short-lived processes do their share too."""
+        # The bytes that this process may write before it has to call `pay`.
         self.credit = int(_random() * self.step_bytes)
 
     def note(self, db: Database, keys: set[bytes]) -> None:
@@ -204,14 +221,14 @@ class Sweeper:
         """Record the bytes that have been written, and evict for them. Call it when `credit` is negative.
 
         `replaced` is the size of the entries that the writes are known to have overwritten."""
-        steps = -(self.credit // self.step_bytes)
+        steps = -(self.credit // self.step_bytes)  # the debt in whole steps, rounded up
         written = steps * self.step_bytes
         self.credit += written
 
         def record(state: _State) -> None:
             state.written += written * UNITS_PER_LIMIT // self._limit
             state.held += written - replaced
-            if state.hand:
+            if state.hand:  # a round is under way
                 state.round_written += written
             self._withhold(state, -written // RETURN_RATIO)
 
@@ -261,35 +278,33 @@ class Sweeper:
         size of the evicted entries."""
         slice_bytes = min(slice_bytes, self._limit // SLICES_PER_LIMIT, SLICE_BYTES_MAX)
         rounds = all_evicted = 0
-        while (
-            self._excess(state) > 0 and examined_max > 0 and rounds < 3
-        ):  # the rest of one, one to count, one to evict
-            start, end, pairs, cutoff, last = self._claim(db, slice_bytes)
-            kept, evicted = self._sweep(db, start, end, pairs, cutoff)
-            state = self._change(db, partial(self._count, kept=kept, evicted=evicted, last=last))
+        while self._excess(state) > 0 and examined_max > 0 and rounds < ROUNDS_MAX:
+            claimed = self._claim(db, slice_bytes)
+            kept, evicted = self._sweep(db, claimed)
+            state = self._change(db, partial(self._count, kept=kept, evicted=evicted, ends_round=claimed.ends_round))
             examined_max -= sum(kept.sizes.values()) + evicted
             all_evicted += evicted
-            rounds += last
+            rounds += claimed.ends_round
         return all_evicted
 
-    def _claim(self, db: Any, due: int) -> tuple[bytes, bytes, list[tuple[bytes, bytes]], Cutoff, bool]:
-        """Move the hand over the next slice. Return the start and end of the entries that were read (an empty end is
-        unbounded), those entries, the cutoff, and whether the round has ended.
+    def _claim(self, db: Any, slice_bytes: int) -> _Slice:
+        """Move the hand over the next slice of about this size, and return it.
 
         The scan is not part of the transaction, so another process may move the hand meanwhile. The next attempts then
         count keys without reading values. Otherwise all writers would read each slice, and only one would sweep it."""
         start = _State.decode(db.get(self._state)).hand
-        pairs, end = self._read(db, start, b"", due)
+        pairs, end = self._read(db, start, b"", slice_bytes)
         if (cutoff := db.run(partial(self._move_hand, start=start, end=end))) is not None:
-            return start, end, pairs, cutoff, not end
+            return _Slice(start, end, pairs, cutoff, ends_round=not end)
+
         count = max(len(pairs), 1)
         while cutoff is None:
             start = _State.decode(db.get(self._state)).hand
             keys = list(db.scan(self._entries + start, successor(self._entries), values=False, limit=count + 1))
             end = keys[count][len(self._entries) :] if len(keys) > count else b""
             cutoff = db.run(partial(self._move_hand, start=start, end=end))
-        pairs, following = self._read(db, start, end, SLICE_BYTES_MAX)  # any rest is left to the next round
-        return start, following or end, pairs, cutoff, not end
+        pairs, following = self._read(db, start, end, SLICE_BYTES_MAX)  # any more is left to the next round
+        return _Slice(start, following or end, pairs, cutoff, ends_round=not end)
 
     def _read(self, db: Database, start: bytes, end: bytes, bytes_max: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
         """Return the first entries of a range, and the key that follows them in it, which is empty if none does."""
@@ -299,6 +314,7 @@ class Sweeper:
         return pairs, following[len(self._entries) :]
 
     def _move_hand(self, txn: Transaction, start: bytes, end: bytes) -> Cutoff | None:
+        """Move the hand from `start` to `end`, and return the cutoff. Return None if another process has moved it."""
         state = _State.decode(txn.get(self._state))
         if state.hand != start:
             return None
@@ -306,14 +322,13 @@ class Sweeper:
         txn.put(self._state, state.encode())
         return state.cutoff
 
-    def _sweep(
-        self, db: Database, start: bytes, end: bytes, pairs: list[tuple[bytes, bytes]], cutoff: Cutoff
-    ) -> tuple[Census, int]:
+    def _sweep(self, db: Database, claimed: _Slice) -> tuple[Census, int]:
         """Evict the old entries of a slice. Return the count of the others, and the size of the evicted ones."""
         cut = len(self._entries)
-        scan = db.scan(self._notes + start, self._notes + end if end else successor(self._notes))
+        stop = self._notes + claimed.end if claimed.end else successor(self._notes)
+        scan = db.scan(self._notes + claimed.start, stop)
         notes = {self._entries + key[cut:]: access_time for key, access_time in scan}
-        victims, sizes = select_victims(pairs, notes, cutoff, ENTRY_OVERHEAD, SEPARATE_BYTES)
+        victims, sizes = select_victims(claimed.pairs, notes, claimed.cutoff, ENTRY_OVERHEAD, SEPARATE_BYTES)
 
         def remove(txn: Transaction) -> None:
             for (key, entry), now in zip(victims, txn.get_many([key for key, _ in victims]), strict=True):
@@ -326,12 +341,13 @@ class Sweeper:
             db.run(remove)
         return Census(sizes), sum(len(key) + len(entry) + ENTRY_OVERHEAD for key, entry in victims)
 
-    def _count(self, state: _State, kept: Census, evicted: int, *, last: bool) -> None:
+    def _count(self, state: _State, kept: Census, evicted: int, *, ends_round: bool) -> None:
+        """Add the result of one slice to the state."""
         state.held -= evicted
         state.round_evicted += evicted
         for access_time, size in kept.sizes.items():
             state.census.add(access_time, size)
-        if last:
+        if ends_round:
             state.end_round(self._room(state))
 
     def _change(self, db: Database, change: Callable[[_State], None]) -> _State:

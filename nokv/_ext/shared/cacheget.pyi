@@ -7,6 +7,7 @@ class StoreCore:
 
 class CacheCore:
     _store: Any
+    _entries: Any
     _texts: bytes
     _hits: int
     _misses: int

@@ -14,19 +14,20 @@ cdef object ABSENT = object()
 cdef enum:
     SHORT_TEXT = 8192       # a text of this many characters certainly fits into a name
     KIND_BYTES = 0x10       # as in nokv/cache/codec.py
-    HEAD_BYTES = 5
+    HEAD_BYTES = 5          # the kind and the access time
 
 
 @cython.auto_pickle(False)
 cdef class StoreCore:
     cdef public object db
     cdef public double due  # the monotonic time in seconds after which `db` may not be used directly
-    cdef public set read
+    cdef public set read    # the names that were read, and have not been noted yet
 
 
 @cython.auto_pickle(False)
 cdef class CacheCore:
     cdef public object _store
+    cdef public object _entries
     cdef public bytes _texts    # the prefix of the names of text keys
     cdef public long long _hits, _misses
 
@@ -41,6 +42,7 @@ cdef class CacheCore:
 
     @cython.final
     cdef object lookup(self, key, default):
+        """Do the work of `get` without counting it. All but the common case goes to `_get` of the Python subclass."""
         cdef StoreCore store
         cdef bytes name, entry
         if type(key) is not str or len(<str>key) > SHORT_TEXT or not isinstance(self._store, StoreCore):
@@ -56,13 +58,13 @@ cdef class CacheCore:
         try:
             entry = db.get(name)
         except NoKVError as error:
-            entry = self._fetch_again(name, db, error)
+            entry = self._entries.fetch_again(name, db, error)
         if not entry:
             return default
         store.read.add(name)
         if PyBytes_AS_STRING(entry)[0] == KIND_BYTES and PyBytes_GET_SIZE(entry) >= HEAD_BYTES:
             return PyBytes_AS_STRING(entry)[HEAD_BYTES:PyBytes_GET_SIZE(entry)]
-        return self._value(entry, default)
+        return self._entries.value(entry, default)
 
 
 @cython.auto_pickle(False)

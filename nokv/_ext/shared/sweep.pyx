@@ -36,7 +36,8 @@ def select_victims(list pairs not None, dict notes not None, cutoff, Py_ssize_t 
     cdef bytes key, entry, note
     for pair in pairs:
         key, entry = pair
-        access_time, size = access_time_at(entry, 1), len(key) + len(entry) + overhead
+        access_time = access_time_at(entry, 1)      # it follows the entry's kind
+        size = len(key) + len(entry) + overhead
         if len(entry) >= separate_bytes:
             size += len(key) + overhead
         note = notes.get(key) if notes else None

@@ -1,4 +1,12 @@
-"""diskcache's `Cache`, and the names that programs import from `diskcache.core`."""
+"""diskcache's `Cache`, and the names that programs import from `diskcache.core`.
+
+The class forwards to a `nokv.Cache`, and adds what diskcache has beyond that. A subclass of `Disk` may convert each key
+and value on the way, which gives their *stored* forms. Queues and the order of keys are in ordering.py.
+
+diskcache's transactions are implicit: inside `with cache.transact()`, the thread's calls of the same object belong to
+the transaction. So each thread has a *current* native cache, which is the view of a transaction during such a block,
+and every method goes through it.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +26,12 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 from nokv._ext.shared.cacheget import FrontCore
 from nokv.api.units import byte_count
 from nokv.cache import cache as native
-from nokv.cache.codec import PICKLE, Pickled, Record, encode_key, make_serializer, stable_repr
+from nokv.cache.codec import PICKLE, Pickled, Record, make_serializer, stable_repr
 from nokv.cache.directory import DirectoryStore
+from nokv.cache.entries import ROWS_PER_TRANSACTION, Entries, Unpacked
 from nokv.cache.memoize import MISSING, Memo, memoized
 from nokv.cache.objects import Use
-from nokv.cache.store import FALLBACK, scan
+from nokv.cache.store import FALLBACK
 from nokv.compat.diskcache.disk import (
     ENOVAL,
     MODE_BINARY,
@@ -34,6 +43,7 @@ from nokv.compat.diskcache.disk import (
     Disk,
     JSONDisk,
 )
+from nokv.compat.diskcache.ordering import QUEUE_DIGITS, QUEUE_START, is_queue_key, scan_queue, scan_sorted, sort_key
 from nokv.env.paths import local_path
 from nokv.errors import Busy as Timeout
 from nokv.errors import NoKVError, NotSupported, ReadOnly, UsageError
@@ -63,7 +73,6 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-Found = tuple[Any, Any, Any] | None  # the value, expiry and tag of an entry
 
 DEFAULT_SETTINGS: dict[str, Any] = {
     "statistics": 0,
@@ -83,12 +92,12 @@ EVICTION_POLICY: dict[str, Any] = {
     name: {} for name in ("none", "least-recently-stored", "least-recently-used", "least-frequently-used")
 }
 OWN_ARGUMENTS = ("serializer", "namespace", "read_only", "durability", "create", "families", "clock")
+COUNTERS = ("hits", "misses")  # stored in this order
+COUNTER_BYTES = 8
 NOT_RAW = "\0not raw"  # the first item of the stored form of a key that a Disk has marked so
-QUEUE_START, QUEUE_DIGITS = 500_000_000_000_000, 15
-QUEUE_BOUNDS = b"49990", b"50010"  # the first digits of a queue's keys, which leave 10**11 places on each side
 COUNT_S = 1.0  # a process adds its hits and misses to the stored ones this often
 
-_counting: weakref.WeakSet[Cache] = weakref.WeakSet()
+_counting: weakref.WeakSet[Cache] = weakref.WeakSet()  # the caches that may have unsaved hits and misses
 
 
 class UnknownFileWarning(UserWarning):
@@ -139,6 +148,8 @@ class Cache(FrontCore):
         name = str(directory) if isinstance(directory, int) else os.fsdecode(directory)
         self._directory = os.path.expandvars(os.path.expanduser(name))
         self._timeout = timeout
+
+        # 1. Separate the arguments of `nokv.Cache` from diskcache's settings. A pickle of this object keeps the former.
         arguments = {name: settings.pop(name) for name in list(settings) if _is_own_argument(name)}
         self._arguments = {"serializer": self.serializer} | self._arguments | arguments
         options = dict(self._arguments)
@@ -146,24 +157,32 @@ class Cache(FrontCore):
         serializer, namespace = options.pop("serializer"), options.pop("namespace", "cache")
         self._serializer = make_serializer(serializer)
         self._pickles = self._serializer is not None and self._serializer.kind == PICKLE
-        self._hooked = disk is not Disk
+        self._hooked = disk is not Disk  # the program's own Disk sees each key and value
         if self._hooked and self._pickles:  # the Disk decides which pickles are loaded
             serializer = "json"
+
+        # 2. Open the cache.
         path = os.path.abspath(local_path(self._directory))
         if not options.get("read_only") and options.get("create", True) and not os.path.lexists(path):
             try:
                 os.makedirs(path, exist_ok=True)
             except OSError as error:
                 raise _NoDirectory(f"{path} cannot be created: {error}", hint="check the path") from error
-        self._cache = native._reopen(native.Cache, path, _checked(settings), serializer, namespace, options)
-        self._store = cast(DirectoryStore, self._cache._store)
+        self._cache = native.open_cache(native.Cache, path, _checked(settings), serializer, namespace, options)
+        self._store = cast(DirectoryStore, native.entries_of(self._cache).store)
         self._store.set_timeout(timeout)
-        self._current, self._views, self._record_type = _Current(self._cache), set(), Record
         self.read_only = self._cache.read_only
+        self._current = _Current(self._cache)
+        self._views = set()
+        self._record_type = Record
+
+        # 3. Create the Disk, whose arguments are the settings that begin with "disk_".
         known = DEFAULT_SETTINGS | (self._store.settings if self._hooked else {}) | settings
-        self._disk = disk(self._directory, **{key[5:]: known[key] for key in known if key.startswith("disk_")})
+        disk_settings = {key.removeprefix("disk_"): value for key, value in known.items() if key.startswith("disk_")}
+        self._disk = disk(self._directory, **disk_settings)
         self._disk._pickles = self._pickles
-        self._counts, self._count_at = [0, 0], 0.0
+        self._unsaved = dict.fromkeys(COUNTERS, 0)  # what this process has counted since it last saved
+        self._save_at = 0.0
         self._follow_settings()
 
     @property
@@ -180,6 +199,15 @@ class Cache(FrontCore):
         return self._disk
 
     @property
+    def _current_entries(self) -> Entries:
+        """The entries as this thread sees them."""
+        return native.entries_of(self._current.cache)
+
+    @property
+    def _is_inside_transact(self) -> bool:
+        return self._current.cache is not self._cache
+
+    @property
     def _con(self) -> Connection:
         from nokv.compat.diskcache.sql import Connection
 
@@ -192,10 +220,13 @@ class Cache(FrontCore):
     def _get(self, key: Any, default: Any, read: bool, expire_time: bool, tag: bool) -> Any:
         """Do the work of `get` in the cases that the compiled method leaves."""
         cache, stored = self._current.cache, self._stored_key(key)
-        found: Found = None if (value := cache.get(stored, MISSING)) is MISSING else (value, None, None)
-        found = self._fetched(cache.peek(stored) if found and (expire_time or tag) else found, read)
+        found: Unpacked | None = None
+        if (value := cache.get(stored, MISSING)) is not MISSING:  # unlike `peek`, this counts as a use of the entry
+            found = self._fetched(cache.peek(stored) if expire_time or tag else (value, None, None), read)
         if self._statistics:
-            self._count(missed=found is None)
+            self._unsaved["misses" if found is None else "hits"] += 1
+            if time.monotonic() > self._save_at:
+                self._save_counts()
         return _selected(found, default, expire_time, tag)
 
     def read(self, key: Any, retry: bool = False) -> Any:
@@ -230,7 +261,7 @@ class Cache(FrontCore):
             value: Any = default if stored is MISSING else self._load(stored)
             return self._stored_value(value + delta, False, key)
 
-        return self._load(self._write(retry, lambda cache: cache._change(self._stored_key(key), add)))
+        return self._load(self._write(retry, lambda _: self._current_entries.change(self._stored_key(key), add)))
 
     def decr(self, key: Any, delta: float = 1, default: float | None = 0, retry: bool = False) -> Any:
         return self.incr(key, -delta, default, retry)
@@ -239,7 +270,7 @@ class Cache(FrontCore):
         self, key: Any, default: Any = None, expire_time: bool = False, tag: bool = False, retry: bool = False
     ) -> Any:
         stored = self._stored_key(key)
-        found = self._atomically(lambda cache: self._fetched(cache._take(stored)), retry)
+        found = self._atomically(lambda _: self._fetched(self._current_entries.take(stored)), retry)
         return _selected(found, default, expire_time, tag)
 
     def delete(self, key: Any, retry: bool = False) -> bool:
@@ -262,11 +293,11 @@ class Cache(FrontCore):
     def transact(self, retry: bool = False) -> Iterator[None]:
         """Make this thread's calls in the block one transaction. Other writers wait until it ends, and readers see
         none of it until then. An exception discards its writes. Blocks may be nested."""
-        if self._current.cache is not self._cache:
+        if self._is_inside_transact:
             yield
             return
         with contextlib.ExitStack() as stack:
-            view = self._write(retry, lambda cache: stack.enter_context(cache._exclusively()))
+            view = self._write(retry, lambda cache: stack.enter_context(native.exclusively(cache)))
             stack.enter_context(self._through(view))
             yield
 
@@ -286,8 +317,9 @@ class Cache(FrontCore):
 
         def push(cache: native.Cache) -> Any:
             number = QUEUE_START
-            if (end := next(self._queue(prefix, side), None)) is not None:
-                number = int(str(end[0])[-QUEUE_DIGITS:]) + (1 if side == "back" else -1)
+            end_key, _ = next(scan_queue(self._current_entries, prefix, side), (None, b""))
+            if end_key is not None:
+                number = int(str(end_key)[-QUEUE_DIGITS:]) + (1 if side == "back" else -1)
             key = number if prefix is None else f"{prefix}-{number}"
             if not cache.set(key, stored, expire, tag=tag):
                 raise UsageError("the value is larger than a quarter of the size limit", hint="raise size_limit")
@@ -306,11 +338,11 @@ class Cache(FrontCore):
     ) -> Any:
         """Remove and return (key, value) from one side of the queue `prefix`, or return `default`."""
 
-        def pull(cache: native.Cache) -> Any:
-            for key, _ in self._queue(prefix, side):
-                if found := self._fetched(cache._take(key)):
+        def pull(_view: native.Cache) -> Any:
+            for key, _ in scan_queue(self._current_entries, prefix, side):
+                if found := self._fetched(self._current_entries.take(key)):
                     return _item(key, found, default, expire_time, tag)
-            return _item(None, None, default, expire_time, tag)
+            return _selected(None, default, expire_time, tag)
 
         return self._atomically(pull, retry)
 
@@ -324,23 +356,18 @@ class Cache(FrontCore):
         retry: bool = False,
     ) -> Any:
         """Return what `pull` would, and leave it in the queue."""
-        return _item(*self._first(self._queue(prefix, side)), default, expire_time, tag)
-
-    def _queue(self, prefix: str | None, side: str) -> Iterator[tuple[Any, bytes]]:
-        """Return the keys and entries of a queue, beginning at one side."""
-        if side not in ("front", "back"):
-            raise UsageError(f"unknown side {side!r}", hint="front | back")
-        head, skipped = (b"r", 0) if prefix is None else (encode_key(f"{prefix}-"), len(f"{prefix}-"))
-        pairs = self._current.cache._scan(head + QUEUE_BOUNDS[0], head + QUEUE_BOUNDS[1], reverse=side == "back")
-        return (pair for pair in pairs if len(text := str(pair[0])[skipped:]) == QUEUE_DIGITS and text.isdigit())
+        key, found = self._first(scan_queue(self._current_entries, prefix, side))
+        return _item(key, found, default, expire_time, tag)
 
     # -- all keys -----------------------------------------------------------------------------------------------------
     def iterkeys(self, reverse: bool = False) -> Iterator[Any]:
-        """Iterate over the keys: numbers, text and bytes in their order, and then all others."""
-        keys: Iterator[Any] = (key for key, _ in self._sorted(reverse))
-        if self._lists_expiries():
-            keys = iter(sorted(self._with_expired(), key=_sort_key, reverse=reverse))
-        return map(self._key, keys)
+        """Iterate over the keys: numbers, text and bytes in their order, and then all others.
+
+        With `cull_limit=0`, this includes the keys of expired entries until `expire` is called."""
+        entries = self._current_entries
+        if entries.may_have_expired_keys():
+            return map(self._key, sorted(entries.keys_with_expired(), key=sort_key, reverse=reverse))
+        return map(self._key, (key for key, _ in scan_sorted(entries, reverse=reverse)))
 
     def __iter__(self) -> Iterator[Any]:
         return self.iterkeys()
@@ -349,55 +376,15 @@ class Cache(FrontCore):
         return self.iterkeys(reverse=True)
 
     def __len__(self) -> int:
-        return len(self._with_expired() if self._lists_expiries() else self._current.cache)
-
-    def _lists_expiries(self) -> bool:
-        """Return True if expired keys may have to be listed. With `cull_limit=0` they are, until `expire` is called."""
-        store, start = self._current.cache._store, self._store.prefix + b"x"
-        return store.lists_expired and any(scan(store, start, start + b"\xff"))
-
-    def _with_expired(self) -> Collection[Any]:
-        cache = self._current.cache
-        start = cache._entries[:-1] + b"x"
-        listed = {cache._entries + key[cache._cut :] for key, _ in scan(cache._store, start, start + b"\xff")}
-        others = (
-            pair for pair in scan(cache._store, cache._entries, cache._entries + b"\xff") if pair[0] not in listed
-        )
-        return [key for key, _ in cache._decoded(chain(others, ((name, b"") for name in listed)))]
-
-    def _listed(self, now: float) -> list[bytes]:
-        cache = self._current.cache
-        start = cache._entries[:-1] + b"x"
-        pairs = scan(cache._store, start, start + b"\xff")
-        due = (key for key, at in pairs if int.from_bytes(at, "little") <= math.ceil(now * 1000) + 1)
-        return [name for key in due if cache._fetch(name := cache._entries + key[cache._cut :]) is None]
+        entries = self._current_entries
+        return len(entries.keys_with_expired() if entries.may_have_expired_keys() else self._current.cache)
 
     def peekitem(self, last: bool = True, expire_time: bool = False, tag: bool = False, retry: bool = False) -> Any:
         """Return the last or the first (key, value) of an iteration. Raises KeyError."""
-        key, found = self._first(self._sorted(last))
+        key, found = self._first(scan_sorted(self._current_entries, reverse=last))
         if found is None:
             raise KeyError("dictionary is empty")
         return _item(self._key(key), found, None, expire_time, tag)
-
-    def _sorted(self, reverse: bool) -> Iterator[tuple[Any, bytes]]:
-        """Return the stored keys with their entries. The first of them is read now, which fixes the state."""
-        cache = self._current.cache
-
-        def numbers() -> Iterator[tuple[Any, bytes]]:
-            ranges = (b"r-", b"r:"), (b"rinf", b"ring")
-            queue = [b"r" + bound for bound in QUEUE_BOUNDS]
-            others = (b"r-", queue[0]), (queue[1], b"r:"), ranges[1]
-            ends = (next(cache._scan(*queue, reverse=last), (0,))[0] for last in (False, True))
-            if all(len(str(key)) == QUEUE_DIGITS for key in ends) and not any(any(cache._scan(*at)) for at in others):
-                yield from cache._scan(*queue, reverse=reverse)  # the keys of a queue are stored in their order
-                return
-            keys = sorted((key for bounds in ranges for key, _ in cache._scan(*bounds)), reverse=reverse)
-            yield from ((key, entry) for key in keys if (entry := cache._fetch(cache._name(key))))
-
-        ranges = (b"s", b"t"), (b"b", b"c"), (b"c", b"r-"), (b"r:", b"rinf"), (b"ring", b"s")
-        parts = [numbers(), *(cache._scan(*bounds, reverse=reverse) for bounds in ranges)]
-        started = [chain([first], part) for part in parts if (first := next(part, None)) is not None]
-        return chain.from_iterable(reversed(started) if reverse else started)
 
     def evict(self, tag: Any, retry: bool = False) -> int:
         return self._write(retry, lambda cache: cache.evict(tag))
@@ -410,19 +397,21 @@ class Cache(FrontCore):
     def expire(self, now: float | None = None, retry: bool = False) -> int:
         """Remove the entries that have expired at the Unix time `now`, and return their number. Those that are not
         listed have gone by themselves, and are not counted."""
-        at = time.time() if now is None else now
+        now = time.time() if now is None else now
 
-        def unlist(cache: native.Cache, names: list[bytes]) -> None:
-            for name in names:
-                if cache._fetch(name) is None:
-                    cache._list_expiry(cache._store.db, name, 0)
+        def unlist(_view: native.Cache, names: list[bytes]) -> None:
+            self._current_entries.unlist(names)
 
-        names = self._listed(at)
-        for start in range(0, len(names), 256):
-            self._atomically(functools.partial(unlist, names=names[start : start + 256]), retry)
-        if at * 1e9 <= time.time_ns():
+        def is_due(expires_ms: int, _tag: bytes) -> bool:
+            return 0 < expires_ms < int(now * 1000)
+
+        names = self._current_entries.expired_names(math.ceil(now * 1000) + 1)
+        for start in range(0, len(names), ROWS_PER_TRANSACTION):
+            self._atomically(functools.partial(unlist, names=names[start : start + ROWS_PER_TRANSACTION]), retry)
+        if now * 1e9 <= time.time_ns():
             return len(names)
-        return len(names) + self._write(retry, lambda cache: cache._remove_where(lambda ms, _: 0 < ms < int(at * 1000)))
+        # A time in the future also removes entries that the engine has not dropped yet.
+        return len(names) + self._write(retry, lambda _: self._current_entries.remove_where(is_due))
 
     def cull(self, retry: bool = False) -> int:
         """Remove expired entries, and evict others if `volume` exceeds the size limit. Return their number."""
@@ -449,19 +438,26 @@ class Cache(FrontCore):
 
         self._outside_transact("import_diskcache")
         path = self._cache.location if directory is None else local_path(directory)
+
+        # diskcache's limits replace the defaults, but not the limits that the program has chosen here.
         theirs, ours = read_settings(path), DEFAULT_SETTINGS | self._store.settings
         for name in ("eviction_policy", "size_limit", "cull_limit"):
             known = name != "eviction_policy" or theirs.get(name) in EVICTION_POLICY
             if known and name in theirs and ours[name] == DEFAULT_SETTINGS[name]:
-                Cache.reset(self, name, theirs[name])
-        counts = [0, 0]
+                Cache.reset(self, name, theirs[name])  # that of a FanoutCache would take it for one shard's limit
+
+        copied = total = 0
         for row in read_rows(path):
-            counts[row is None or not self._import_row(row, added)] += 1
+            total += 1
+            if row is not None and self._import_row(row, added):
+                copied += 1
         self.reset("imported", True)
-        return counts[0], counts[1]
+        return copied, total - copied
 
     def _import_row(self, row: Row, added: Callable[[native.Cache, Any], None] | None) -> bool:
-        key, value, expire = row.key, row.value, None if row.expires_at is None else row.expires_at - time.time()
+        """Copy one entry. Return False if it has expired, its key cannot be loaded, or the key exists here."""
+        key, value = row.key, row.value
+        expire = None if row.expires_at is None else row.expires_at - time.time()
         if (expire is not None and expire <= 0) or not (row.raw or self._pickles):
             return False
         if not row.raw:
@@ -500,9 +496,9 @@ class Cache(FrontCore):
     # -- settings and statistics --------------------------------------------------------------------------------------
     def reset(self, key: str, value: Any = ENOVAL, update: bool = True) -> Any:
         """Store a setting for all processes, or without `value` read it. Return its value."""
-        if key in ("hits", "misses"):
-            counts = self._add_counts(None if value is ENOVAL else {key: value})
-            return counts[key == "misses"] if value is ENOVAL else value
+        if key in COUNTERS:
+            counts = self._add_counts({} if value is ENOVAL else {key: value})
+            return counts[key] if value is ENOVAL else value
         if value is ENOVAL:
             if key in ("count", "size"):
                 return len(self) if key == "count" else self.volume()
@@ -513,7 +509,7 @@ class Cache(FrontCore):
                 self._outside_transact("reset")
                 self._write(True, lambda _: self._store.configure(_checked({key: value})))
             if key.startswith("disk_"):
-                setattr(self._disk, key[5:], value)
+                setattr(self._disk, key.removeprefix("disk_"), value)
         self._follow_settings()
         return value
 
@@ -526,41 +522,41 @@ class Cache(FrontCore):
 
     def stats(self, enable: bool = True, reset: bool = False) -> tuple[int, int]:
         """Return the hits and misses of all processes, and switch their counting on or off."""
-        counts = self._add_counts({"hits": 0, "misses": 0} if reset else None)
+        counts = self._add_counts(dict.fromkeys(COUNTERS, 0) if reset else {})
         if bool(enable) != self._statistics and not self.read_only:
             self.reset("statistics", int(enable))
-        return counts
+        return counts["hits"], counts["misses"]
 
     def _follow_settings(self) -> None:
+        """Adopt the setting `statistics`, which also decides whether the compiled `get` can do all the work."""
         self._statistics = bool(self._store.settings.get("statistics")) and not self.read_only
         self._plain_disk = None if self._hooked or self._statistics else self._disk
         if self._statistics:
             _counting.add(self)
 
-    def _count(self, *, missed: bool) -> None:
-        self._counts[missed] += 1
-        if time.monotonic() > self._count_at:
-            self._save_counts()
-
     def _save_counts(self) -> None:
-        if any(self._counts) and not self._store.is_reserved():
+        if any(self._unsaved.values()) and not self._store.is_reserved():
             with contextlib.suppress(NoKVError):  # a read does not fail because of its statistics
-                self._add_counts(None)
+                self._add_counts({})
 
-    def _add_counts(self, replaced: dict[str, int] | None) -> tuple[int, int]:
-        """Add this process's counts to the stored ones, and return the sums. Then apply `replaced`."""
-        counts, self._counts, self._count_at = self._counts, [0, 0], time.monotonic() + COUNT_S
-        key, store = self._store.prefix + b"t", self._current.cache._store
+    def _add_counts(self, replaced: dict[str, int]) -> dict[str, int]:
+        """Add this process's counts to the stored ones, and return the sums. `replaced` is stored in their place."""
+        unsaved, self._unsaved = self._unsaved, dict.fromkeys(COUNTERS, 0)
+        self._save_at = time.monotonic() + COUNT_S
+        key, store = self._store.prefix + b"t", self._current_entries.store
+        must_write = any(unsaved.values()) or bool(replaced)
 
-        def add(txn: Any) -> tuple[int, int]:
+        def add(txn: Any) -> dict[str, int]:
             stored = txn.get(key) or b""
-            hits, misses = (int.from_bytes(stored[8 * at : 8 * at + 8], "little") + counts[at] for at in (0, 1))
-            if any(counts) or replaced:
-                new = {"hits": hits, "misses": misses} | (replaced or {})
-                txn.put(key, b"".join(count.to_bytes(8, "little") for count in new.values()))
-            return hits, misses
+            sums = {
+                "hits": int.from_bytes(stored[:COUNTER_BYTES], "little") + unsaved["hits"],
+                "misses": int.from_bytes(stored[COUNTER_BYTES:], "little") + unsaved["misses"],
+            }
+            if must_write:
+                txn.put(key, b"".join(count.to_bytes(COUNTER_BYTES, "little") for count in (sums | replaced).values()))
+            return sums
 
-        return store.write(add) if any(counts) or replaced else store.run(add)
+        return store.write(add) if must_write else store.run(add)
 
     # -- the parts of these methods -----------------------------------------------------------------------------------
     def _write(self, retry: bool, call: Callable[[native.Cache], T]) -> T:
@@ -579,10 +575,13 @@ class Cache(FrontCore):
             with self._through(view):
                 return step(view)
 
-        return self._write(retry, lambda cache: cache._atomically(run) if cache is self._cache else step(cache))
+        return self._write(
+            retry, lambda cache: step(cache) if self._is_inside_transact else native.atomically(cache, run)
+        )
 
     @contextlib.contextmanager
     def _through(self, view: native.Cache) -> Iterator[None]:
+        """Make `view` this thread's current cache during the block."""
         try:
             self._views.add(view)
             self._current.cache = view
@@ -592,21 +591,24 @@ class Cache(FrontCore):
             self._views.discard(view)
 
     def _outside_transact(self, what: str) -> None:
-        if self._current.cache is not self._cache:
+        if self._is_inside_transact:
             raise UsageError(f"{what} cannot be part of a transaction", hint="call it before or after transact")
 
     def _stored_key(self, key: Any) -> Any:
-        if not self._hooked or _is_queued(key):
+        """Return the stored form of a key. The keys of queues bypass the Disk, because their order matters."""
+        if not self._hooked or is_queue_key(key):
             return key
         stored, raw = self._disk.put(key)
         return _plain(stored) if raw else (NOT_RAW, _plain(stored))
 
     def _key(self, stored: Any) -> Any:
+        """Undo `_stored_key`."""
         if type(stored) is tuple and len(stored) == 2 and stored[0] == NOT_RAW:
             return self._disk.get(stored[1], False)
-        return self._disk.get(stored, True) if self._hooked and not _is_queued(stored) else stored
+        return self._disk.get(stored, True) if self._hooked and not is_queue_key(stored) else stored
 
     def _stored_value(self, value: Any, read: bool = False, key: Any = UNKNOWN) -> Any:
+        """Return the stored form of a value. With `read`, the value is a file whose contents are stored."""
         if not self._hooked:
             return value.read() if read else value
         _, mode, filename, stored = self._disk.store(value, read, key=key)
@@ -615,22 +617,26 @@ class Cache(FrontCore):
         return _plain(stored) if mode == MODE_RAW else Record(mode, _plain(stored))
 
     def _load(self, stored: Any, read: bool = False) -> Any:
+        """Undo `_stored_value`. With `read`, return a file."""
         mode, value = (stored.mode, stored.value) if type(stored) is Record else (MODE_RAW, stored)
         return self._disk.fetch(mode, None, value, read)
 
-    def _fetched(self, found: Found, read: bool = False) -> Found:
+    def _fetched(self, found: Unpacked | None, read: bool = False) -> Unpacked | None:
         """Pass the value through the Disk. An OSError there says that it cannot be read, which is a miss."""
+        if found is None:
+            return None
+        stored, expiry, tag = found
         try:
-            return found and (self._load(found[0], read), found[1], found[2])
+            return self._load(stored, read), expiry, tag
         except OSError:
             return None
 
-    def _first(self, pairs: Iterator[tuple[Any, bytes]]) -> tuple[Any, Found]:
+    def _first(self, pairs: Iterator[tuple[Any, bytes]]) -> tuple[Any, Unpacked | None]:
         """Return the first key whose value can be read, and what was found. An entry that cannot is looked up once
         more, because it may have been replaced meanwhile."""
         cache = self._current.cache
         for key, entry in pairs:
-            if found := self._fetched(cache._unpack(entry)) or self._fetched(cache.peek(key)):
+            if found := self._fetched(self._current_entries.unpack(entry)) or self._fetched(cache.peek(key)):
                 return key, found
         return None, None
 
@@ -654,18 +660,18 @@ class Cache(FrontCore):
         self.__init__(*state)  # type: ignore[misc]
 
     def __reduce__(self) -> Any:
-        arguments = self._arguments | {"serializer": native._portable(self._arguments["serializer"])}
+        arguments = self._arguments | {"serializer": native.portable_serializer(self._arguments["serializer"])}
         return _restore, (type(self), arguments | {FALLBACK: self._store.settings}, self.__getstate__())
 
 
-for _name in (*DEFAULT_SETTINGS, "hits", "misses", "count", "size"):
+for _name in (*DEFAULT_SETTINGS, *COUNTERS, "count", "size"):
     setattr(Cache, _name, _Setting(_name))
 
 
 class _Memo(Memo):
     """Also finds the results that diskcache has stored, after they were imported."""
 
-    _imported: tuple[Any, ...] | None = None
+    _imported: tuple[Any, ...] | None = None  # `base`, `typed` and `ignore` for `args_to_key`
 
     def also_imported(self, name: str | None, typed: bool, ignore: Collection[int | str]) -> Self:
         self._imported = (full_name(self.function) if name is None else name,), typed, ignore
@@ -674,16 +680,21 @@ class _Memo(Memo):
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if (entry := self.entry_of(args, kwargs)) is None:
             return self.function(*args, **kwargs)
-        if (value := self.get(entry)) is MISSING and (value := self._get_imported(args, kwargs)) is MISSING:
-            self.put(entry, value := self.function(*args, **kwargs))
+        value = self.get(entry)
+        if value is MISSING:
+            value = self._get_imported(args, kwargs)
+        if value is MISSING:
+            value = self.function(*args, **kwargs)
+            self.put(entry, value)
         return value
 
     def _get_imported(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if self._imported is None or not self.cache._store.settings.get("imported"):
             return MISSING
-        key = args_to_key(self._imported[0], args, kwargs, *self._imported[1:])
+        base, typed, ignore = self._imported
+        key = args_to_key(base, args, kwargs, typed, ignore)
         with contextlib.suppress(Exception):  # the serializer refuses a part, so the import has stored no such key
-            # As a key, a dict stands for all its orders.
+            # An imported key does not record the order of a dict, so it is used only if the order cannot matter.
             if stable_repr(key, self._serializer) == stable_repr(key, self._serializer, Use.ARGUMENT):
                 return self.get(key)
         return MISSING
@@ -710,6 +721,7 @@ def kept_arguments(ignore: Collection[int | str], /, *args: Any, **kwargs: Any) 
 
 
 def _is_own_argument(name: str) -> bool:
+    """Return True if a keyword of the constructor is an argument of `nokv.Cache`, and not a setting of diskcache."""
     if name in DEFAULT_SETTINGS or name.startswith(("disk_", "sqlite_")):
         return False
     if name in OWN_ARGUMENTS:
@@ -720,25 +732,13 @@ def _is_own_argument(name: str) -> bool:
 
 
 def _checked(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings with the size limit in bytes. Raises UsageError."""
     if settings.get("eviction_policy", "none") not in EVICTION_POLICY:
         raise UsageError(f"unknown eviction_policy {settings['eviction_policy']!r}", hint=" | ".join(EVICTION_POLICY))
     if (limit := settings.get("size_limit")) is not None:
         limit = byte_count(limit, "size_limit")
         return settings | {"size_limit": None if limit == float("inf") else int(limit)}
     return settings
-
-
-def _sort_key(key: Any) -> tuple[int, Any]:
-    kinds = (int, float), (str,), (bytes,)
-    return next(((rank, key) for rank, kind in enumerate(kinds) if type(key) in kind), (len(kinds), repr(key)))
-
-
-def _is_queued(key: Any) -> bool:
-    """Return True for a key that `push` may have returned. Such keys bypass the Disk, because their order matters."""
-    if type(key) is int:
-        return 499_900_000_000_000 <= key < 500_100_000_000_000
-    number = key.rpartition("-")[2] if type(key) is str and "-" in key else ""
-    return len(number) == QUEUE_DIGITS and number.isdecimal() and _is_queued(int(number))
 
 
 def _plain(value: Any) -> Any:
@@ -751,13 +751,20 @@ def _present(value: Any, key: Any) -> Any:
     return value
 
 
-def _selected(found: Found, default: Any, expire_time: bool, tag: bool) -> Any:
+def _selected(found: Unpacked | None, default: Any, expire_time: bool, tag: bool) -> Any:
+    """Return the value or `default`. If the expiry or the tag is asked for too, return a tuple, as diskcache does."""
     value, expiry, label = found or (default, None, None)
-    return (value, *[expiry] * bool(expire_time), *[label] * bool(tag)) if expire_time or tag else value
+    if expire_time:
+        return (value, expiry, label) if tag else (value, expiry)
+    return (value, label) if tag else value
 
 
-def _item(key: Any, found: Found, default: Any, expire_time: bool, tag: bool) -> Any:
-    return _selected(found and ((key, found[0]), found[1], found[2]), default, expire_time, tag)
+def _item(key: Any, found: Unpacked | None, default: Any, expire_time: bool, tag: bool) -> Any:
+    """Like `_selected`, with (key, value) in place of the value."""
+    if found is not None:
+        value, expiry, label = found
+        found = (key, value), expiry, label
+    return _selected(found, default, expire_time, tag)
 
 
 def _restore(kind: type[Cache], arguments: dict[str, Any], state: tuple[Any, ...]) -> Cache:
@@ -775,7 +782,7 @@ def _at_exit() -> None:
 
 def _after_fork_in_child() -> None:
     for cache in list(_counting):
-        cache._counts = [0, 0]
+        cache._unsaved = dict.fromkeys(COUNTERS, 0)  # the parent saves them
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

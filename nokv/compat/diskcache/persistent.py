@@ -1,5 +1,9 @@
 """diskcache's `Deque` and `Index`. Each method that changes one item or several is one transaction, except those that
-take an iterable."""
+take an iterable.
+
+Both are thin layers on a `Cache` that evicts nothing. A deque is one of its queues, so its items have consecutive
+numbers as keys. An index stores a position beside each entry, because our keys are sorted and not in insertion order.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +16,10 @@ from itertools import chain, islice, zip_longest
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from nokv.cache import cache as native
+from nokv.cache.entries import Entries
 from nokv.cache.keyspace import database_of
-from nokv.cache.store import scan
 from nokv.compat.diskcache.core import ENOVAL, Cache
+from nokv.compat.diskcache.ordering import scan_queue
 from nokv.engine.shared.handles import SharedTransaction
 
 if TYPE_CHECKING:
@@ -22,14 +27,21 @@ if TYPE_CHECKING:
 
 __all__ = ["Deque", "Index"]
 
+# The rows of an Index, after the cache's prefix. A position is big-endian, so that a scan yields the keys in order.
+POSITION_OF = b"o"  # followed by an encoded key, it has that key's position; alone, the last position that was given
+KEY_AT = b"p"  # followed by a position, it has the encoded key
+POSITION_BYTES = 8
+
 
 def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Any, Any], Any]:
+    """Return a method that compares sequences as lists are compared: by the first difference, or else by length."""
+
     def method(self: Deque, that: Any) -> Any:
         if not isinstance(that, Sequence):
             return NotImplemented
         for ours, theirs in zip(self, that, strict=False):
             if ours != theirs:
-                return compare is operator.ne or (compare is not operator.eq and compare(ours, theirs))
+                return compare is operator.ne if compare in (operator.eq, operator.ne) else compare(ours, theirs)
         return compare(len(self), len(that))
 
     return method
@@ -69,7 +81,7 @@ class Deque(Sequence[Any]):
     @maxlen.setter
     def maxlen(self, value: float | None) -> None:
         self._maxlen = float("inf") if value is None else value
-        is_alone = self._cache._current.cache is self._cache._cache  # the transaction has no earlier writes
+        is_alone = not self._cache._is_inside_transact  # the transaction below then has no earlier writes
         self._cache._atomically(lambda view: self._trim("front", self._length_near_maxlen(view if is_alone else None)))
 
     def transact(self) -> contextlib.AbstractContextManager[None]:
@@ -83,7 +95,7 @@ class Deque(Sequence[Any]):
         self._push(value, "front", "back")
 
     def _push(self, value: Any, side: str, other_side: str) -> None:
-        is_alone = self._cache._current.cache is self._cache._cache  # the transaction has no earlier writes
+        is_alone = not self._cache._is_inside_transact  # the transaction below then has no earlier writes
 
         def push(view: native.Cache) -> None:
             length = 0 if self._maxlen == float("inf") else self._length_near_maxlen(view if is_alone else None)
@@ -98,7 +110,7 @@ class Deque(Sequence[Any]):
 
         The items have consecutive keys, unless one was removed from the middle. Only counting shows that, so a count is
         reused for as long as the moves of the two ends account for every write to the database."""
-        first, last = (next(self._cache._queue(None, side), (0,))[0] for side in ("front", "back"))
+        first, last = next(self._keys("front"), 0), next(self._keys("back"), 0)
         keys = range(first, last + 1) if first else range(0)
         if len(keys) < self._maxlen:
             return len(keys)
@@ -142,9 +154,13 @@ class Deque(Sequence[Any]):
     def peekleft(self) -> Any:
         return _value(self._cache.peek(default=None, side="front"), "peek")
 
+    def _keys(self, side: str) -> Iterator[int]:
+        return (key for key, _ in scan_queue(self._cache._current_entries, None, side))
+
     def _trim(self, side: str, length: int) -> None:
+        """Remove items from one side until a deque of `length` items has `maxlen`."""
         if length > self._maxlen:
-            for key, _ in list(islice(self._cache._queue(None, side), length - int(self._maxlen))):
+            for key in list(islice(self._keys(side), length - int(self._maxlen))):
                 self._cache._current.cache.delete(key)
 
     # -- all items ----------------------------------------------------------------------------------------------------
@@ -152,7 +168,7 @@ class Deque(Sequence[Any]):
         return len(self._cache)
 
     def __bool__(self) -> bool:
-        return next(self._cache._queue(None, "front"), None) is not None
+        return next(self._keys("front"), None) is not None
 
     def __iter__(self) -> Iterator[Any]:
         return (value for _, value in self._pairs("front"))
@@ -161,6 +177,7 @@ class Deque(Sequence[Any]):
         return (value for _, value in self._pairs("back"))
 
     def _pairs(self, side: str, skipped: int = 0) -> Iterator[tuple[Any, Any]]:
+        """Yield the keys and values from one side, after the first `skipped` keys."""
         for key in islice(self._cache.iterkeys(reverse=side == "back"), skipped, None):
             try:
                 value = self._cache[key]
@@ -169,8 +186,9 @@ class Deque(Sequence[Any]):
             yield key, value
 
     def _at(self, index: int) -> tuple[Any, Any]:
+        """Return the key and the value at an index."""
         index = operator.index(index)
-        for pair in self._pairs("front", index) if index >= 0 else self._pairs("back", ~index):
+        for pair in self._pairs("front", index) if index >= 0 else self._pairs("back", -index - 1):
             return pair
         raise IndexError("deque index out of range")
 
@@ -230,15 +248,15 @@ class Deque(Sequence[Any]):
 def _sequence_of(view: native.Cache) -> int | None:
     """Return the number of writes that a transaction sees. Return None if entries can also vanish by expiring, or if
     the cache is not in a directory."""
-    txn = database_of(view._store.db)
+    txn = database_of(native.entries_of(view).store.db)
     if not isinstance(txn, SharedTransaction) or cast("SharedDB", txn._db)._expiring:
         return None
     return txn._snapshot.sequence
 
 
-def _value(pair: tuple[Any, Any] | None, verb: str) -> Any:
+def _value(pair: tuple[Any, Any] | None, operation: str) -> Any:
     if pair is None:
-        raise IndexError(f"{verb} from an empty deque")
+        raise IndexError(f"{operation} from an empty deque")
     return pair[1]
 
 
@@ -324,7 +342,8 @@ class Index(MutableMapping[Any, Any]):
 
     def push(self, value: Any, prefix: str | None = None, side: str = "back") -> Any:
         def push(cache: native.Cache) -> Any:
-            _place(cache, key := self._cache.push(value, prefix, side))
+            key = self._cache.push(value, prefix, side)
+            _place(cache, key)
             return key
 
         return self._cache._atomically(push)
@@ -340,7 +359,8 @@ class Index(MutableMapping[Any, Any]):
 
     # -- all keys -----------------------------------------------------------------------------------------------------
     def peekitem(self, last: bool = True) -> tuple[Any, Any]:
-        return self._end(last)[1]
+        _, item = self._end(last)
+        return item
 
     def popitem(self, last: bool = True) -> tuple[Any, Any]:
         def pop(cache: native.Cache) -> tuple[Any, Any]:
@@ -351,19 +371,22 @@ class Index(MutableMapping[Any, Any]):
         return self._cache._atomically(pop)
 
     def _end(self, last: bool) -> tuple[Any, tuple[Any, Any]]:
-        cache = self._cache._current.cache
-        stored, found = self._cache._first(chain(_placed(cache, last), _unplaced(cache, last)))
+        """Return the stored key and the item at one end. Keys without a position count only if no key has one."""
+        entries = self._cache._current_entries
+        stored, found = self._cache._first(chain(_placed(entries, reverse=last), _unplaced(entries, reverse=last)))
         if found is None:
             raise KeyError("dictionary is empty")
-        return stored, (self._cache._key(stored), found[0])
+        value, _expiry, _tag = found
+        return stored, (self._cache._key(stored), value)
 
     def __iter__(self) -> Iterator[Any]:
-        cache = self._cache._current.cache
-        return (self._cache._key(key) for key, _ in chain(_placed(cache, False), _unplaced(cache, False)))
+        entries = self._cache._current_entries
+        return (self._cache._key(key) for key, _ in chain(_placed(entries), _unplaced(entries)))
 
     def __reversed__(self) -> Iterator[Any]:
-        cache = self._cache._current.cache
-        return (self._cache._key(key) for key, _ in chain(_unplaced(cache, True), _placed(cache, True)))
+        entries = self._cache._current_entries
+        pairs = chain(_unplaced(entries, reverse=True), _placed(entries, reverse=True))
+        return (self._cache._key(key) for key, _ in pairs)
 
     def __len__(self) -> int:
         return len(self._cache)
@@ -385,33 +408,41 @@ class Index(MutableMapping[Any, Any]):
         return f"{type(self).__name__}({self.directory!r})"
 
 
-# -- the positions of an Index: `o` KEY has the position, `p` POSITION has the key, and `o` alone the last position ---
-def _place(cache: native.Cache, key: Any) -> None:
-    """Give a key the last position. `cache` is the view of a transaction."""
-    txn, prefix, encoded = cache._store.db, cache._entries[:-1], cache._name(key)[cache._cut :]
-    if old := txn.get(prefix + b"o" + encoded):
-        txn.delete(prefix + b"p" + old)
-    position = (int.from_bytes(txn.get(prefix + b"o") or b"") + 1).to_bytes(8)
-    txn.put(prefix + b"o", position)
-    txn.put(prefix + b"o" + encoded, position)
-    txn.put(prefix + b"p" + position, encoded)
+# -- the positions of an Index ----------------------------------------------------------------------------------------
+def _place(view: native.Cache, key: Any) -> None:
+    """Give a key the last position. `view` is that of a transaction."""
+    entries = native.entries_of(view)
+    txn, encoded = entries.store.db, entries.name(key).removeprefix(entries.name_prefix)
+    position_of, key_at = entries.prefix + POSITION_OF, entries.prefix + KEY_AT
+    if old := txn.get(position_of + encoded):
+        txn.delete(key_at + old)
+    position = (int.from_bytes(txn.get(position_of) or b"") + 1).to_bytes(POSITION_BYTES)
+    txn.put(position_of, position)
+    txn.put(position_of + encoded, position)
+    txn.put(key_at + position, encoded)
 
 
-def _remove(cache: native.Cache, key: Any) -> bool:
-    txn, prefix, encoded = cache._store.db, cache._entries[:-1], cache._name(key)[cache._cut :]
-    if position := txn.get(prefix + b"o" + encoded):
-        txn.delete(prefix + b"o" + encoded)
-        txn.delete(prefix + b"p" + position)
-    return cache.delete(key)
+def _remove(view: native.Cache, key: Any) -> bool:
+    """Remove a key and its position. Return False if it was missing."""
+    entries = native.entries_of(view)
+    txn, row = entries.store.db, _position_row(entries, entries.name(key))
+    if position := txn.get(row):
+        txn.delete(row)
+        txn.delete(entries.prefix + KEY_AT + position)
+    return view.delete(key)
 
 
-def _placed(cache: native.Cache, reverse: bool) -> Iterator[tuple[Any, bytes]]:
-    prefix = cache._entries[:-1]
-    names = (cache._entries + name for _, name in scan(cache._store, prefix + b"p", prefix + b"q", reverse=reverse))
-    return cache._decoded((name, entry) for name in names if (entry := cache._fetch(name)))
+def _position_row(entries: Entries, name: bytes) -> bytes:
+    return entries.prefix + POSITION_OF + name.removeprefix(entries.name_prefix)
 
 
-def _unplaced(cache: native.Cache, reverse: bool) -> Iterator[tuple[Any, bytes]]:
-    pairs = scan(cache._store, cache._entries, cache._entries + b"\xff", reverse=reverse)
-    positions = cache._entries[:-1] + b"o"
-    yield from cache._decoded(pair for pair in pairs if not cache._fetch(positions + pair[0][cache._cut :]))
+def _placed(entries: Entries, *, reverse: bool = False) -> Iterator[tuple[Any, bytes]]:
+    """Yield the keys that have a position, with their entries, in the order of insertion."""
+    names = (entries.name_prefix + encoded for _, encoded in entries.rows(entries.prefix + KEY_AT, reverse=reverse))
+    return entries.with_keys((name, entry) for name in names if (entry := entries.fetch(name)))
+
+
+def _unplaced(entries: Entries, *, reverse: bool = False) -> Iterator[tuple[Any, bytes]]:
+    """Yield the other keys with their entries."""
+    rows = entries.rows(entries.name_prefix, reverse=reverse)
+    return entries.with_keys((name, entry) for name, entry in rows if not entries.fetch(_position_row(entries, name)))

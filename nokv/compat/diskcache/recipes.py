@@ -40,7 +40,7 @@ class _Recipe:
 
 
 class Averager(_Recipe):
-    """A running average."""
+    """A running average. Its state is the total and the count."""
 
     def add(self, value: float) -> None:
         self._update((0.0, 0), lambda state: (state[0] + value, state[1] + 1))
@@ -93,11 +93,21 @@ class RLock(_Mutex):
 
     def _try(self) -> bool:
         me = _this_thread()
-        return self._update((None, 0), lambda state: (me, state[1] + 1) if state[0] == me or not state[1] else None)
+
+        def acquire(state: tuple[str | None, int]) -> tuple[str, int] | None:
+            owner, depth = state
+            return (me, depth + 1) if owner == me or not depth else None
+
+        return self._update((None, 0), acquire)
 
     def release(self) -> None:
         me = _this_thread()
-        if not self._update((None, 0), lambda state: (me, state[1] - 1) if state[0] == me and state[1] else None):
+
+        def release(state: tuple[str | None, int]) -> tuple[str, int] | None:
+            owner, depth = state
+            return (me, depth - 1) if owner == me and depth else None
+
+        if not self._update((None, 0), release):
             raise AssertionError("cannot release un-acquired lock")
 
 
@@ -213,8 +223,9 @@ class _EarlyMemo(Memo):
         if (found := self.get(entry)) is MISSING:
             return self._compute(entry, args, kwargs)
         value, took_s, expires_at = found
-        if time.time() - took_s * self.beta * math.log(1 - random.random()) >= expires_at:
-            try:
+        head_start_s = -took_s * self.beta * math.log(1 - random.random())  # exponentially distributed
+        if time.time() + head_start_s >= expires_at:
+            try:  # Only the caller that adds this key starts a thread.
                 first = self.cache.add(f"{entry}~", None, took_s, retry=True)
             except NoKVError:
                 first = False

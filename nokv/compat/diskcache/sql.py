@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from nokv.cache.cache import Cache
+from nokv.cache.cache import Cache, entries_of
 from nokv.cache.codec import Record
 from nokv.cache.memoize import MISSING
 from nokv.errors import NotSupported, UsageError
@@ -63,7 +63,7 @@ class Connection:
             if match[1]:
                 cache.set(key, value)
             else:  # an update keeps the expiry and the tag
-                cache._change(key, lambda _: value)
+                entries_of(cache).change(key, lambda _: value)
             return Cursor([])
         raise NotSupported(f"this cache is not in SQLite, and cannot run {statement!r}", hint="use its methods")
 
