@@ -18,7 +18,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -40,8 +40,13 @@ __all__ = ["NoKVSaver"]
 _HEAD, _STATE, _WRITE = "head", "state", "write"
 _NO_TASK = ("", 0)
 
-_Place = tuple[str, str, str]
-"""The thread, the namespace and the id of a checkpoint."""
+
+class _Place(NamedTuple):
+    """The part of a record's key that names its checkpoint."""
+
+    thread: str
+    namespace: str
+    checkpoint_id: str
 
 
 class NoKVSaver(BaseCheckpointSaver[int]):
@@ -63,9 +68,9 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         with self.db.snapshot() as snapshot:
             blobs = self._blobs.within(snapshot)
             if checkpoint_id := get_checkpoint_id(config):
-                return self._load(blobs, (thread, namespace, checkpoint_id), {})
+                return self._load(blobs, _Place(thread, namespace, checkpoint_id), {})
             for key, _size in blobs.sizes((_HEAD, thread, namespace), reverse=True, limit=1):
-                return self._load(blobs, key[1:4], {})
+                return self._load(blobs, _place_of(key), {})
         return None
 
     def list(
@@ -82,7 +87,7 @@ class NoKVSaver(BaseCheckpointSaver[int]):
 
         def matching() -> Iterator[CheckpointTuple]:
             for place in self._places(config):
-                if (only_id and place[2] != only_id) or (before_id and place[2] >= before_id):
+                if (only_id and place.checkpoint_id != only_id) or (before_id and place.checkpoint_id >= before_id):
                     continue
                 with self.db.snapshot() as snapshot:
                     found = self._load(self._blobs.within(snapshot), place, filter or {})
@@ -96,9 +101,9 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         prefix = [_HEAD] if config is None else [_HEAD, _thread_of(config)]
         namespace = None if config is None else config["configurable"].get("checkpoint_ns")
         if namespace is not None:  # Ids rise with time, so the checkpoints of one namespace are already in order.
-            return (key[1:4] for key, _size in self._blobs.sizes((*prefix, namespace), reverse=True))
-        places = [key[1:4] for key, _size in self._blobs.sizes(tuple(prefix))]
-        return sorted(places, key=lambda place: place[2], reverse=True)
+            return (_place_of(key) for key, _size in self._blobs.sizes((*prefix, namespace), reverse=True))
+        places = [_place_of(key) for key, _size in self._blobs.sizes(tuple(prefix))]
+        return sorted(places, key=lambda place: place.checkpoint_id, reverse=True)
 
     def _load(self, blobs: Blobs, place: _Place, wanted: dict[str, Any]) -> CheckpointTuple | None:
         """Return a checkpoint, or None if it does not exist or if its metadata differs from `wanted`."""
@@ -114,7 +119,7 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         for (*_, task_id, _index), record in blobs.items((_WRITE, *place)):
             value, (channel, _task_path) = self._decode(record)
             writes.append((task_id, channel, value))
-        parent = _config_of((*place[:2], parent_id)) if parent_id else None
+        parent = _config_of(place._replace(checkpoint_id=parent_id)) if parent_id else None
         return CheckpointTuple(_config_of(place), self._decode(state)[0], metadata, parent, writes)
 
     # -- writing ------------------------------------------------------------------------------------------------------
@@ -125,7 +130,7 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        place = _thread_of(config), config["configurable"].get("checkpoint_ns", ""), checkpoint["id"]
+        place = _Place(_thread_of(config), config["configurable"].get("checkpoint_ns", ""), checkpoint["id"])
         head = self._encode(get_checkpoint_metadata(config, metadata), get_checkpoint_id(config))
         state = self._encode(checkpoint)
 
@@ -141,7 +146,7 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         settings = config["configurable"]
-        place = _thread_of(config), settings.get("checkpoint_ns", ""), settings["checkpoint_id"]
+        place = _Place(_thread_of(config), settings.get("checkpoint_ns", ""), settings["checkpoint_id"])
         records = {
             WRITES_IDX_MAP.get(channel, index): self._encode(value, channel, task_path)
             for index, (channel, value) in enumerate(writes)
@@ -187,8 +192,8 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
         found = self.list(config, filter=filter, before=before, limit=limit)
-        while (one := await asyncio.to_thread(next, found, None)) is not None:
-            yield one
+        while (checkpoint := await asyncio.to_thread(next, found, None)) is not None:
+            yield checkpoint
 
     async def aput(
         self,
@@ -206,6 +211,11 @@ class NoKVSaver(BaseCheckpointSaver[int]):
 
     async def adelete_thread(self, thread_id: str) -> None:
         await asyncio.to_thread(self.delete_thread, thread_id)
+
+
+def _place_of(key: tuple[Any, ...]) -> _Place:
+    _kind, thread, namespace, checkpoint_id, *_ = key
+    return _Place(thread, namespace, checkpoint_id)
 
 
 def _thread_of(config: RunnableConfig) -> str:

@@ -21,6 +21,7 @@ docs/internals/formats/order.md has the layout.
 
 from __future__ import annotations
 
+import enum
 import threading
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable
@@ -41,7 +42,8 @@ VERSION = 1
 LABELS, VALUES = b"\0", b"\1"  # the first byte of an engine key; the empty key holds the comparator's name
 LABEL_BYTES = 16
 NUMBER_BYTES = 8
-SPACE = 1 << 8 * LABEL_BYTES
+SPACE = 1 << 8 * LABEL_BYTES  # above all labels; as a neighbour's label, it means that there is no greater key
+NO_SMALLER = -1  # likewise, there is no smaller key
 STRIDE = 1 << 64
 RUN_BITS = 16  # in a sorted run, a key uses 2^-16 of the gap
 FULL_BITS = 4  # a window of 2^(4i) labels holds less than 2^i keys
@@ -58,6 +60,21 @@ class ComparatorFailed(Exception):
         self.error = error
 
 
+class _Direction(enum.Enum):
+    """Where a new key lies relative to the one that was added before it."""
+
+    ASCENDING = enum.auto()  # directly after it
+    DESCENDING = enum.auto()  # directly before it
+    ELSEWHERE = enum.auto()
+
+
+class _Latest(NamedTuple):
+    """The key that was added last. Two keys in a row with the same direction count as a sorted run."""
+
+    label: int = NO_SMALLER
+    direction: _Direction = _Direction.ELSEWHERE
+
+
 class Entry(NamedTuple):
     label: int
     number: int  # the number under which its value is stored
@@ -65,7 +82,8 @@ class Entry(NamedTuple):
 
 
 def _label_key(label: int) -> bytes:
-    return LABELS + label.to_bytes(LABEL_BYTES)
+    """Return the engine key of a label. For SPACE, return the end of all of them."""
+    return LABELS + label.to_bytes(LABEL_BYTES) if label < SPACE else VALUES
 
 
 def _value_key(number: int) -> bytes:
@@ -99,7 +117,8 @@ def find_order(db: DB) -> tuple[str, bytes] | None:
     The family is also recognized by its first record, because a repair without a manifest loses the names of
     families."""
     names = db.families()
-    for name in [FAMILY] if FAMILY in names else [name for name in names if name.startswith(NAMELESS)]:
+    candidates = [FAMILY] if FAMILY in names else [name for name in names if name.startswith(NAMELESS)]
+    for name in candidates:
         record = db.family(name).get(b"")
         if record is not None and (name == FAMILY or record.startswith(MAGIC)):
             return name, decode_name(record, db.path)
@@ -133,16 +152,20 @@ class _View:
 
 
 def _find(view: _View | _Draft, compare: Compare, key: bytes) -> tuple[Entry | None, int, int]:
-    """Search for `key`. Return its entry or None, the label of the last smaller key or -1, and the label of the first
-    greater key or SPACE. The labels are meaningless if the key was found."""
+    """Search for `key`. Return its entry or None, and the labels of the last smaller and the first greater key.
+
+    The labels are meaningless if the key was found."""
+    # Try the end first, so that appending a key takes one comparison.
     last = view.before(SPACE)
     if last is None:
-        return None, -1, SPACE
+        return None, NO_SMALLER, SPACE
     side = compare(key, last.key)
     if side == 0:
-        return last, -1, SPACE
+        return last, NO_SMALLER, SPACE
     if side > 0:
         return None, last.label, SPACE
+
+    # Bisect the labels. Most are unused, so compare with the nearest entry above the middle, or else below it.
     # Entries below `low` are smaller, those from `high` on are greater, and there are none in [high, greater).
     low, high, greater = 0, last.label, last.label
     while low < high:
@@ -156,7 +179,7 @@ def _find(view: _View | _Draft, compare: Compare, key: bytes) -> tuple[Entry | N
             bound = entry.label
         side = compare(key, entry.key)
         if side == 0:
-            return entry, -1, SPACE
+            return entry, NO_SMALLER, SPACE
         if side > 0:
             low = entry.label + 1
         else:
@@ -164,22 +187,20 @@ def _find(view: _View | _Draft, compare: Compare, key: bytes) -> tuple[Entry | N
     return None, low - 1, greater
 
 
-def _pick(smaller: int, greater: int, run: int) -> int | None:
-    """Return a label between the two, or None if there is none. -1 and SPACE stand for a missing key on that side.
-
-    `run` is 1 if keys arrive in ascending order, -1 in descending order, and 0 otherwise."""
-    if smaller < 0 and greater == SPACE:
+def _pick(smaller: int, greater: int, run: _Direction) -> int | None:
+    """Return a label between those of two adjacent keys, or None if there is none."""
+    if smaller == NO_SMALLER and greater == SPACE:
         return SPACE // 2
     if greater == SPACE and smaller + STRIDE < SPACE:
         return smaller + STRIDE
-    if smaller < 0 and greater >= STRIDE:
+    if smaller == NO_SMALLER and greater >= STRIDE:
         return greater - STRIDE
     room = greater - smaller
     if room < 2:
         return None
-    if run > 0:
+    if run is _Direction.ASCENDING:
         return smaller + max(room >> RUN_BITS, 1)
-    if run < 0:
+    if run is _Direction.DESCENDING:
         return greater - max(room >> RUN_BITS, 1)
     return smaller + room // 2
 
@@ -189,57 +210,59 @@ class _Windows:
 
     def __init__(self) -> None:
         self._starts: list[int] = []
-        self._ends: list[int] = []
+        self._windows: list[range] = []
 
-    def add(self, start: int, end: int) -> None:
-        """Add a window. Any two windows are either disjoint or nested."""
-        around = self.around(start)
-        if around is not None and around[1] >= end:
+    def add(self, window: range) -> None:
+        """Add a window. Any two are either disjoint or nested, and only the outer one is kept."""
+        around = self.around(window.start)
+        if around is not None and around.stop >= window.stop:
             return
-        low, high = bisect_left(self._starts, start), bisect_left(self._starts, end)
-        self._starts[low:high] = [start]
-        self._ends[low:high] = [end]
+        inner = slice(bisect_left(self._starts, window.start), bisect_left(self._starts, window.stop))
+        self._starts[inner] = [window.start]
+        self._windows[inner] = [window]
 
-    def around(self, label: int) -> tuple[int, int] | None:
-        at = bisect_right(self._starts, label) - 1
-        return (self._starts[at], self._ends[at]) if at >= 0 and label < self._ends[at] else None
+    def around(self, label: int) -> range | None:
+        """Return the window that contains a label, or None."""
+        index = bisect_right(self._starts, label) - 1
+        return self._windows[index] if index >= 0 and label in self._windows[index] else None
 
 
 class _Draft:
     """A batch under construction, on top of the view with which it began. Lookups see the operations so far."""
 
-    def __init__(self, view: _View, compare: Compare, next_number: int, latest: tuple[int, int]) -> None:
+    def __init__(self, view: _View, compare: Compare, next_number: int, latest: _Latest) -> None:
         self._view = view
         self._compare = compare
-        self._first_number = next_number
+        self._first_number = next_number  # values from this number on are not in the database yet
         self.next_number = next_number
-        self.latest = latest  # the newest key's label, and its side relative to the previous key
+        self.latest = latest
         self._gone: set[int] = set()  # labels of the view that no longer count
-        self._fresh: dict[int, Entry] = {}
+        self._fresh: dict[int, Entry] = {}  # the entries that this batch writes, by label
         self._labels: list[int] = []  # of `_fresh`, sorted
         self._windows = _Windows()  # where nothing of the view counts any more
-        self._values: dict[int, bytes | None] = {}
+        self._values: dict[int, bytes | None] = {}  # by number; None is a delete
 
     def after(self, label: int) -> Entry | None:
-        at = bisect_left(self._labels, label)
-        fresh = self._fresh[self._labels[at]] if at < len(self._labels) else None
+        """Like `_View.after`. A window that has been spread is skipped with one seek."""
+        index = bisect_left(self._labels, label)
+        fresh = self._fresh[self._labels[index]] if index < len(self._labels) else None
         stored = self._view.after(label)
         while stored is not None and stored.label in self._gone:
             window = self._windows.around(stored.label)
             if window is not None:
-                stored = self._view.after(window[1])
+                stored = self._view.after(window.stop)
             else:
                 stored = self._view.here() if self._view.iterator.next() else None
         return min((entry for entry in (fresh, stored) if entry is not None), default=None)
 
     def before(self, label: int) -> Entry | None:
-        at = bisect_left(self._labels, label)
-        fresh = self._fresh[self._labels[at - 1]] if at else None
+        index = bisect_left(self._labels, label)
+        fresh = self._fresh[self._labels[index - 1]] if index else None
         stored = self._view.before(label)
         while stored is not None and stored.label in self._gone:
             window = self._windows.around(stored.label)
             if window is not None:
-                stored = self._view.before(window[0])
+                stored = self._view.before(window.start)
             else:
                 stored = self._view.here() if self._view.iterator.prev() else None
         return max((entry for entry in (fresh, stored) if entry is not None), default=None)
@@ -248,22 +271,27 @@ class _Draft:
         entry, smaller, greater = _find(self, self._compare, key)
         if entry is not None:
             self._values[entry.number] = value
-            if entry.key != key:
+            if entry.key != key:  # the comparator takes other bytes for the same key, and the newest ones are kept
                 self._remove(entry.label)
                 self._place(Entry(entry.label, entry.number, key))
             return
-        latest, way = self.latest
-        side = 1 if smaller == latest else -1 if greater == latest else 0
-        run = side if side == way else 0
+
+        direction = _Direction.ELSEWHERE
+        if smaller == self.latest.label:
+            direction = _Direction.ASCENDING
+        elif greater == self.latest.label:
+            direction = _Direction.DESCENDING
+        run = direction if direction is self.latest.direction else _Direction.ELSEWHERE
+
         label = _pick(smaller, greater, run)
         if label is None:
-            moved = self._spread(smaller if smaller >= 0 else greater)
+            moved = self._spread(greater if smaller == NO_SMALLER else smaller)
             label = _pick(moved.get(smaller, smaller), moved.get(greater, greater), run)
             assert label is not None  # a window leaves room beside each of its entries
         self._place(Entry(label, self.next_number, key))
         self._values[self.next_number] = value
         self.next_number += 1
-        self.latest = label, side
+        self.latest = _Latest(label, direction)
 
     def delete(self, key: bytes) -> None:
         entry, _, _ = _find(self, self._compare, key)
@@ -285,37 +313,40 @@ class _Draft:
         else:
             self._gone.add(label)
 
-    def _spread(self, at: int) -> dict[int, int]:
-        """Spread the entries around `at` evenly over the smallest window that is not full. Return {old label: new
-        label}."""
+    def _spread(self, label: int) -> dict[int, int]:
+        """Spread the entries around `label` evenly over the smallest window that is not full.
+
+        Return the new labels by the old ones."""
+        # 1. Double the window, and collect the entries of each new half, until there are few enough.
         entries: list[Entry] = []
-        start = end = at
+        start = end = label
         for bits in range(1, 8 * LABEL_BYTES + 1):
             width = 1 << bits
-            base = at & -width
-            found: list[Entry] = []
+            base = label - label % width
+            lower: list[Entry] = []
             entry = self.before(start)
             while entry is not None and entry.label >= base:
-                found.append(entry)
+                lower.append(entry)
                 entry = self.before(entry.label)
-            entries[:0] = reversed(found)
+            entries[:0] = reversed(lower)
             entry = self.after(end)
             while entry is not None and entry.label < base + width:
                 entries.append(entry)
                 entry = self.after(entry.label + 1)
             start, end = base, base + width
-            if len(entries) < 1 << bits // FULL_BITS:
+            if len(entries) < 2 ** (bits // FULL_BITS):
                 break
         else:
             raise UsageError(f"more than 2^{8 * LABEL_BYTES // FULL_BITS} keys cannot be ordered")
+
+        # 2. Give them new labels. All are removed first, because a new label may be another entry's old one.
         for entry in entries:
             self._remove(entry.label)
-        self._windows.add(start, end)
-        step = width // (len(entries) + 1)
-        moved = {}
-        for turn, entry in enumerate(entries, 1):
-            moved[entry.label] = base + turn * step
-            self._place(entry._replace(label=base + turn * step))
+        self._windows.add(range(start, end))
+        distance = width // (len(entries) + 1)
+        moved = {entry.label: start + place * distance for place, entry in enumerate(entries, 1)}
+        for entry in entries:
+            self._place(entry._replace(label=moved[entry.label]))
         return moved
 
     def batch(self, family: int) -> WriteBatch:
@@ -342,7 +373,7 @@ class Order:
         self._function = compare
         self._lock = interrupt_safe(threading.Lock())
         self._writer = 0  # the thread that holds it
-        self._latest = -1, 0
+        self._latest = _Latest()
         with self._family.iterator(VALUES) as it:
             self._next_number = int.from_bytes(it.key[1:]) + 1 if it.seek_last() else 0
 
@@ -355,9 +386,12 @@ class Order:
         return self._db.path
 
     def compare(self, a: bytes, b: bytes) -> int:
+        """Return the sign of the comparator's answer. Raises ComparatorFailed."""
         try:
             answer = self._function(a, b)
-            return 1 if answer > 0 else -1 if answer < 0 else 0
+            if answer > 0:
+                return 1
+            return -1 if answer < 0 else 0
         except BaseException as error:
             raise ComparatorFailed(error) from error
 
@@ -403,9 +437,9 @@ class Order:
         """Return the engine keys that bound the labels of start <= key < stop."""
         with self._family.iterator(LABELS, VALUES) as it:
             view = _View(it, self.path)
-            low = self.first_label(view, start, True) if start is not None else 0
-            high = self.first_label(view, stop, True) if stop is not None else SPACE
-        return _label_key(low) if low < SPACE else VALUES, _label_key(high) if high < SPACE else VALUES
+            low = self.first_label(view, start, include=True) if start is not None else 0
+            high = self.first_label(view, stop, include=True) if stop is not None else SPACE
+        return _label_key(low), _label_key(high)
 
     def compact(self, start: bytes | None, stop: bytes | None) -> None:
         low, high = self.bounds(start, stop)
@@ -418,13 +452,17 @@ class Order:
     def family_id(self) -> int:
         return self._family.id
 
-    def first_label(self, view: _View, key: bytes, include: bool) -> int:
+    def first_label(self, view: _View, key: bytes, *, include: bool) -> int:
         """Return the label of the first entry at or after `key`. Without `include`, return the first one after it."""
         entry, _, greater = _find(view, self.compare, key)
-        return greater if entry is None else entry.label if include else entry.label + 1
+        if entry is None:
+            return greater
+        return entry.label if include else entry.label + 1
 
 
 class OrderSnapshot:
+    """A consistent view of the ordered keys."""
+
     def __init__(self, order: Order, snapshot: Snapshot, family: str) -> None:
         self.order = order
         self.snapshot = snapshot
@@ -480,33 +518,34 @@ class OrderPosition:
         self._view = _View(iterator, source.order.path)
         self._entry: Entry | None = None
         order = source.order
-        self._low = 0 if low is None else order.first_label(self._view, low, include_low)
-        self._high = SPACE if high is None else order.first_label(self._view, high, not include_high)
+        self._low = 0 if low is None else order.first_label(self._view, low, include=include_low)
+        self._high = SPACE if high is None else order.first_label(self._view, high, include=not include_high)
 
-    def _stand(self, entry: Entry | None) -> bool:
+    def _move_to(self, entry: Entry | None) -> bool:
+        """Make `entry` the current one if it is within the bounds. Return True if it is."""
         self._entry = entry if entry is not None and self._low <= entry.label < self._high else None
         return self._entry is not None
 
     def seek_first(self) -> bool:
-        return self._stand(self._view.after(self._low))
+        return self._move_to(self._view.after(self._low))
 
     def seek_last(self) -> bool:
-        return self._stand(self._view.before(self._high))
+        return self._move_to(self._view.before(self._high))
 
     def seek(self, key: bytes) -> bool:
         self._entry = None  # in case the comparator raises
-        label = self._source.order.first_label(self._view, key, True)
-        return self._stand(self._view.after(max(label, self._low)))
+        label = self._source.order.first_label(self._view, key, include=True)
+        return self._move_to(self._view.after(max(label, self._low)))
 
     def next(self) -> bool:
-        self._on()
-        return self._stand(self._view.here() if self._iterator.next() else None)
+        self._current()
+        return self._move_to(self._view.here() if self._iterator.next() else None)
 
     def prev(self) -> bool:
-        self._on()
-        return self._stand(self._view.here() if self._iterator.prev() else None)
+        self._current()
+        return self._move_to(self._view.here() if self._iterator.prev() else None)
 
-    def _on(self) -> Entry:
+    def _current(self) -> Entry:
         if self._entry is None:
             raise UsageError("the iterator is not on an entry")
         return self._entry
@@ -517,11 +556,11 @@ class OrderPosition:
 
     @property
     def key(self) -> bytes:
-        return self._on().key
+        return self._current().key
 
     @property
     def value(self) -> bytes:
-        return self._source.value(self._on())
+        return self._source.value(self._current())
 
     @property
     def closed(self) -> bool:

@@ -1,4 +1,12 @@
-"""plyvel's DB, PrefixedDB and Snapshot."""
+"""plyvel's DB, PrefixedDB and Snapshot.
+
+Programs depend on the type and the text of plyvel's errors, so each method checks its arguments as plyvel does
+(arguments.py), and translates the engine's errors (errors.py). Options that only tune LevelDB are checked too, even
+where they have no effect here.
+
+Keys in byte order go straight to the engine. With a comparator they go through an `Order` (nokv/compat/order.py), which
+has the same methods. `_store` is whichever of the two a database uses.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +81,8 @@ class _Iterated:
 
 
 class DB(_Iterated):
+    """A directory of NoKV with the interface of `plyvel.DB`. Any thread may use it."""
+
     def __init__(
         self,
         name: str | bytes | os.PathLike[str],
@@ -93,7 +103,7 @@ class DB(_Iterated):
     ) -> None:
         path = path_of(name)
         create = flag(create_if_missing, "create_if_missing")
-        fresh = flag(error_if_exists, "error_if_exists")
+        must_be_new = flag(error_if_exists, "error_if_exists")
         options = engine_options(
             paranoid_checks=paranoid_checks,
             write_buffer_size=write_buffer_size,
@@ -105,14 +115,14 @@ class DB(_Iterated):
             compression=compression,
             bloom_filter_bits=bloom_filter_bits,
         )
-        function, order = checked_comparator(comparator, comparator_name)
-        if fresh and os.path.exists(os.path.join(path, "CURRENT")):
+        function, order_name = checked_comparator(comparator, comparator_name)
+        if must_be_new and os.path.exists(os.path.join(path, "CURRENT")):
             raise Error(f"Invalid argument: {path}: exists (error_if_exists is true)")
         self._name = name
         self._db = open_engine(path, create, options)
         try:
             with database_errors:
-                self._order = ordered(self._db, function, order)
+                self._order = ordered(self._db, function, order_name)
         except BaseException:
             self._db.close()
             raise
@@ -188,7 +198,7 @@ class DB(_Iterated):
     def raw_iterator(self, *, verify_checksums: bool = False, fill_cache: bool = True) -> RawIterator:
         read_flags(verify_checksums, fill_cache)
         with iterator_errors:
-            return RawIterator(self, between(self, self._store, None, None, True, False))
+            return RawIterator(self, between(self, self._store, None, None, include_low=True, include_high=False))
 
     def snapshot(self) -> Snapshot:
         return Snapshot(db=self)
@@ -221,7 +231,7 @@ class DB(_Iterated):
     def _size(self, levels: Any, start: bytes, stop: bytes) -> int:
         if type(start) is not bytes or type(stop) is not bytes:
             raise TypeError("Start and stop of range must be byte strings")
-        if self._order is None:
+        if self._order is None:  # In a table, a key begins with the id of its family, which is 0 here.
             return table_bytes(levels, b"\0" + start, b"\0" + stop)
         family = bytes((self._order.family_id,))
         # Values are stored apart from their keys. Assume that the range has the same share of both.
@@ -240,6 +250,8 @@ class DB(_Iterated):
 
 
 class PrefixedDB(_Iterated):
+    """The keys of a database that begin with a prefix. Its methods take and return keys without that prefix."""
+
     def __init__(self, *, db: DB, prefix: bytes) -> None:
         if not isinstance(db, DB):
             wrong("db", "plyvel.DB", db)
@@ -335,27 +347,20 @@ class Snapshot(_Iterated):
         read_flags(verify_checksums, fill_cache)
         source = self._source()
         with snapshot_errors:
-            return RawIterator(self._db, between(self._db, source, None, None, True, False))
+            return RawIterator(self._db, between(self._db, source, None, None, include_low=True, include_high=False))
 
 
 def ordered(db: Engine, function: Callable[[bytes, bytes], Any] | None, name: bytes) -> Order | None:
     """Return the directory's custom order, or None for byte order. A directory without keys accepts any order."""
-    found = find_order(db)
-    if found is None:
-        if name == BYTEWISE:
-            return None
-        if not any(True for _ in db.scan(values=False, limit=1)):
-            assert function is not None  # or the name would be BYTEWISE
-            return Order(db, create_order(db, name), function)
-        existing = BYTEWISE
-    else:
-        existing = found[1]
+    family, existing = find_order(db) or (None, BYTEWISE)
+    if family is None and name != BYTEWISE and not any(True for _ in db.scan(values=False, limit=1)):
+        family, existing = create_order(db, name), name
     if existing != name:
         raise UsageError(
             f"{existing.decode('latin-1')} does not match existing comparator : {name.decode('latin-1')}",
             hint=f"{db.path} is ordered by the first; open it with that comparator and name",
         )
-    return Order(db, found[0], function or compare_bytes) if found is not None else None
+    return None if family is None else Order(db, family, function or compare_bytes)
 
 
 def compare_bytes(a: bytes, b: bytes) -> int:

@@ -38,6 +38,7 @@ def between(
     if db._order is not None:
         position = source.iterator(low, high, include_low, include_high)
         return position
+    # The engine's range includes its start and excludes its end. The key after any key is that key with a zero byte.
     low = low or b""
     if not include_low:
         low += b"\0"
@@ -76,6 +77,8 @@ def iterate(
     read_flags(verify_checksums, fill_cache)
     if db.closed:
         raise RuntimeError(ITERATOR_CLOSED)
+
+    # Turn the prefixes into bounds on the whole keys.
     if prefix is not None:
         if start is not None or stop is not None:
             raise TypeError("'prefix' cannot be used together with 'start' or 'stop'")
@@ -98,7 +101,7 @@ class BaseIterator:
         self._db = db
         self._position = position
 
-    def _it(self) -> Position:
+    def _open_position(self) -> Position:
         if self._position.closed or self._db.closed:
             raise RuntimeError(ITERATOR_CLOSED)
         return self._position
@@ -134,8 +137,8 @@ class Iterator(BaseIterator):
         last: bytes | None,
     ) -> None:
         super().__init__(db, position)
-        self._prefix = len(prefix)
         self._head = prefix
+        self._head_size = len(prefix)
         self._last = last
         self._reverse = reverse
         self._keys = keys
@@ -153,7 +156,7 @@ class Iterator(BaseIterator):
         return self._right() if self._reverse else self._left()
 
     def _right(self) -> Any:
-        it = self._it()
+        it = self._open_position()
         with iterator_errors:
             if it.valid:
                 item = self._item(it)
@@ -162,33 +165,34 @@ class Iterator(BaseIterator):
         raise StopIteration
 
     def _left(self) -> Any:
-        it = self._it()
+        it = self._open_position()
         with iterator_errors:
-            if it.prev() if it.valid else it.seek_last():
+            has_moved = it.prev() if it.valid else it.seek_last()
+            if has_moved:
                 return self._item(it)
-            it.seek_first()
+            it.seek_first()  # an invalid position would mean the end, and this iterator is at the start
         raise StopIteration
 
     def _item(self, it: Position) -> Any:
         if not self._keys:
             return it.value if self._values else None
-        key = it.key[self._prefix :]
+        key = it.key[self._head_size :]
         return (key, it.value) if self._values else key
 
     def seek_to_start(self) -> None:
-        it = self._it()
+        it = self._open_position()
         with iterator_errors:
             it.seek_first()
 
     def seek_to_stop(self) -> None:
-        it = self._it()
+        it = self._open_position()
         with iterator_errors:
             if it.seek_last():
                 it.next()
 
     def seek(self, target: bytes) -> None:
         target = self._head + checked_bytes(target, "target")
-        it = self._it()
+        it = self._open_position()
         with iterator_errors:
             if self._last is not None and self._db._compare(target, self._last) > 0:
                 target = self._last
@@ -199,47 +203,47 @@ class RawIterator(BaseIterator):
     """LevelDB's own iterator, which is either on an entry or invalid."""
 
     def valid(self) -> bool:
-        return self._it().valid
+        return self._open_position().valid
 
     def seek_to_first(self) -> None:
-        it = self._it()
+        it = self._open_position()
         with iterator_errors:
             it.seek_first()
 
     def seek_to_last(self) -> None:
-        it = self._it()
+        it = self._open_position()
         with iterator_errors:
             it.seek_last()
 
     def seek(self, target: bytes) -> None:
         checked_bytes(target, "target")
-        it = self._it()
+        it = self._open_position()
         with iterator_errors:
             it.seek(target)
 
-    def _on(self) -> Position:
-        it = self._it()
+    def _valid_position(self) -> Position:
+        it = self._open_position()
         if not it.valid:
             raise IteratorInvalidError
         return it
 
     def next(self) -> None:
-        it = self._on()
+        it = self._valid_position()
         with iterator_errors:
             it.next()
 
     def prev(self) -> None:
-        it = self._on()
+        it = self._valid_position()
         with iterator_errors:
             it.prev()
 
     def key(self) -> bytes:
-        it = self._on()
+        it = self._valid_position()
         with iterator_errors:
             return it.key
 
     def value(self) -> bytes:
-        it = self._on()
+        it = self._valid_position()
         with iterator_errors:
             return it.value
 
