@@ -64,7 +64,7 @@ class CrashFiles:
         self._random = random.Random(seed)
         self._mutex = threading.RLock()
         self._dead = False
-        self._locks: dict[int, list[_CrashLock]] = {}
+        self._locks: dict[int, list[_CrashLock]] = {}  # by the id of the inode
 
     @property
     def operation_count(self) -> int:
@@ -103,7 +103,7 @@ class CrashFiles:
                 if not isinstance(old, Inode):
                     _fail(errno.ENOENT, recycle)
                 effects.append((old_parent, old_name, None))
-                if self._root.links(old) == 1:
+                if self._root.links(old) == 1:  # as on a real disk, a file with other links is not reused
                     inode = old
                     inode.data, inode.durable = bytearray(), bytearray()
                     inode.pending.clear()
@@ -187,7 +187,7 @@ class CrashFiles:
     def remove(self, path: str) -> None:
         with self._mutex:
             number = self._begin("remove", path)
-            self._inode(path)
+            self._inode(path)  # this raises unless it is a file
             parent, name = self._parent(path)
             self._change(number, [(parent, name, None)])
 
@@ -262,6 +262,7 @@ class CrashFiles:
             raise CrashPoint("this process is dead")
 
     def _begin(self, kind: str, path: str, detail: str = "") -> int:
+        """Record an operation and return its number, or crash. `_write` raises by itself, after writing a part."""
         self._check_alive()
         number = len(self.operations) + 1
         self.operations.append(Operation(number, kind, path, detail))
@@ -272,13 +273,11 @@ class CrashFiles:
         return number
 
     def _change(self, number: int, effects: list[tuple[Directory, str, Node | None]]) -> None:
+        """Add and remove names atomically. The change stays unsynced in each directory that it touches."""
         change = NameChange(number, effects)
-        seen: list[Directory] = []
-        for directory, _, _ in effects:
-            if not any(directory is other for other in seen):
-                seen.append(directory)
-                change.apply(directory.names, directory)
-                directory.pending.append(change)
+        for directory in dict.fromkeys(directory for directory, _, _ in effects):
+            change.apply(directory.names, directory)
+            directory.pending.append(change)
 
     def _write(self, path: str, inode: Inode, offset: int, data: Buffer) -> int:
         content = bytes(data)
@@ -296,14 +295,9 @@ class CrashFiles:
             inode.sync(start, end)
 
     def _find(self, path: str) -> Node | None:
-        node: Node = self._root
+        node: Node | None = self._root
         for part in _parts(path):
-            if not isinstance(node, Directory):
-                return None
-            child = node.names.get(part)
-            if child is None:
-                return None
-            node = child
+            node = node.names.get(part) if isinstance(node, Directory) else None
         return node
 
     def _directory(self, path: str) -> Directory:
@@ -323,20 +317,17 @@ class CrashFiles:
         return node
 
     def _parent(self, path: str) -> tuple[Directory, str]:
+        """Return the directory that has the last name of `path`, and that name."""
         parts = _parts(path)
         if not parts:
             _fail(errno.EINVAL, path)
-        node: Node | None = self._root
-        for part in parts[:-1]:
-            node = node.names.get(part) if isinstance(node, Directory) else None
+        node = self._find("/".join(parts[:-1]))
         if not isinstance(node, Directory):
             _fail(errno.ENOENT, path)
         return node, parts[-1]
 
 
 def _fail(code: int, path: str, other: str | None = None) -> NoReturn:
-    if other is None:
-        raise OSError(code, os.strerror(code), path)
     raise OSError(code, os.strerror(code), path, None, other)
 
 

@@ -13,7 +13,7 @@ import itertools
 import random
 import zlib
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from nokv.errors import NoKVError
 from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotPayload, SnapshotReceiver
@@ -43,7 +43,7 @@ class SimLoop:
 
     def __init__(self, clock: FakeClock | None = None) -> None:
         self.clock = clock if clock is not None else FakeClock()
-        self._queue: list[tuple[int, int, SimHandle]] = []
+        self._queue: list[tuple[int, int, SimHandle]] = []  # a heap of (due time in ns, order, handle)
         self._order = itertools.count()
         self.events = 0
 
@@ -113,6 +113,16 @@ class SimEndpoint:
         self._network.carry_snapshot(self, node_id, (group_id, message), payload, done)
 
 
+class _Snapshot(NamedTuple):
+    """A snapshot on its way."""
+
+    message: bytes  # encoded
+    manifest: bytes
+    total_bytes: int
+    chunks: list[tuple[str, bytes]]  # each with the name of its file
+    is_lost: bool  # the stream breaks after half of the chunks
+
+
 class SimNetwork:
     """A simulated network. `loss` and `duplication` are probabilities per batch. Delays are uniform within
     `delay_s`.
@@ -175,6 +185,7 @@ class SimNetwork:
         return self._rng.uniform(*self.delay_s)
 
     def _passes(self, sender: SimEndpoint, node_id: int) -> SimEndpoint | None:
+        """Return the endpoint of a node, or None if a message from `sender` cannot reach it now."""
         target = self._endpoints.get(node_id)
         if target is None or not target.alive or not sender.alive or (sender.node_id, node_id) in self._blocked:
             return None
@@ -221,57 +232,38 @@ class SimNetwork:
         manifest, total = (payload.manifest, payload.total_bytes) if payload is not None else (b"", 0)
         if payload is not None:
             payload.close()
-        lost = self._rng.random() < self.loss
-        self._loop.call_later(
-            self._delay(), self._deliver_snapshot, sender, node_id, encoded, manifest, total, chunks, lost, done
-        )
+        snapshot = _Snapshot(encoded, manifest, total, chunks, is_lost=self._rng.random() < self.loss)
+        self._loop.call_later(self._delay(), self._deliver_snapshot, sender, node_id, snapshot, done)
 
     def _deliver_snapshot(
-        self,
-        sender: SimEndpoint,
-        node_id: int,
-        encoded: bytes,
-        manifest: bytes,
-        total: int,
-        chunks: list[tuple[str, bytes]],
-        lost: bool,
-        done: Callable[[bool], None],
+        self, sender: SimEndpoint, node_id: int, snapshot: _Snapshot, done: Callable[[bool], None]
     ) -> None:
-        accepted = False
         target = self._passes(sender, node_id)
-        if target is not None and target.sink is not None:
-            accepted = self._stage(target, sender.node_id, encoded, manifest, total, chunks, lost)
+        accepted = target is not None and self._stage(target, sender.node_id, snapshot)
         if sender.alive:
             self._loop.call_later(self._delay(), done, accepted)
 
-    def _stage(
-        self,
-        target: SimEndpoint,
-        from_node: int,
-        encoded: bytes,
-        manifest: bytes,
-        total: int,
-        chunks: list[tuple[str, bytes]],
-        lost: bool,
-    ) -> bool:
-        assert target.sink is not None
-        ((group_id, message),) = decode_messages(encoded)
+    def _stage(self, target: SimEndpoint, from_node: int, snapshot: _Snapshot) -> bool:
+        """Hand the files of a snapshot to the target, and then its message. Return True if all of it has arrived."""
+        if target.sink is None:
+            return False
+        ((group_id, message),) = decode_messages(snapshot.message)
         if target.receiver is not None:
+            offer = SnapshotOffer(from_node, group_id, message, snapshot.manifest, snapshot.total_bytes)
+            chunks = snapshot.chunks[: len(snapshot.chunks) // 2] if snapshot.is_lost else snapshot.chunks
             try:
-                staging = target.receiver.begin(SnapshotOffer(from_node, group_id, message, manifest, total))
-                for number, (file, data) in enumerate(chunks):
-                    if lost and number >= len(chunks) // 2:
-                        break
+                staging = target.receiver.begin(offer)
+                for file, data in chunks:
                     staging.write(file, data)
-                if lost:
+                if snapshot.is_lost:
                     staging.abort()
                 else:
                     staging.finish()
             except NoKVError:
                 return False
-        if lost:
+        if snapshot.is_lost:
             return False
-        self._trace(from_node, target.node_id, encoded)
+        self._trace(from_node, target.node_id, snapshot.message)
         target.sink.receive(from_node, [(group_id, message)])
         return True
 
