@@ -43,21 +43,24 @@ SHARED_DIRECTORY = "shared"  # exists while processes share the directory, and a
 SHARED_FILES = ("board", "socket")
 SHARED_MAGIC = b"NoKVSHR\0"  # at the start of the control page
 SHARED_MODES = (0o700, 0o770)  # a folder `shared/` with other permissions is not ours
-SHARED_TABLE = r"[0-9a-f]{16}\.sst"
+SHARED_TABLE = r"[0-9a-f]{16}\.sst"  # the name of a temporary table in `shared/`
+CURRENT_MAGIC = b"nokv "
 TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
 CACHE_LABEL, CACHE_LABEL_MAGIC = "NOKV-CACHE", b"NoKV cache label 1\n"  # docs/internals/formats/cache.md
 # The files with fixed names, and their first bytes.
 FIXED_NAMES = {
-    CURRENT: b"nokv ",
+    CURRENT: CURRENT_MAGIC,
     PROGRESS: PROGRESS_MAGIC,
     MODE_FILE: b'{\n  "format": ',
     CACHE_LABEL: CACHE_LABEL_MAGIC,
 }
-SINGLE_FILES = r"(?i).+\.(db|db3|sqlite|sqlite3|bolt|etcd)"
+SINGLE_FILES = r"(?i).+\.(db|db3|sqlite|sqlite3|bolt|etcd)"  # the names of stores that are one file
 FILES_MAX = 100  # maximum number of such files that are examined
 BOLT_MAGIC = struct.pack("<I", 0xED0CDAED)
+BOLT_MAGIC_OFFSET = SEGMENT_MAGIC_OFFSET = 16  # after the header of a page, and after that of a record
 
+# A name that is typical of another store's directory, and that store.
 MARKS = {
     "data.mdb": "an LMDB environment",
     "member/snap": "an etcd data directory",
@@ -82,16 +85,16 @@ def holds_database(files: Files, path: str) -> bool:
     for name in files.listdir(path):
         file = f"{path}/{name}"
         if name == CURRENT:
-            found = _part(files, file, 0, 5) == b"nokv "
+            is_ours = _has_bytes(files, file, CURRENT_MAGIC)
         elif manifest_number(name) is not None:
-            found = _part(files, file, 0, 8) == MANIFEST_MAGIC
+            is_ours = _has_bytes(files, file, MANIFEST_MAGIC)
         elif value_number(name) is not None:
-            found = _part(files, file, 0, 8) == VALUE_MAGIC
+            is_ours = _has_bytes(files, file, VALUE_MAGIC)
         elif table_number(name) is not None:
-            found = _part(files, file, -8, 8) == TABLE_MAGIC
+            is_ours = _has_bytes(files, file, TABLE_MAGIC, -len(TABLE_MAGIC))
         else:
-            found = name == WAL_DIRECTORY and _holds_log(files, file)
-        if found:
+            is_ours = name == WAL_DIRECTORY and _holds_log(files, file)
+        if is_ours:
             return True
     return False
 
@@ -111,8 +114,8 @@ def resembles_own(files: Files, path: str) -> bool:
     """Like `is_own`, but tolerate damage to two bytes of the magic. That is enough to set a file aside."""
     name = path.rpartition("/")[2]
     start, magic = (-len(TABLE_MAGIC), TABLE_MAGIC) if table_number(name) is not None else (0, _magic(name) or b"")
-    found = read_part(files, path, start, len(magic)) or b""
-    return is_own(files, path) or sum(map(operator.eq, found, magic)) >= max(len(magic) - 2, 1)
+    equal_bytes = sum(map(operator.eq, read_part(files, path, start, len(magic)) or b"", magic))
+    return is_own(files, path) or equal_bytes >= max(len(magic) - 2, 1)
 
 
 def _magic(name: str) -> bytes | None:
@@ -179,10 +182,14 @@ def _holds_log(files: Files, directory: str) -> bool:
         return False
     for name in names:
         if segment_number(name) is not None and len(name) == len("0000000001.wal"):
-            head = _part(files, f"{directory}/{name}", 0, 24)
-            if head[16:] == SEGMENT_MAGIC or not any(head):  # all zeros if its process was killed at once
+            head = _part(files, f"{directory}/{name}", 0, SEGMENT_MAGIC_OFFSET + len(SEGMENT_MAGIC))
+            if head[SEGMENT_MAGIC_OFFSET:] == SEGMENT_MAGIC or not any(head):  # zeros if its process died at once
                 return True
     return False
+
+
+def _has_bytes(files: Files, path: str, expected: bytes, start: int = 0) -> bool:
+    return _part(files, path, start, len(expected)) == expected
 
 
 def _part(files: Files, path: str, start: int, size: int) -> bytes:
@@ -201,7 +208,7 @@ def find_other_store(files: Files, path: str) -> OtherStore | None:
     """Return the other program's store in a directory that has no NoKV database, or None."""
     names = files.listdir(path)
     tables = any(name.endswith(".ldb") for name in names)
-    if tables or (CURRENT in names and _part(files, f"{path}/{CURRENT}", 0, 9) == b"MANIFEST-"):
+    if tables or (CURRENT in names and _has_bytes(files, f"{path}/{CURRENT}", b"MANIFEST-")):
         rocksdb = "IDENTITY" in names or any(name.startswith("OPTIONS-") for name in names)
         what, option = ("a RocksDB directory", "rocksdb") if rocksdb else ("a LevelDB directory", "leveldb")
         import shlex
@@ -221,10 +228,9 @@ def find_other_store(files: Files, path: str) -> OtherStore | None:
 
 def name_file(files: Files, path: str) -> str:
     """Return a description of a single-file store, or "" if the file is not one."""
-    head = _part(files, path, 0, 20)
-    if head[:16] == b"SQLite format 3\0":
+    if _has_bytes(files, path, b"SQLite format 3\0"):
         return "an SQLite database"
-    return "a bbolt database" if head[16:] == BOLT_MAGIC else ""
+    return "a bbolt database" if _has_bytes(files, path, BOLT_MAGIC, BOLT_MAGIC_OFFSET) else ""
 
 
 def refuse_other_store(files: Files, path: str) -> None:
@@ -244,15 +250,14 @@ def require_database(files: Files, path: str) -> None:
         names = files.listdir(path)
     except NotADirectoryError:
         what = name_file(files, path)
-        raise UsageError(
-            f"{path} is a file{what and f', {what}'}, not a directory", hint="a database is a directory"
-        ) from None
+        detail = f", {what}" if what else ""
+        raise UsageError(f"{path} is a file{detail}, not a directory", hint="a database is a directory") from None
     if holds_database(files, path):
         return
     other = find_other_store(files, path)
     if other is not None:
         raise NotFound(f"{path} holds no database of NoKV, but is {other.what}: nothing was changed", hint=other.hint)
-    inside = [name for name in names if _part(files, f"{path}/{name}/{CURRENT}", 0, 5) == b"nokv "]
+    inside = [name for name in names if _has_bytes(files, f"{path}/{name}/{CURRENT}", CURRENT_MAGIC)]
     hint = f"there is one in {path}/{inside[0]}" if inside else "check the path"
     raise NotFound(f"{path} holds no database: nothing was changed", hint=hint)
 
@@ -269,5 +274,5 @@ def require_directory(files: Files, path: str) -> None:
         other = find_other_store(files, path)
         if other is not None and other.whole:
             raise NotFound(f"{path} is {other.what}, not one of NoKV", hint=other.hint)
-    if CURRENT not in names and "MODE.json" not in names:
+    if CURRENT not in names and MODE_FILE not in names:
         raise NotFound(f"{path} is not a NoKV directory: it has no CURRENT file", hint="check the path")

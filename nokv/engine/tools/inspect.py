@@ -8,6 +8,7 @@ whether a directory is a database.
 from __future__ import annotations
 
 import shlex
+import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, cast
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, cast
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile, decode_reference
-from nokv._ext.wal.segment import DATA_START, SegmentReader
+from nokv._ext.wal.segment import DATA_START, TYPE_BATCH, SegmentReader
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest
 from nokv.engine.tools.reports import (
@@ -40,7 +41,11 @@ __all__ = ["count_records", "log_records", "manifest_values", "table_entries", "
 OWN_TYPES_END = 16  # record types from here on belong to other users of the log, such as Raft
 RECORD_NAMES = {1: "batch", 2: "segment-header", 3: "synced", 4: "link", 5: "filler", 6: "witness"}
 KIND_NAMES = {0: "delete", 1: "put", 2: "expiring-put", 3: "range-delete", 4: "reference", 5: "expiring-reference"}
-CHUNK = 256
+EXPIRING_KINDS = ("expiring-put", "expiring-reference")
+REFERENCE_KINDS = ("reference", "expiring-reference")
+EXPIRY_BYTES = 8  # an expiring value or reference begins with its expiry time
+BATCH_HEADER = struct.Struct("<QI")  # the first sequence and the number of operations
+CHUNK = 256  # the number of records that are read at a time
 
 Describe = Callable[[int, bytes], RecordDetails]
 """Takes a record's type and payload, and returns its `name` and other descriptive fields."""
@@ -64,9 +69,8 @@ def log_records(
     def record(segment: int, offset: int, kind: int, data: bytes) -> RecordRow:
         name = RECORD_NAMES.get(kind, "unknown")
         row: RecordRow = {"segment": segment, "offset": offset, "type": kind, "name": name, "size": len(data)}
-        if kind == 1 and len(data) >= 12:
-            row["sequence"] = int.from_bytes(data[:8], "little")
-            row["operations"] = int.from_bytes(data[8:12], "little")
+        if kind == TYPE_BATCH and len(data) >= BATCH_HEADER.size:
+            row["sequence"], row["operations"] = BATCH_HEADER.unpack_from(data)
         elif kind >= OWN_TYPES_END:
             row = {**row, **describe(kind, data)}
         return {**row, "payload": data} if payload else row
@@ -102,16 +106,19 @@ def _survey(files: Files, log: str, record: Callable[..., RecordRow]) -> Iterato
             for offset, kind, payload in reader.records(None, size, CHUNK):
                 if offset >= DATA_START:
                     yield record(number, offset, kind, payload)
-            at, state = reader.offset, reader.state()
-            if state == "record" or at >= size:
+            stopped_at, state = reader.offset, reader.state()
+            if state == "record" or stopped_at >= size:
                 continue
-            row: RecordRow = {"segment": number, "offset": at, "type": None}
-            row |= {"name": "unwritten" if state == "end" else "damaged", "reason": state}
-            if state != "end":
+
+            # The reader has met damage, or unwritten space. The latter is listed only if a record follows it.
+            is_damaged = state != "end"
+            row: RecordRow = {"segment": number, "offset": stopped_at, "type": None}
+            row |= {"name": "damaged" if is_damaged else "unwritten", "reason": state}
+            if is_damaged:
                 row["expected"], row["found"] = reader.checksums()
-            more = reader.resync()
-            if more or state != "end":
-                yield {**row, "size": reader.offset - at if more else None}
+            has_more = reader.resync()
+            if has_more or is_damaged:
+                yield {**row, "size": reader.offset - stopped_at if has_more else None}
 
 
 def count_records(found: Iterable[RecordRow]) -> RecordCounts:
@@ -208,16 +215,16 @@ def table_properties(files: Files, path: str, *, check: bool = False) -> TableRe
     table = Table(data, path, BlockCache(0))
     if check:
         table.verify()
-    found, size = table.properties, memoryview(data).nbytes
+    properties, size = table.properties, memoryview(data).nbytes
     report = {
         "path": path,
         "format_version": table.version,
         "size": size,
-        "ratio": round(found["raw_bytes"] / size, 3),
-        **{key: value for key, value in found.items() if key not in ("families", "value_files")},
-        "dictionary": found["dictionary"].hex(),
-        "families": found["families"].decode("utf-8", "replace").splitlines(),
-        "value_files": {str(number): count for number, count in found["value_files"].items()},
+        "ratio": round(properties["raw_bytes"] / size, 3),
+        **{key: value for key, value in properties.items() if key not in ("families", "value_files")},
+        "dictionary": properties["dictionary"].hex(),
+        "families": properties["families"].decode("utf-8", "replace").splitlines(),
+        "value_files": {str(number): count for number, count in properties["value_files"].items()},
         "checked": check,
     }
     return cast(TableReport, report)
@@ -236,14 +243,15 @@ def _entries(table: Table) -> Iterator[EntryRow]:
     cursor = table.cursor()
     cursor.seek_first()
     while cursor.valid:
-        prefix, sequence, kind, value = cursor.entry
+        key, sequence, kind, value = cursor.entry  # the key begins with the id of its family
         name = KIND_NAMES.get(kind, str(kind))
-        row = EntryRow(family=prefix[0], key=prefix[1:], sequence=sequence, kind=name, size=len(value))
-        if kind in (2, 5):
-            row["expires_at_ms"] = int.from_bytes(value[:8], "little")
-            row["size"] = len(value) - 8
-        if kind in (4, 5):
-            number, offset, size, crc = decode_reference(value[8:] if kind == 5 else value)
+        row = EntryRow(family=key[0], key=key[1:], sequence=sequence, kind=name, size=len(value))
+        if name in EXPIRING_KINDS:
+            row["expires_at_ms"] = int.from_bytes(value[:EXPIRY_BYTES], "little")
+            value = value[EXPIRY_BYTES:]
+            row["size"] = len(value)
+        if name in REFERENCE_KINDS:
+            number, offset, size, crc = decode_reference(value)
             row |= {"value_file": number, "offset": offset, "size": size, "crc32c": crc}
         yield row
         cursor.next()
