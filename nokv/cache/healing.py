@@ -68,9 +68,13 @@ def replace_generation(location: str, number: int, namespace: str, label: Label)
             label.save()
             files.rename(copy, new)
             files.sync_dir(location)
+
+            # Generation 0 is the user's directory. Files that an earlier replacement has left there stay.
+            if number == 0 and not label.foreign_top:
+                _remove(location, files, ours=False)
             for earlier in generations(location):
-                if earlier <= number and (earlier or not (number or label.foreign_top)):
-                    _remove(generation_path(location, earlier), files, ours=earlier > 0)
+                if 0 < earlier <= number:
+                    _remove(generation_path(location, earlier), files, ours=True)
             label.save()  # it has gone with the files of generation 0
     return "it keeps the entries that are intact" if kept else "it is empty now"
 
@@ -210,11 +214,15 @@ def _is_disposable(old: str, copy: str, report: RepairReport | None, namespace: 
         caches, other_data = {}, False
     unknown = {name for name, settings in caches.items() if settings is None and name not in label.limits}
     known = {name: settings for name, settings in caches.items() if settings is not None}
+
+    # The database must stay if it holds a program's data, or a cache that may not lose entries.
     if other_data or unknown - {namespace} or any(limit_of(settings) is None for settings in known.values()):
         return False
     prefixes = sorted(f"{name}/".encode() for name in {namespace, *label.limits, *known})
     if report is not None and any(_reaches_beyond(lost, prefixes) for lost in report.lost_ranges):
         return False
+
+    # Nothing says that the user's directory ever was a cache. Tables without any cache may be a program's database.
     if not label.limits and not known and old == label.location:
         if not caches and _data_files(old):
             return False

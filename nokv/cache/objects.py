@@ -12,7 +12,7 @@ import enum
 from collections.abc import Callable
 from importlib import import_module
 from types import MemberDescriptorType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from nokv.cache.classes import argument_name, class_name, find_class, stored_name
 from nokv.errors import UsageError
@@ -56,25 +56,32 @@ def _call(kind: Any, *parts: Any) -> Any:
     return kind(*parts)
 
 
-# For each type: its module, the function that returns its parts, and the function that makes it from them.
-_STANDARD: dict[str, tuple[str, Callable[[Any], Parts], Callable[..., Any]]] = {
-    "date": ("datetime", _text, lambda kind, text: kind.fromisoformat(text)),
-    "datetime": ("datetime", _clock, _from_clock),
-    "time": ("datetime", _clock, _from_clock),
-    "timedelta": ("datetime", lambda span: [span.days, span.seconds, span.microseconds], _call),
-    "timezone": ("datetime", lambda zone: list(zone.__getinitargs__()), _call),
-    "ZoneInfo": ("zoneinfo", lambda zone: [zone.key], _call),
-    "Decimal": ("decimal", _text, _call),
-    "Fraction": ("fractions", lambda number: [number.numerator, number.denominator], _call),
-    "complex": ("builtins", lambda number: [number.real, number.imag], _call),
-    "bytearray": ("builtins", lambda data: [bytes(data)], lambda kind, data: kind(memoryview(data))),
-    "UUID": ("uuid", _text, _call),
-    "PosixPath": ("pathlib", _text, _call),
-    "PurePosixPath": ("pathlib", _text, _call),
-    "PureWindowsPath": ("pathlib", _text, _call),
-    "OrderedDict": ("collections", lambda pairs: [list(pairs.items())], _call),
-    "Counter": ("collections", lambda counts: [dict(counts)], _call),
-    "deque": ("collections", lambda items: [list(items), items.maxlen], _call),
+class _Standard(NamedTuple):
+    """How a type of the standard library is stored."""
+
+    module: str
+    parts: Callable[[Any], Parts]
+    make: Callable[..., Any] = _call  # it gets the type and the parts
+
+
+_STANDARD = {
+    "date": _Standard("datetime", _text, lambda kind, text: kind.fromisoformat(text)),
+    "datetime": _Standard("datetime", _clock, _from_clock),
+    "time": _Standard("datetime", _clock, _from_clock),
+    "timedelta": _Standard("datetime", lambda span: [span.days, span.seconds, span.microseconds]),
+    "timezone": _Standard("datetime", lambda zone: list(zone.__getinitargs__())),
+    "ZoneInfo": _Standard("zoneinfo", lambda zone: [zone.key]),
+    "Decimal": _Standard("decimal", _text),
+    "Fraction": _Standard("fractions", lambda number: [number.numerator, number.denominator]),
+    "complex": _Standard("builtins", lambda number: [number.real, number.imag]),
+    "bytearray": _Standard("builtins", lambda data: [bytes(data)], lambda kind, data: kind(memoryview(data))),
+    "UUID": _Standard("uuid", _text),
+    "PosixPath": _Standard("pathlib", _text),
+    "PurePosixPath": _Standard("pathlib", _text),
+    "PureWindowsPath": _Standard("pathlib", _text),
+    "OrderedDict": _Standard("collections", lambda pairs: [list(pairs.items())]),
+    "Counter": _Standard("collections", lambda counts: [dict(counts)]),
+    "deque": _Standard("collections", lambda items: [list(items), items.maxlen]),
 }
 
 _RECORDS = ("struct", "model")  # msgspec's and pydantic's, which are stored as a typed view stores them
@@ -114,10 +121,10 @@ def describe(value: Any, use: Use = Use.VALUE, *, records: bool = True) -> tuple
 
 def _parts(value: Any, family: str, use: Use) -> Parts:
     if family in _STANDARD:
-        return _STANDARD[family][1](value)
+        return _STANDARD[family].parts(value)
     kind = type(value)
     name = argument_name(kind) if use is Use.ARGUMENT else stored_name(kind)
-    if family == "enum":
+    if family == "enum":  # A combination of flags has no name of its own.
         return [name, value.name] if value.name in kind.__members__ else [name, None, value.value]
     if family == "namedtuple":
         return [name, list(value._fields), list(value)]
@@ -132,13 +139,14 @@ def _record_parts(value: Any, use: Use) -> Parts:
 
     kind = type(value)
     try:
-        json = _record_codec(kind)[0](value)
+        encode, decode = _record_codec(kind)
+        json = encode(value)
     except (TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint='use serializer="pickle"') from error
     if use is Use.ARGUMENT:
         return argument_parts(value, json)
     if use is Use.KEY:
-        return [key_json(value, json, _record_codec(kind)[1]).decode()]
+        return [key_json(value, json, decode).decode()]
     if state := supplement(value):
         return [json.decode(), state]
     return [json.decode()]
@@ -175,7 +183,7 @@ def _dataclass_parts(value: Any, use: Use) -> Parts:
 def restore(name: str, parts: Parts) -> Any:
     """Return the object that `describe` took apart. Raises UnknownClass, and errors of many types for wrong parts."""
     if (standard := _STANDARD.get(name)) is not None:
-        return standard[2](getattr(import_module(standard[0]), name), *parts)
+        return standard.make(getattr(import_module(standard.module), name), *parts)
     title, *parts = parts
     kind: Any = find_class(title)
     if not isinstance(kind, type) or _family(kind) != name:
@@ -184,25 +192,32 @@ def restore(name: str, parts: Parts) -> Any:
 
 
 def _instance(family: str, kind: Any, parts: Parts) -> Any:
+    """Make an object of a program's class from the result of `_parts`, without the name of the class."""
     if family == "enum":
-        if parts[0] is None:
-            return kind(parts[1])
-        if parts[0] in kind.__members__:
-            return kind[parts[0]]
+        member_name = parts[0]
+        if member_name is None:
+            _, member_value = parts
+            return kind(member_value)
+        if member_name in kind.__members__:
+            return kind[member_name]
     elif family == "namedtuple":
-        if parts[0] == list(kind._fields) and len(parts[0]) == len(parts[1]):
-            return tuple.__new__(kind, parts[1])
+        fields, items, *_ = parts
+        if fields == list(kind._fields) and len(fields) == len(items):
+            return tuple.__new__(kind, items)
     elif family in _RECORDS:
         from nokv.cache.record_state import with_supplement
 
-        with contextlib.suppress(ValueError):
-            record = _record_codec(kind)[1](parts[0].encode())
-            return with_supplement(record, parts[1]) if parts[1:] else record
-    elif parts[0] == _fields(kind):
+        json, *supplements = parts
+        with contextlib.suppress(ValueError):  # the class no longer accepts this JSON
+            _, decode = _record_codec(kind)
+            record = decode(json.encode())
+            return with_supplement(record, supplements[0]) if supplements else record
+    elif parts[0] == _fields(kind):  # a dataclass
+        fields, items, *other_attributes = parts
         value = object.__new__(kind)
-        for field, item in zip(parts[0], parts[1], strict=True):
+        for field, item in zip(fields, items, strict=True):
             object.__setattr__(value, field, item)
-        for others in parts[2:]:
+        for others in other_attributes:
             for name, item in others.items():
                 if isinstance(getattr(kind, name, None), MemberDescriptorType):  # a slot
                     object.__setattr__(value, name, item)
@@ -215,7 +230,7 @@ def _instance(family: str, kind: Any, parts: Parts) -> Any:
 def _family(kind: type) -> str | None:
     """Return the word under which objects of this class are stored, or None if they need a serializer."""
     standard = _STANDARD.get(kind.__name__)
-    if standard is not None and kind.__module__.partition(".")[0] == standard[0]:
+    if standard is not None and kind.__module__.partition(".")[0] == standard.module:
         return kind.__name__
     if issubclass(kind, enum.Enum):
         return "enum"

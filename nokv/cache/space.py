@@ -78,26 +78,35 @@ class DiskSpace:
         if size:  # `pay` follows in the same turn
             self._thread.replaced = replaced
             self._thread.is_rewriting = 2 * replaced > size
-        # The entry is in the log and in a value file until its segment is freed.
+
+        # The entry counts twice, because it is in the log and in a value file until its segment is freed.
         if (over := self._excess(db, limit, 2 * size)) <= 0:
             return
         earlier = _file_sizes(db.path)
         total = limit + self._others_bytes
         margin, share = int(FREED_SHARE * total), limit / total
+
+        # 1. A cache whose entries fit may borrow some room. One that evicts anyway gives up a little, to wait less.
         needed = 2 * max(size - replaced, 0)
         overflows = sweeper.overflows(db)
         if not overflows:
             needed = max(needed - int(SPARE_SHARE * total), 0)
         elif not self._thread.is_rewriting:
             sweeper.withhold(db, int(share * FREED_SHARE * limit / 2))
+
+        # 2. Remove garbage.
         database_of(db)._compact_garbage(over + margin)
         if _log_bytes(db) > margin and self._excess(db, limit, needed) > 0:
             # The segment of a large entry may outlive its flush. Only another flush frees it, which needs a write.
             sweeper.withhold(db, 0)
             database_of(db).flush()
+
+        # 3. Evict for this namespace's share of what is still too much.
         may_evict = overflows or not self._others_bytes  # otherwise the excess may be that of another namespace
         if may_evict and (over := self._excess(db, limit, needed)) > 0 and sweeper.shrink(db, int(share * over)):
             database_of(db)._compact_garbage(over + margin)
+
+        # 4. If even that was not enough, remember it, so that the next writes do not wait needlessly.
         if self._excess(db, limit, needed) > 0:
             # Newer files do not count, because other processes may have filled the room that was made.
             stayed = sum(size for name, size in _file_sizes(db.path).items() if name in earlier)
@@ -148,8 +157,8 @@ class DiskSpace:
     @contextlib.contextmanager
     def turn(self, db: Any) -> Iterator[None]:
         """Keep other threads and processes from making room during the block, so that they neither evict for the same
-        excess nor fill the same room. Only the size of the directory depends on this. So a caller that has waited in
-        vain goes on without the turn, and does not wait again until it has had it once."""
+        excess nor fill the same room. Only the size of the directory depends on this. So a caller whose wait has
+        timed out goes on without the turn, and does not wait again until it has had it once."""
         if self._thread.has_turn:
             yield
             return
