@@ -120,7 +120,7 @@ class ThreadExecutor:
                 self._thread.join()
                 return
             passed.wait()
-            if self._steps.empty():
+            if self._steps.empty():  # otherwise a task has submitted another one
                 return
 
     def close(self, *, finish: bool = False) -> None:
@@ -137,6 +137,7 @@ class ThreadExecutor:
         self._thread.join()
 
     def _run(self, in_charge: Callable[[], bool]) -> None:
+        """Run the queued tasks. A thread that is no longer in charge hands its task back and ends."""
         while True:
             self._idle = True
             step = self._steps.get()
@@ -154,7 +155,7 @@ class ThreadExecutor:
             except Exception:  # tasks must not raise, so this is a bug: report it and continue
                 threading.excepthook(threading.ExceptHookArgs((*sys.exc_info(), threading.current_thread())))
             finally:
-                del step
+                del step  # an idle thread must not keep the task's database alive
                 gilhandoff.end()
 
 
@@ -208,7 +209,7 @@ class _Call(Generic[T]):
             try:
                 raise error
             finally:
-                del error
+                del error  # the traceback refers to this frame, which would make a cycle
         return self._answer[0]
 
 

@@ -137,7 +137,7 @@ cdef class GroupCommit:
         leave."""
         cdef unsigned long me = PyThread_get_thread_ident()
         cdef bint mine
-        pthread_mutex_lock(&self.mutex)     # no holder of the mutex waits for the GIL
+        pthread_mutex_lock(&self.mutex)     # no owner of the mutex waits for the GIL
         mine = self.syncing and self.owner == me
         pthread_mutex_unlock(&self.mutex)
         if mine:
@@ -148,7 +148,7 @@ cdef class GroupCommit:
         cdef int64_t seen
         while self.covered < target or self.more:
             seen = self.round
-            if not self.syncing:
+            if not self.syncing:                # The caller leads, unless another thread takes over while it gathers.
                 self.syncing = True
                 self.owner = me
                 if not gather or self.waiting + 1 >= self.expected or self.gathered(me):
@@ -157,6 +157,7 @@ cdef class GroupCommit:
             elif self.owner == me:
                 return -1
             elif self.gathering and gather and self.waiting + 2 >= self.expected:
+                # The waiting threads, the leader and the caller complete the group.
                 self.gathering = False
                 self.misses = 0
                 self.owner = me                 # the previous leader now waits for this sync
@@ -183,6 +184,7 @@ cdef class GroupCommit:
             nokv_cond_wait_until(&self.ended, &self.mutex, until)
         if self.round != seen or self.owner != me:
             return False
+        # The group has not come in time. Back off exponentially.
         self.gathering = False
         self.misses = min(self.misses + 1, <int>MISSES_MAX)
         self.pass_by = <int64_t>1 << self.misses
@@ -222,6 +224,6 @@ cdef class GroupCommit:
 
     @unfinished.setter
     def unfinished(self, bint value):
-        pthread_mutex_lock(&self.mutex)     # no holder of the mutex waits for the GIL
+        pthread_mutex_lock(&self.mutex)     # no owner of the mutex waits for the GIL
         self.more = value
         pthread_mutex_unlock(&self.mutex)
