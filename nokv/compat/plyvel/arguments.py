@@ -40,13 +40,13 @@ def value_bytes(value: object) -> bytes:
     return bytes(view)
 
 
-def some(value: object) -> object:
+def check_not_none(value: object) -> None:
     if value is None:
         raise TypeError("Argument 'value' must not be None")
-    return value
 
 
 def number_of(value: Any, *, signed: bool = False) -> int:
+    """Convert a number as plyvel's C code does: to a `size_t`, or with `signed` to an `int`."""
     if not isinstance(value, (int, float)):
         raise TypeError("an integer is required")
     number = int(value)
@@ -80,7 +80,6 @@ def checked_comparator(
 
 def engine_options(
     *,
-    paranoid_checks: object = None,
     write_buffer_size: int | None = None,
     max_open_files: int | None = None,
     lru_cache_size: int | None = None,
@@ -90,7 +89,7 @@ def engine_options(
     compression: object = "snappy",
     bloom_filter_bits: int = 0,
 ) -> dict[str, Any]:
-    """Check LevelDB's options and return NoKV's equivalents."""
+    """Check LevelDB's options and return NoKV's equivalents. Those that have none are only checked."""
     options: dict[str, Any] = {}
     if write_buffer_size is not None:
         options["write_buffer_bytes"] = max(number_of(write_buffer_size), 64 << 10)

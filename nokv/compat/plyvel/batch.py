@@ -7,11 +7,11 @@ from typing import Any, NoReturn
 
 from nokv._ext.base.batch import WriteBatch as EngineBatch
 from nokv.compat.order import Operation
-from nokv.compat.plyvel.arguments import checked_bytes, flag, some, value_bytes, wrong
+from nokv.compat.plyvel.arguments import check_not_none, checked_bytes, flag, value_bytes, wrong
 from nokv.compat.plyvel.errors import database_errors
 from nokv.compat.plyvel.owner import Owner
 
-BATCH_HEAD_BYTES = 12
+BATCH_HEAD_BYTES = 12  # in LevelDB; each operation then has one byte for its kind, its key and its value
 
 
 class WriteBatch:
@@ -24,7 +24,8 @@ class WriteBatch:
         self._size = 0
 
     def put(self, key: bytes, value: Any) -> None:
-        key, value = checked_bytes(key, "key"), some(value)
+        checked_bytes(key, "key")
+        check_not_none(value)
         self._db._check()
         key, value = self._prefix + key, value_bytes(value)
         self._operations.append((key, value))

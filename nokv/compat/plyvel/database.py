@@ -18,13 +18,13 @@ from typing import Any, Literal, NoReturn
 from nokv.compat.order import Order, create_order, find_order
 from nokv.compat.plyvel.arguments import (
     BYTEWISE,
+    check_not_none,
     checked_bytes,
     checked_comparator,
     engine_options,
     flag,
     path_of,
     read_flags,
-    some,
     value_bytes,
     wrong,
 )
@@ -38,49 +38,13 @@ from nokv.compat.plyvel.errors import (
     iterator_errors,
     snapshot_errors,
 )
-from nokv.compat.plyvel.iterators import Iterator, RawIterator, between, iterate
+from nokv.compat.plyvel.iterators import Iterated, Iterator, RawIterator, between
 from nokv.compat.plyvel.sizes import property_of, table_bytes
 from nokv.engine.db import DB as Engine
 from nokv.errors import UsageError
 
 
-class _Iterated:
-    """The `iterator` method that DB, PrefixedDB and Snapshot share."""
-
-    def _data(self) -> tuple[DB, Any, bytes | None]:
-        """Return the database, the engine's object to read from, and the prefix of its keys."""
-        raise NotImplementedError
-
-    def iterator(
-        self,
-        *,
-        reverse: bool = False,
-        start: bytes | None = None,
-        stop: bytes | None = None,
-        include_start: bool = True,
-        include_stop: bool = False,
-        prefix: bytes | None = None,
-        include_key: bool = True,
-        include_value: bool = True,
-        verify_checksums: bool = False,
-        fill_cache: bool = True,
-    ) -> Iterator:
-        return iterate(
-            *self._data(),
-            reverse,
-            start,
-            stop,
-            include_start,
-            include_stop,
-            prefix,
-            include_key,
-            include_value,
-            verify_checksums,
-            fill_cache,
-        )
-
-
-class DB(_Iterated):
+class DB(Iterated):
     """A directory of NoKV with the interface of `plyvel.DB`. Any thread may use it."""
 
     def __init__(
@@ -105,7 +69,6 @@ class DB(_Iterated):
         create = flag(create_if_missing, "create_if_missing")
         must_be_new = flag(error_if_exists, "error_if_exists")
         options = engine_options(
-            paranoid_checks=paranoid_checks,
             write_buffer_size=write_buffer_size,
             max_open_files=max_open_files,
             lru_cache_size=lru_cache_size,
@@ -170,7 +133,7 @@ class DB(_Iterated):
     def put(self, key: bytes, value: Any, *, sync: bool = False) -> None:
         if type(key) is not bytes:
             wrong("key", "bytes", key)
-        some(value)
+        check_not_none(value)
         sync = flag(sync, "sync")
         self._check()
         with database_errors:
@@ -249,7 +212,7 @@ class DB(_Iterated):
             return property_of(self._db, name)
 
 
-class PrefixedDB(_Iterated):
+class PrefixedDB(Iterated):
     """The keys of a database that begin with a prefix. Its methods take and return keys without that prefix."""
 
     def __init__(self, *, db: DB, prefix: bytes) -> None:
@@ -295,7 +258,7 @@ class PrefixedDB(_Iterated):
         return PrefixedDB(db=self._db, prefix=self._prefix + checked_bytes(prefix, "prefix"))
 
 
-class Snapshot(_Iterated):
+class Snapshot(Iterated):
     """A consistent view of a database. Its iterators stay usable after it is closed."""
 
     def __init__(self, *, db: DB, prefix: bytes | None = None) -> None:

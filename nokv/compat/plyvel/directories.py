@@ -73,7 +73,6 @@ def repair_db(
     an empty database. The comparator is not needed."""
     path = path_of(name)
     options = engine_options(
-        paranoid_checks=paranoid_checks,
         write_buffer_size=write_buffer_size,
         max_open_files=max_open_files,
         lru_cache_size=lru_cache_size,
@@ -86,7 +85,7 @@ def repair_db(
     checked_comparator(comparator, comparator_name)
     if os.path.exists(path) and not os.path.isdir(path):
         raise IOError(f"IO error: {path}: Not a directory")
-    if not os.path.exists(path) or (os.path.isdir(path) and not os.listdir(path)):
+    if not os.path.exists(path) or not os.listdir(path):
         open_engine(path, True, options).close()
         return
     with database_errors:

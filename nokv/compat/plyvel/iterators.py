@@ -50,48 +50,55 @@ def between(
     return position
 
 
-def iterate(
-    db: Owner,
-    source: Any,
-    head: bytes | None,
-    reverse: bool = False,
-    start: bytes | None = None,
-    stop: bytes | None = None,
-    include_start: bool = True,
-    include_stop: bool = False,
-    prefix: bytes | None = None,
-    include_key: bool = True,
-    include_value: bool = True,
-    verify_checksums: bool = False,
-    fill_cache: bool = True,
-) -> Iterator:
-    """Create an Iterator. `head` is a PrefixedDB's prefix. Even an empty one is a bound, because a comparator may order
-    other keys before it."""
-    for name, bound in (("start", start), ("stop", stop), ("prefix", prefix)):
-        if bound is not None:
-            checked_bytes(bound, name)
-    backward, keys = flag(reverse, "reverse"), flag(include_key, "include_key")
-    values = flag(include_value, "include_value")
-    include_start = flag(include_start, "include_start") or start is None
-    include_stop = flag(include_stop, "include_stop") and stop is not None
-    read_flags(verify_checksums, fill_cache)
-    if db.closed:
-        raise RuntimeError(ITERATOR_CLOSED)
+class Iterated:
+    """The `iterator` method that DB, PrefixedDB and Snapshot share."""
 
-    # Turn the prefixes into bounds on the whole keys.
-    if prefix is not None:
-        if start is not None or stop is not None:
-            raise TypeError("'prefix' cannot be used together with 'start' or 'stop'")
-        start, include_start, include_stop = prefix, True, False
-    low, high = start, stop
-    if head is not None:
-        low = head + (start or b"")
-        high = successor(head) if stop is None else head + stop
-    if prefix is not None:
-        high = successor((head or b"") + prefix)
-    with iterator_errors:
-        position = between(db, source, low, high, include_start, include_stop)
-        return Iterator(db, position, head or b"", backward, keys, values, high if include_stop else None)
+    def _data(self) -> tuple[Owner, Any, bytes | None]:
+        """Return the database, the engine's object to read from, and the prefix of its keys.
+
+        Even an empty prefix is a bound, because a comparator may order other keys before it."""
+        raise NotImplementedError
+
+    def iterator(
+        self,
+        *,
+        reverse: bool = False,
+        start: bytes | None = None,
+        stop: bytes | None = None,
+        include_start: bool = True,
+        include_stop: bool = False,
+        prefix: bytes | None = None,
+        include_key: bool = True,
+        include_value: bool = True,
+        verify_checksums: bool = False,
+        fill_cache: bool = True,
+    ) -> Iterator:
+        db, source, head = self._data()
+        for name, bound in (("start", start), ("stop", stop), ("prefix", prefix)):
+            if bound is not None:
+                checked_bytes(bound, name)
+        backward, keys = flag(reverse, "reverse"), flag(include_key, "include_key")
+        values = flag(include_value, "include_value")
+        include_start = flag(include_start, "include_start") or start is None
+        include_stop = flag(include_stop, "include_stop") and stop is not None
+        read_flags(verify_checksums, fill_cache)
+        if db.closed:
+            raise RuntimeError(ITERATOR_CLOSED)
+
+        # Turn the prefixes into bounds on the whole keys.
+        if prefix is not None:
+            if start is not None or stop is not None:
+                raise TypeError("'prefix' cannot be used together with 'start' or 'stop'")
+            start, include_start, include_stop = prefix, True, False
+        low, high = start, stop
+        if head is not None:
+            low = head + (start or b"")
+            high = successor(head) if stop is None else head + stop
+        if prefix is not None:
+            high = successor((head or b"") + prefix)
+        with iterator_errors:
+            position = between(db, source, low, high, include_start, include_stop)
+            return Iterator(db, position, head or b"", backward, keys, values, high if include_stop else None)
 
 
 class BaseIterator:
