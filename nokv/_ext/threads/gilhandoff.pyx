@@ -23,7 +23,7 @@ cdef extern from "gilhandoff.h":
     int nokv_in_task
     int nokv_handoff_load(const nokv_handoff* t) noexcept nogil
     void nokv_handoff_add(nokv_handoff* t, int n) noexcept nogil
-    void nokv_handoff_wait(nokv_handoff* t, long long now, long long limit, long long rest) noexcept nogil
+    void nokv_handoff_wait(nokv_handoff* t, long long now, long long limit, long long cooldown) noexcept nogil
     void nokv_handoff_rest_until(nokv_handoff* t, long long when) noexcept nogil
     bint nokv_handoff_begin(nokv_handoff* t, long long now) noexcept nogil
     void nokv_handoff_end(nokv_handoff* t) noexcept nogil
@@ -31,8 +31,8 @@ cdef extern from "gilhandoff.h":
 
 cdef enum:
     GIVE_NS = 200_000               # the longest time that a writer yields
-    REST_NS = 5_000_000             # the pause after yielding did not help; CPython's switch interval
-    BUSY_NS = 50_000
+    COOLDOWN_NS = 5_000_000         # the pause after yielding did not help; CPython's switch interval
+    BUSY_NS = 50_000                # the cooldown after a writer has stalled
 
 cdef nokv_handoff handoff
 gil_needed = &handoff.needed
@@ -67,11 +67,11 @@ cdef void gil_give_way() noexcept:
     if not nokv_handoff_begin(&handoff, now):
         return
     with nogil:
-        nokv_handoff_wait(&handoff, now, GIVE_NS, REST_NS)
+        nokv_handoff_wait(&handoff, now, GIVE_NS, COOLDOWN_NS)
         nokv_handoff_end(&handoff)
     cdef long long returned = nokv_monotonic_ns()
-    if returned - now >= REST_NS:   # Another thread has had a whole switch interval, so the writer gets one too.
-        nokv_handoff_rest_until(&handoff, returned + REST_NS)
+    if returned - now >= COOLDOWN_NS:   # Another thread has had a whole switch interval, so the writer gets one too.
+        nokv_handoff_rest_until(&handoff, returned + COOLDOWN_NS)
 
 
 def expect():
