@@ -18,7 +18,7 @@ __all__ = ["argument_name", "class_name", "find_class", "stored_name"]
 
 _unlisted: weakref.WeakValueDictionary[str, type] = weakref.WeakValueDictionary()
 """The classes that cannot be found through their module, by their stored names."""
-_first_holders: dict[str, weakref.ref[type]] = {}
+_first_owners: dict[str, weakref.ref[type]] = {}
 """The class that has got each name without a suffix. No other class gets it, even after that one has been freed."""
 _private_names: weakref.WeakKeyDictionary[type, str] = weakref.WeakKeyDictionary()
 
@@ -34,7 +34,7 @@ def stored_name(kind: type) -> str:
     listed = _in_module(name)
     if listed is kind:
         return name
-    if listed is not None or _first_holders.setdefault(name, weakref.ref(kind))() is not kind:
+    if listed is not None or _first_owners.setdefault(name, weakref.ref(kind))() is not kind:
         name = _private_name(kind)
     _unlisted[name] = kind
     return name

@@ -34,7 +34,8 @@ class _Pickler(pickle.Pickler):
             return None
         if id(value) not in self.sets:
             self.sets[id(value)] = value, _sorted(value)
-        return self.sets[id(value)][1]
+        _, form = self.sets[id(value)]
+        return form
 
 
 def _sorted(items: Collection[Any]) -> Any:

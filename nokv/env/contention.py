@@ -79,9 +79,9 @@ class Turn:
         signal = threading.Event()
         if not self._queue(key, signal):
             return False
-        first = self._first()
-        while not signal.wait(STALL_S) and first is not (first := self._first()):
-            continue
+        earlier_first = self._first()
+        while not signal.wait(STALL_S) and (first := self._first()) is not earlier_first:  # the queue has moved
+            earlier_first = first
         self._end_wait(signal)
         return True
 
@@ -90,8 +90,9 @@ class Turn:
         signal = asyncio.Event()
         if not self._queue(key, signal):
             return False
-        first = None
-        while not signal.is_set() and first is not (first := self._first()):
+        earlier_first = None
+        while not signal.is_set() and (first := self._first()) is not earlier_first:
+            earlier_first = first
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(STALL_S):
                     await signal.wait()
@@ -119,6 +120,7 @@ class Turn:
         return self._queues.first(self._place[0])
 
     def _end_wait(self, signal: Signal) -> None:
+        """Give up queueing if the wait has ended before this call became the first."""
         if self._first() is not signal:
             self._stalled = True
             self.leave()

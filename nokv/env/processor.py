@@ -39,7 +39,7 @@ class BusyClock:
             self._cores = _cores(self._root)
         self._readings += 1
         ran_ns, process_ns = time.thread_time_ns(), time.process_time_ns()
-        fields = _read(self._root / "proc/thread-self/schedstat").split()
+        fields = _read(self._root / "proc/thread-self/schedstat").split()  # the times of running and of waiting
         waited_ns = int(fields[1]) if len(fields) > 1 else self._waited_ns
 
         busy_ns = ran_ns - self._ran_ns

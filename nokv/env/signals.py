@@ -44,8 +44,9 @@ def finish_first(step: Callable[[], None]) -> None:
         for number in compress(_SIGNALS, map(callable, map(_signal.getsignal, _SIGNALS))):
             handler = _signal.getsignal(number)
             if callable(handler):
-                replaced.append((number, handler, around(handler)))
-                swap_handler(number, replaced[-1][2])
+                ours = around(handler)
+                replaced.append((number, handler, ours))  # first, so that an interrupt here still restores it
+                swap_handler(number, ours)
         step()
     finally:
         while replaced:

@@ -51,6 +51,7 @@ def _encoding(head: bytes, name: str, wanted: str | None) -> str:
             raise UsageError(f"{name}: this is {what}, not text", hint=hint)
     if wanted is not None:
         return wanted
+    # In UTF-16, two ASCII characters have a zero in every second byte.
     start = head[:4]
     if start.count(0) == 2 and (start[0] == start[2] or start[1] == start[3]):
         encoding = "utf-16-be" if start[0] == 0 else "utf-16-le"

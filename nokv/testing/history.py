@@ -66,20 +66,20 @@ class History:
 
     def operations(self, key: bytes) -> list[Operation]:
         """Return the operations on `key` that the search must consider."""
-        seen: dict[bytes, int] = {}
-        for operation in self._done.get(key, []):
+        done = self._done.get(key, [])
+        first_read: dict[bytes, int] = {}  # for each value, the earliest time at which a read has returned it
+        for operation in done:
             if operation.argument[0] == "get" and operation.ret is not None and operation.result is not None:
-                first = seen.get(operation.result, operation.ret)
-                seen[operation.result] = min(first, operation.ret)
-        found = []
-        for operation in self._done.get(key, []):
-            if operation.ret is None and operation.argument[0] == "put":
-                if operation.argument[1] not in seen:
-                    continue
-                operation = replace(operation, ret=max(operation.call, seen[operation.argument[1]]))
-            if operation.argument[0] != "get" or operation.ret is not None:
-                found.append(operation)
-        return found
+                first_read[operation.result] = min(operation.ret, first_read.get(operation.result, operation.ret))
+
+        considered = []
+        for operation in done:
+            method, *values = operation.argument
+            if operation.ret is not None or method not in ("get", "put"):
+                considered.append(operation)
+            elif method == "put" and values[0] in first_read:  # its outcome was unknown, but a read has seen it
+                considered.append(replace(operation, ret=max(operation.call, first_read[values[0]])))
+        return considered
 
     def violation(self) -> str | None:
         for key in sorted(self._done):

@@ -22,8 +22,8 @@ PAUSE_S = 0.002
 
 def refusal(path: str, *, shared: bool = False) -> Locked:
     """Return the error for an open whose lock is taken. `shared` says that the open wanted to share the directory."""
-    holder = holder_of(f"{path}/LOCK")
-    which = f" (process {holder})" if holder else ""
+    owner = holder_of(f"{path}/LOCK")
+    which = f" (process {owner})" if owner else ""
     if shared:
         return Locked(
             f"{path} is in use by a program that does not share it{which}",
@@ -31,13 +31,13 @@ def refusal(path: str, *, shared: bool = False) -> Locked:
         )
     if is_shared(path):
         return Locked(f"{path} is open with shared=True{which}", hint="open it with shared=True here, too")
-    if holder == os.getpid():
+    if owner == os.getpid():
         return Locked(
             f"{path} is open in this process already",
             hint="use the existing handle, or close it first (a notebook cell that ran twice opened it twice); "
             "a close that Ctrl-C interrupted may still go on: close() again waits for it",
         )
-    who = f"another process ({holder})" if holder else "another process, or twice in this one"
+    who = f"another process ({owner})" if owner else "another process, or twice in this one"
     return Locked(
         f"{path} is open in {who}",
         hint="close the other one, or look at it with read_only=True; for several writers, give each shared=True",
@@ -53,6 +53,7 @@ def is_shared(path: str) -> bool:
 
 
 def has_shared_lock(path: str) -> bool:
+    """Return True if a process has a shared `flock` on `path`: an exclusive one fails, and a shared one succeeds."""
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         fill_standard_descriptors()
         stack.callback(os.close, fd := os.open(path, os.O_RDONLY))
@@ -94,12 +95,12 @@ def holder_of(lock_file: str) -> int:
     """Return the id of the process that has locked this file, or 0 if it is unknown."""
     if not LINUX:
         return 0
-    with contextlib.suppress(OSError, ValueError, IndexError):
+    with contextlib.suppress(OSError, ValueError):
         found = os.stat(lock_file)
         device = f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:{found.st_ino}"
         with open("/proc/locks", encoding="ascii") as locks:
             for line in locks:
-                fields = line.split()
-                if fields[1] == "FLOCK" and fields[5] == device:
-                    return max(int(fields[4]), 0)
+                _number, kind, _enforcement, _access, pid, file, *_ = line.split()
+                if kind == "FLOCK" and file == device:
+                    return max(int(pid), 0)
     return 0

@@ -65,11 +65,9 @@ class Lookup:
             yield from self._judge("memtable", perf_counter_ns() - began, self._label, entry)
         for number, tables in enumerate(self._view.version.levels):
             began = perf_counter_ns()
-            covering = list(islice(filter(self._covers, tables), 1 if number else None))
+            covering = list(islice(filter(self._covers, tables), 1 if number else None))  # only level 0 overlaps
             if tables and not covering:
-                self.steps.append(
-                    ExplainedStep(f"level {number}", perf_counter_ns() - began, "no table covers the key")
-                )
+                self._note(f"level {number}", perf_counter_ns() - began, "no table covers the key")
             for table in covering:
                 yield from self._in_table(f"level {number}", table)
 
@@ -84,20 +82,24 @@ class Lookup:
         block = probe.block_of(table, self._prefix) if passes else None
         elapsed_ns = perf_counter_ns() - began
         if block is None:
-            self.steps.append(
-                ExplainedStep(level, elapsed_ns, f"{name}: its {'index' if passes else 'filter'} says no")
-            )
+            self._note(level, elapsed_ns, f"{name}: its {'index' if passes else 'filter'} says no")
             return
         number, blocks, size, cached = block
-        self.steps.append(ExplainedStep(level, elapsed_ns, f"{name}, block {number + 1:,} of {blocks:,}"))
+        self._note(level, elapsed_ns, f"{name}, block {number + 1:,} of {blocks:,}")
         began = perf_counter_ns()
         entry = probe.first_in_table(table, self._prefix)
         elapsed_ns = perf_counter_ns() - began
         yield from self._judge("block", elapsed_ns, "in the cache" if cached else f"{size:,} bytes read", entry)
 
     def _judge(self, name: str, elapsed_ns: int, where: str, entry: Entry | None) -> list[Entry]:
-        if entry is not None and not (entry[0] == self._prefix if self._exact else entry[0].startswith(self._prefix)):
-            entry = None
-        outcome = "not here" if entry is None else _KINDS.get(entry[1], "found")
-        self.steps.append(ExplainedStep(name, elapsed_ns, f"{where}: {outcome}" if where else outcome))
-        return [] if entry is None else [entry]
+        """Note the step that has led to `entry`. Return the entry if it is a match, and otherwise nothing."""
+        matches, outcome = [], "not here"
+        if entry is not None:
+            key, kind, _ = entry
+            if key == self._prefix or (not self._exact and key.startswith(self._prefix)):
+                matches, outcome = [entry], _KINDS.get(kind, "found")
+        self._note(name, elapsed_ns, f"{where}: {outcome}" if where else outcome)
+        return matches
+
+    def _note(self, name: str, elapsed_ns: int, detail: str) -> None:
+        self.steps.append(ExplainedStep(name, elapsed_ns, detail))
