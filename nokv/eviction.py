@@ -5,9 +5,9 @@ entries in rounds, a slice at a time. It removes those that the `Cutoff` names, 
 the end of a round, the census gives the cutoff for the next one.
 """
 
-from __future__ import annotations
+from typing import NamedTuple
 
-__all__ = ["Census", "Cutoff"]
+__all__ = ["Census", "Cutoff", "Slice"]
 
 ACCESS_TIMES_MAX = 256  # beyond this number, neighbouring access times are counted together
 
@@ -25,6 +25,16 @@ class Cutoff:
             return access_time < self.access_time
         evicted, self.owed = divmod(self.owed + self.share, 1)
         return evicted > 0
+
+
+class Slice(NamedTuple):
+    """The entries in a range of keys that are examined together, and the cutoff for them."""
+
+    start: bytes
+    end: bytes  # empty if it is unbounded
+    pairs: list[tuple[bytes, bytes]]
+    cutoff: Cutoff
+    ends_round: bool
 
 
 class Census:

@@ -5,8 +5,6 @@ classes is restored only if the program has loaded its class (classes.py). No co
 dataclass is called. A msgspec struct or a pydantic model is decoded by its library, which validates it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from collections.abc import Callable
@@ -252,7 +250,7 @@ def _fields(kind: type) -> list[str]:
     return [field.name for field in dataclasses.fields(kind)]
 
 
-def _record_codec(kind: type) -> Functions:
+def _record_codec(kind: type) -> "Functions":
     from nokv.api.records import record_codec
 
     return cast("Functions", record_codec(kind, exact=True))

@@ -15,11 +15,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from nokv._ext.shared.sweep import select_victims, take_slice
 from nokv.api.arguments import successor
-from nokv.eviction import Census, Cutoff
+from nokv.eviction import Census, Cutoff, Slice
 
 if TYPE_CHECKING:
     from nokv.api import Store as Database
@@ -94,16 +94,6 @@ def engine_options(size_limit: int | None) -> dict[str, Any]:
         "value_file_bytes": 2 * piece,
         "value_garbage_percent": 70,
     }
-
-
-class _Slice(NamedTuple):
-    """The entries that one process has claimed by moving the hand over them."""
-
-    start: bytes
-    end: bytes  # empty if it is unbounded
-    pairs: list[tuple[bytes, bytes]]
-    cutoff: Cutoff
-    ends_round: bool
 
 
 class _State:
@@ -287,7 +277,7 @@ class Sweeper:
             rounds += claimed.ends_round
         return all_evicted
 
-    def _claim(self, db: Any, slice_bytes: int) -> _Slice:
+    def _claim(self, db: Any, slice_bytes: int) -> Slice:
         """Move the hand over the next slice of about this size, and return it.
 
         The scan is not part of the transaction, so another process may move the hand meanwhile. The next attempts then
@@ -295,7 +285,7 @@ class Sweeper:
         start = _State.decode(db.get(self._state)).hand
         pairs, end = self._read(db, start, b"", slice_bytes)
         if (cutoff := db.run(partial(self._move_hand, start=start, end=end))) is not None:
-            return _Slice(start, end, pairs, cutoff, ends_round=not end)
+            return Slice(start, end, pairs, cutoff, ends_round=not end)
 
         count = max(len(pairs), 1)
         while cutoff is None:
@@ -304,7 +294,7 @@ class Sweeper:
             end = keys[count][len(self._entries) :] if len(keys) > count else b""
             cutoff = db.run(partial(self._move_hand, start=start, end=end))
         pairs, following = self._read(db, start, end, SLICE_BYTES_MAX)  # any more is left to the next round
-        return _Slice(start, following or end, pairs, cutoff, ends_round=not end)
+        return Slice(start, following or end, pairs, cutoff, ends_round=not end)
 
     def _read(self, db: Database, start: bytes, end: bytes, bytes_max: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
         """Return the first entries of a range, and the key that follows them in it, which is empty if none does."""
@@ -322,7 +312,7 @@ class Sweeper:
         txn.put(self._state, state.encode())
         return state.cutoff
 
-    def _sweep(self, db: Database, claimed: _Slice) -> tuple[Census, int]:
+    def _sweep(self, db: Database, claimed: Slice) -> tuple[Census, int]:
         """Evict the old entries of a slice. Return the count of the others, and the size of the evicted ones."""
         cut = len(self._entries)
         stop = self._notes + claimed.end if claimed.end else successor(self._notes)
