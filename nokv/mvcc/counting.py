@@ -40,10 +40,10 @@ def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -
 
 
 def present_token(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> int:
-    """Return a number that identifies the write of the key's value at `ts`, or 0 if it has none at `now_ms`.
+    """Return the version token, which identifies the write of the value at `ts`, or 0 if there is none at `now_ms`.
 
     That is the commit timestamp. A promoted value has none, so it gets a number from its checksum, which is below all
-    timestamps and tells it from the value that a restore may put in its place. Only a leader uses stamps, so promoted
+    timestamps and tells it from the value that a restore may put in its place. Only a leader uses tokens, so promoted
     values with a time to live have one too.
     """
     for place, record in view.family(FAMILY_WRITE).scan(versioned_key(key, ts), versioned_key(key, 0) + b"\0"):

@@ -241,7 +241,7 @@ class PutIfVersion(Step):
     kind = StepKind.PUT_IF_VERSION
     expected_version: int
     expected_token: int | None = None
-    """Unless it is None, the key's stamp (counting.py) is compared instead of its version."""
+    """Unless it is None, the key's version token (counting.py) is compared instead of its version."""
     expiries: dict[bytes, int] = field(default_factory=dict)
     """If the key has a time to live, the Unix time in milliseconds at which its value expires."""
 
@@ -384,8 +384,8 @@ def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False
     if kind is Forget.kind:
         return Forget(start_ts, mutations)
     if kind is PutIfVersion.kind:
-        stamp = reader_ts if flag else None
-        return PutIfVersion(start_ts, mutations, expected_version=ts, expected_token=stamp, expiries=expiries)
+        token = reader_ts if flag else None
+        return PutIfVersion(start_ts, mutations, expected_version=ts, expected_token=token, expiries=expiries)
     if kind is RollBack.kind:
         return RollBack(start_ts, mutations)
     if kind is Resolve.kind:

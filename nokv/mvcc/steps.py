@@ -231,8 +231,8 @@ def put_if_version(
     """Write or delete one key if it has the version `expected`, where 0 means that the key has no value.
 
     If `expected_token` is given, it is compared with `present_token` instead. A CONFLICT answer names the current
-    version and stamp. TOO_EARLY means that the key has the expected version but was written since `start_ts`, so the
-    step must be repeated with a later `start_ts`. A stamp names one write and never comes back, so it needs no such
+    version and token. TOO_EARLY means that the key has the expected version but was written since `start_ts`, so the
+    step must be repeated with a later `start_ts`. A token names one write and never comes back, so it needs no such
     repetition. The value then stays in its commit record, as for a blind `commit_at_once`.
     """
     key, value = mutation
@@ -250,9 +250,9 @@ def put_if_version(
         if kind != _ROLLBACK:
             newest = max(newest, written_ts)
     version = present_version(view, key, physical_ms(commit_ts))
-    stamp = present_token(view, key, physical_ms(commit_ts))
-    if version != expected if expected_token is None else stamp != expected_token:
-        return Answer(Outcome.CONFLICT, stamp, key, version=version)
+    token = present_token(view, key, physical_ms(commit_ts))
+    if version != expected if expected_token is None else token != expected_token:
+        return Answer(Outcome.CONFLICT, token, key, version=version)
     if newest and (not expected_token or view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None):
         return Answer(Outcome.TOO_EARLY, newest, key)  # a commit at `start_ts` occupies the key of a rollback record
     version = 0 if value is None else version + 1

@@ -15,7 +15,7 @@ from nokv.mvcc.requests import Step
 from nokv.raft import ReadState
 from nokv.region import Region
 
-__all__ = ["KvRequest", "Outlet", "ReadCommand", "Replies", "Reply", "Scan", "Tracer", "commands_for"]
+__all__ = ["KvRequest", "ReadCommand", "Replies", "Reply", "ReplyStream", "Scan", "Tracer", "commands_for"]
 
 Scan = tuple[bytes, bytes, int, int]
 """A scan command: (start, end, limit, flags)."""
@@ -28,7 +28,7 @@ def commands_for(region: Region, store_id: int, commands: bytes) -> RegionComman
     return RegionCommands(commands, region.region_id, store_id, region.epoch.conf_version, region.epoch.version)
 
 
-class Outlet(Protocol):
+class ReplyStream(Protocol):
     """The destination of the answers to one client."""
 
     client: str
@@ -67,7 +67,7 @@ class KvRequest:
     """For a read, its timestamp, or 0 for the newest data. For a write, the newest timestamp the client has seen."""
     answer_bytes_max: int = 0
     """Approximate size of a partial answer. 0 means an older client, which wants everything in one message."""
-    outlet: Outlet | None = None
+    stream: ReplyStream | None = None
     go_on_ts: int = 0
     """If the answer is partial, the timestamp at which the client must read the rest."""
     count: int = 0

@@ -26,11 +26,11 @@ cdef class LockClients:
         self.newer = {}
         self.older = {}
 
-    def note(self, step, outlet):
-        """Record that `outlet.client` has sent this step. A step of the store itself has None as its outlet."""
-        if outlet is None:
+    def note(self, step, stream):
+        """Record that `stream.client` has sent this step. A step of the store itself has None as its stream."""
+        if stream is None:
             return
-        client = outlet.client
+        client = stream.client
         for part in step.members if type(step) is self.group else (step,):
             if type(part) in self.locking:
                 self.newer[part.start_ts] = client

@@ -29,7 +29,7 @@ from nokv.raftstore.locks.cleanup import CommitCleanup
 from nokv.raftstore.replica.parts import BATCH_BYTES_MAX
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.timestamps import HeardTimestamps
-from nokv.raftstore.request import KvRequest, Outlet, Reply
+from nokv.raftstore.request import KvRequest, Reply, ReplyStream
 from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.watch.watchers import Watchers
 
@@ -63,7 +63,7 @@ class Admission:
         self._watchers = watchers
 
     def submit(
-        self, group: RegionCommands, reply: Reply, outlet: Outlet | None = None, guard: Guard | None = None
+        self, group: RegionCommands, reply: Reply, stream: ReplyStream | None = None, guard: Guard | None = None
     ) -> None:
         """Check one group of commands and queue it at its region.
 
@@ -75,7 +75,7 @@ class Admission:
         request = KvRequest(
             group.request_id, group.write, group.commands, reply, deadline_ns, group.read_ts, group.answer_bytes_max
         )
-        request.outlet, request.range_version = outlet, group.version
+        request.stream, request.range_version = stream, group.version
         try:
             peer = self._route(group)
             if request.write:
@@ -121,7 +121,7 @@ class Admission:
         step = request.step = decode_step(request.commands, start_key, end_key)
         request.count = len(step.members) if isinstance(step, StepGroup) else 0
         self._timestamps.check_read(check_step(step), reached_ts)
-        self.lock_clients.note(step, request.outlet)
+        self.lock_clients.note(step, request.stream)
         return step
 
     def _decode_read(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> None:
@@ -197,7 +197,7 @@ class Admission:
         request.reply(request, error, b"", 0)
 
     # -- requests for several regions ---------------------------------------------------------------------------------
-    def submit_spanning(self, group: RegionCommands, reply: Reply, outlet: Outlet) -> None:
+    def submit_spanning(self, group: RegionCommands, reply: Reply, stream: ReplyStream) -> None:
         """Like `submit`, for gets or transaction steps in several regions, which `group.key_regions` names."""
         deadline_ns, regions = self._runtime.deadline_ns(group.deadline_ms), list(group.key_regions)
         request = KvRequest(group.request_id, group.write, group.commands, reply, deadline_ns)
@@ -206,7 +206,7 @@ class Admission:
             if group.store_id != self._router.store_id:
                 raise StoreNotMatch(f"this is store {self._router.store_id}, not {group.store_id}")
             if group.write:
-                request.outlet = outlet
+                request.stream = stream
                 steps = self._decode_spanning_steps(request, group)
             else:
                 keys = self._decode_spanning_read(request, regions)
@@ -214,7 +214,7 @@ class Admission:
             request.reply(request, error, b"", 0)
             return
         if not group.write:
-            read = SpanningRead(self._router, self._diagnostics, request, outlet, regions)
+            read = SpanningRead(self._router, self._diagnostics, request, stream, regions)
             if not (self._cleanup.commits and self._cleanup.defer(keys, partial(self._checked.add, read))):
                 self._checked.add(read)
             return

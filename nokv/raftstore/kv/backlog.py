@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from nokv.errors import Busy, NoKVError
 from nokv.mvcc.requests import only_finishes
-from nokv.raftstore.request import KvRequest, Outlet, Reply
+from nokv.raftstore.request import KvRequest, Reply, ReplyStream
 
 __all__ = ["WriteBacklog"]
 
@@ -51,7 +51,7 @@ class _Waiting(NamedTuple):
     def is_hopeless(self, now_ns: int) -> bool:
         """Return True if its caller has gone, or if it has used half of its time and has too little left to commit."""
         request = self.request
-        if request.outlet is not None and request.outlet.has_given_up(request):
+        if request.stream is not None and request.stream.has_given_up(request):
             return True
         return request.deadline_ns - now_ns <= min(now_ns - self.since_ns, COMMIT_NS)
 
@@ -74,7 +74,7 @@ class WriteBacklog:
         self._under_way: dict[KvRequest, tuple[Reply, int, int]] = {}  # its own reply, its cost, and when it started
         self._started = self._finished = 0  # the total costs; their difference is under way
         self._sample: tuple[int, int, int] | None = None  # the time, the busy time and `_finished`
-        self._queues: dict[Outlet | None, deque[_Waiting]] = {}  # in the order of their turns
+        self._queues: dict[ReplyStream | None, deque[_Waiting]] = {}  # in the order of their turns
         self._waiting_bytes = self._turn_bytes = 0
         self._is_scheduled = False
         self._queued_from_ns = self._queued_until_ns = 0
@@ -100,7 +100,7 @@ class WriteBacklog:
         if is_full:
             self._release(waiting, waiting.since_ns, refuse=True)
         else:
-            self._queues.setdefault(request.outlet, deque()).append(waiting)
+            self._queues.setdefault(request.stream, deque()).append(waiting)
 
     def close(self) -> None:
         """Refuse all waiting writes."""
@@ -164,26 +164,26 @@ class WriteBacklog:
         self._is_scheduled = False
         now_ns = self._now_ns()
         while self._queues:
-            outlet, queue = next(iter(self._queues.items()))
+            stream, queue = next(iter(self._queues.items()))
             if not self._has_room(queue[0].cost):
                 return
             waiting = queue.popleft()
             self._turn_bytes += waiting.cost
             if not queue or self._turn_bytes >= TURN_BYTES:
                 self._turn_bytes = 0
-                del self._queues[outlet]
+                del self._queues[stream]
                 if queue:
-                    self._queues[outlet] = queue
+                    self._queues[stream] = queue
             self._release(waiting, now_ns, refuse=waiting.is_hopeless(now_ns))
 
     def _refuse_if(self, condition: Callable[[_Waiting, int], bool]) -> None:
         now_ns, refused = self._now_ns(), deque[_Waiting]()
-        for outlet, queue in list(self._queues.items()):
-            kept = self._queues[outlet] = deque()
+        for stream, queue in list(self._queues.items()):
+            kept = self._queues[stream] = deque()
             for waiting in queue:
                 (refused if condition(waiting, now_ns) else kept).append(waiting)
             if not kept:
-                del self._queues[outlet]
+                del self._queues[stream]
         for waiting in refused:
             self._release(waiting, now_ns, refuse=True)
 

@@ -181,8 +181,8 @@ class RegionRead:
             self._give_up()
 
     def read(self, reads: CheckedReads) -> None:
-        request, outlet = self._request, self._request.outlet
-        if self._otherwise is None or (outlet is not None and outlet.full):
+        request, stream = self._request, self._request.stream
+        if self._otherwise is None or (stream is not None and stream.full):
             self._give_up()
             return
         keys, bytes_max = self._keys, min(request.answer_bytes_max, ANSWER_BYTES_MAX) or ANSWER_BYTES_MAX
@@ -195,8 +195,8 @@ class RegionRead:
             self._give_up()
             return
         self._results = pack_results(values)
-        if outlet is not None:
-            outlet.unsent_bytes += len(self._results)
+        if stream is not None:
+            stream.unsent_bytes += len(self._results)
 
     def _begin_again_after_load(self, reads: CheckedReads) -> None:
         """Pass the request to a new object, because a check that is under way proves nothing about a later instant."""
@@ -207,8 +207,8 @@ class RegionRead:
 
     def _checked(self, confirmed: bool) -> None:
         request, results = self._request, self._results
-        if request.outlet is not None:
-            request.outlet.unsent_bytes -= len(results)
+        if request.stream is not None:
+            request.stream.unsent_bytes -= len(results)
         if not (confirmed and results):
             self._give_up()
             return

@@ -21,7 +21,7 @@ from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, Diagnost
 from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.kv.checked_reads import CheckedReads
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.request import KvRequest, Outlet
+from nokv.raftstore.request import KvRequest, ReplyStream
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
@@ -48,29 +48,34 @@ class _Part:
 
 
 class SpanningRead:
-    """One such read, from its arrival to its answer. Its values count as unsent bytes of `outlet` meanwhile."""
+    """One such read, from its arrival to its answer. Its values count as unsent bytes of `stream` meanwhile."""
 
     __slots__ = (
         "_diagnostics",
         "_has_left",
         "_key_regions",
         "_may_load",
-        "_outlet",
         "_request",
         "_results",
         "_router",
         "_size",
+        "_stream",
         "_unconfirmed",
     )
 
     def __init__(
-        self, router: Router, diagnostics: Diagnostics, request: KvRequest, outlet: Outlet, key_regions: Sequence[int]
+        self,
+        router: Router,
+        diagnostics: Diagnostics,
+        request: KvRequest,
+        stream: ReplyStream,
+        key_regions: Sequence[int],
     ) -> None:
         """`key_regions` has the region of each key of the checked `request`."""
         self._router = router
         self._diagnostics = diagnostics
         self._request = request
-        self._outlet = outlet
+        self._stream = stream
         self._key_regions = key_regions
         self._results: list[PackedResult] = [NOT_READ] * len(key_regions)
         self._unconfirmed: dict[_Part, None] = {}
@@ -80,7 +85,7 @@ class SpanningRead:
 
     def ask(self, reads: CheckedReads) -> None:
         all_keys = cast("list[bytes]", self._request.reads)
-        if self._outlet.full or self._router.closed:
+        if self._stream.full or self._router.closed:
             return
         if reads.is_cold and self._may_load and all_keys:
             peer = self._router.find(self._key_regions[0])
@@ -109,7 +114,7 @@ class SpanningRead:
         if self._has_left:
             return
         parts = list(self._unconfirmed)
-        if not parts or self._outlet.full:
+        if not parts or self._stream.full:
             self._unconfirmed.clear()
             self._answer()
             return
@@ -120,7 +125,7 @@ class SpanningRead:
             self._begin_again_after_load(reads, parts[0].peer, [key for part in parts for key in part.keys])
             return
         self._diagnostics.admit(AdmissionKind.READ, AdmissionOutcome.ACCEPTED, self._key_regions[0])
-        self._outlet.unsent_bytes += self._size
+        self._stream.unsent_bytes += self._size
         for part in unread:
             self._settle(part, confirmed=False)
         for part in parts:
@@ -129,7 +134,7 @@ class SpanningRead:
 
     def _begin_again_after_load(self, reads: CheckedReads, peer: StorePeer, keys: list[bytes]) -> None:
         """Pass the request to a new object, because all its values and checks must belong to the same instant."""
-        again = SpanningRead(self._router, self._diagnostics, self._request, self._outlet, self._key_regions)
+        again = SpanningRead(self._router, self._diagnostics, self._request, self._stream, self._key_regions)
         again._may_load, self._has_left = False, True
         self._unconfirmed.clear()
         reads.add_after_load(again, peer, keys, self._request.deadline_ns)
@@ -188,7 +193,7 @@ class SpanningRead:
             self._answer()
 
     def _answer(self) -> None:
-        self._outlet.unsent_bytes -= self._size
+        self._stream.unsent_bytes -= self._size
         self._request.reply(self._request, None, pack_results(self._results), 0)
 
 

@@ -214,14 +214,14 @@ class ReadQueue:
             return
         reader = self._applier.reader
         for request in requests:
-            outlet = request.outlet
+            stream = request.stream
             if request.results:
                 self._replies.send(request, None, request.results)
             elif request.behind and not all(write.is_settled for write in request.behind):
                 self._blocked.append(request)
-            elif outlet is not None and outlet.full:
+            elif stream is not None and stream.full:
                 self._replies.outstanding -= 1  # it waits for its client, not for the region
-                outlet.hold(request, partial(self._resume, request))
+                stream.hold(request, partial(self._resume, request))
             else:
                 self._answer(reader, request)
 
@@ -306,7 +306,7 @@ class ReadQueue:
                     results = end.value
 
         def loaded() -> None:
-            is_full = request.outlet is not None and request.outlet.full
+            is_full = request.stream is not None and request.stream.full
             if not results or is_full or self.closed or request.deadline_ns <= self._runtime.now_ns():
                 return self._retry(request)
             try:
@@ -430,7 +430,7 @@ def _run_commands(
 ) -> Generator[None, None, bytes]:
     """Return the packed results of a group that has a scan. It yields whenever `run_scan` does."""
     ts = request.read_ts or TS_MAX
-    resumes = request.outlet is not None and request.outlet.resumes_scans
+    resumes = request.stream is not None and request.stream.resumes_scans
     results: list[PackedResult] = []
     for command in request.reads:
         if isinstance(command, bytes):

@@ -2,8 +2,8 @@
 
     submit  [read index]  confirmed  [apply]  ready  [memtable, level, block]  resumed  [read]  replied
 
-The get takes the same path as any other. A tracer sees its ReadIndex round. Its outlet then holds it back when it is
-ready, as the outlet of a slow client does, and the key is looked up step by step. Everything runs on the store's
+The get takes the same path as any other. A tracer sees its ReadIndex round. Its reply stream holds it back when it is
+ready, as the stream of a slow client does, and the key is looked up step by step. Everything runs on the store's
 thread.
 """
 
@@ -52,7 +52,7 @@ async def explain_get(store: RegionStore, region_id: int, key: bytes) -> admin_p
 
 
 class _Get(Tracer):
-    """The state of one explained get. It is also the `Outlet` of its request."""
+    """The state of one explained get. It is also the `ReplyStream` of its request."""
 
     def __init__(self, peer: StorePeer, key: bytes) -> None:
         self.full, self.unsent_bytes = True, 0

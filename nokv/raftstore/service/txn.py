@@ -113,10 +113,10 @@ class TxnKvService:
 
     async def _serve(self, method: str, response_type: Any, request: Any, call: TaskCall) -> Any:
         """Return the response. A caller's mistake becomes a status, and any other error a `region_error`."""
-        outlet = ReplyBuffer()  # It stands for the caller inside the store. The answers do not pass through it.
-        outlet.client = client_of(call)
+        stream = ReplyBuffer()  # It stands for the caller inside the store. The answers do not pass through it.
+        stream.client = client_of(call)
         try:
-            return await getattr(_TxnCall(self._store, self._cluster, self._family_ids, outlet), method)(request)
+            return await getattr(_TxnCall(self._store, self._cluster, self._family_ids, stream), method)(request)
         except (UsageError, NotFound) as error:
             await abort(call, error)
         except NoKVError as error:
@@ -130,11 +130,11 @@ class TxnKvService:
 class _TxnCall:
     """One call of the service. Each public method takes a request, and returns the response or raises a NoKVError."""
 
-    def __init__(self, store: RegionStore, cluster: ClusterPort, family_ids: set[int], outlet: ReplyBuffer) -> None:
+    def __init__(self, store: RegionStore, cluster: ClusterPort, family_ids: set[int], stream: ReplyBuffer) -> None:
         self._store = store
         self._cluster = cluster
         self._family_ids = family_ids
-        self._outlet = outlet
+        self._stream = stream
 
     # -- reads --------------------------------------------------------------------------------------------------------
     async def KvGet(self, request: pb.KvGetRequest) -> pb.KvGetResponse:
@@ -372,8 +372,8 @@ class _TxnCall:
             def reply(_request: KvRequest, error: NoKVError | None, results: bytes, _commit_ts: int) -> None:
                 done(error, results)
 
-            timed_reply = TimedReply(reply, self._store.meter, REQUESTS, group, self._outlet.client)
-            self._store.admission.submit(group, timed_reply, self._outlet, guard)
+            timed_reply = TimedReply(reply, self._store.meter, REQUESTS, group, self._stream.client)
+            self._store.admission.submit(group, timed_reply, self._stream, guard)
 
         results: bytes = await outcome_of(start)
         return results

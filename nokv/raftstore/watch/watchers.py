@@ -108,9 +108,9 @@ class Watchers:
         if request.read_ts > peer.applied.max_ts:
             peer.pass_time(request.read_ts)
         now_ns = self._runtime.now_ns()
-        if request.outlet is not None:
-            request.outlet.watching += 1
-            self.clients.note(request.outlet.client, low, high, now_ns)
+        if request.stream is not None:
+            request.stream.watching += 1
+            self.clients.note(request.stream.client, low, high, now_ns)
         self._serve_or_keep(peer, _Waiter(request, low, high, after_ts, now_ns, bool(flags & WITH_EXPIRIES)))
 
     def applied(self, peer: StorePeer) -> None:
@@ -202,7 +202,7 @@ class Watchers:
             collected_ts = highest_in(waiter.low, waiter.high, peer.applier.collected)
         if waiter.after_ts < collected_ts:
             raise PreconditionFailed(f"timestamp {waiter.after_ts} is too old: versions before {collected_ts} are gone")
-        if request.outlet is not None and request.outlet.full:
+        if request.stream is not None and request.stream.full:
             raise Busy("the client has not taken its earlier answers")
 
     def _page_at_once(self, peer: StorePeer, index: CommitIndex, waiter: _Waiter) -> tuple[ChangePage, bool] | None:
@@ -263,8 +263,8 @@ class Watchers:
 
 def _answer(waiter: _Waiter, outcome: bytes | NoKVError) -> None:
     request = waiter.request
-    if request.outlet is not None:
-        request.outlet.watching -= 1
+    if request.stream is not None:
+        request.stream.watching -= 1
     if isinstance(outcome, NoKVError):
         request.reply(request, outcome, b"", 0)
     else:

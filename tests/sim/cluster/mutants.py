@@ -150,8 +150,8 @@ def _expect_ignores_version(original: Any) -> Any:
     """Every version of the key counts as the expected one."""
 
     def put_if_version(view: Any, batch: Any, mutation: Any, **options: Any) -> Any:
-        stamp = present_token(view, mutation[0], physical_ms(options["commit_ts"]))
-        return original(view, batch, mutation, **options | {"expected_token": stamp})
+        token = present_token(view, mutation[0], physical_ms(options["commit_ts"]))
+        return original(view, batch, mutation, **options | {"expected_token": token})
 
     return put_if_version
 

@@ -32,7 +32,7 @@ class EchoStore:
         self.service = KvService(self)  # type: ignore[arg-type]
         self.meter = Meter()
 
-    def submit(self, group: RegionCommands, reply: Any, outlet: Any = None) -> None:
+    def submit(self, group: RegionCommands, reply: Any, replies: Any = None) -> None:
         request = KvRequest(group.request_id, False, group.commands, reply, 0, answer_bytes_max=group.answer_bytes_max)
         if self.keeps:
             self.kept.append(request)
@@ -88,7 +88,7 @@ async def test_large_requests_and_answers_arrive_whole_and_hold_up_nothing(strea
 async def test_the_meter_counts_neither_watchers_nor_errors(store: EchoStore, stream: StoreStream) -> None:
     answers = iter([(False, None), (True, None), (False, Busy("no room"))])
 
-    def submit(group, reply, outlet):
+    def submit(group, reply, replies):
         watches, error = next(answers)
         reply(KvRequest(group.request_id, False, b"", reply, 0, reads=[b"a", b"b"], watches=watches), error, b"", 0)
 

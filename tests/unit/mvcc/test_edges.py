@@ -370,8 +370,8 @@ def test_versions_and_stamps_end_with_the_value():
     rows[versioned_key(KEY, 8)] = encode_write(1, 7, b"v")
     for now_ms, ts, found in ((0, 4, (0, 0)), (0, 6, (3, 5)), (1, 6, (0, 0)), (0, 7, (0, 0)), (9, TS_MAX, (1, 8))):
         assert (present_version(view, KEY, now_ms, ts), present_token(view, KEY, now_ms, ts)) == found
-    stamps = {present_token(view, key, 0) for key in (b"promoted", b"other")}
-    assert len(stamps) == 2 and {stamp >> 32 for stamp in stamps} == {1}
+    tokens = {present_token(view, key, 0) for key in (b"promoted", b"other")}
+    assert len(tokens) == 2 and {token >> 32 for token in tokens} == {1}
 
 
 def test_a_range_lock_answers_like_a_prewrite():

@@ -35,12 +35,12 @@ TICK_S = 0.1
 PROMISE_NS = 900_000_000
 
 
-def submit(store, *, commands, region_id, store_id, epoch, reply, outlet=None, **fields):
+def submit(store, *, commands, region_id, store_id, epoch, reply, stream=None, **fields):
     """Pass a store the message of a client, with these fields."""
     group = RegionCommands(commands, region_id, store_id, epoch.conf_version, epoch.version)
     for name, value in fields.items():
         setattr(group, name, tuple(value) if name == "passing" else value)
-    store.admission.submit(group, reply, outlet)
+    store.admission.submit(group, reply, stream)
 
 
 class SimStore:

@@ -65,7 +65,7 @@ def test_the_writes_under_way_follow_the_measured_speed(store, busy_share, under
 def test_a_write_is_refused_after_half_of_its_time_or_when_its_caller_has_gone(store):
     outbox = ReplyBuffer()
     store.write(FIT)
-    late, cancelled, patient = store.write(ticks=10), store.write(outlet=outbox), store.write()
+    late, cancelled, patient = store.write(ticks=10), store.write(stream=outbox), store.write()
     outbox.unanswered = 1
     outbox.drop([cancelled.request_id])
     store.run(4)
@@ -84,8 +84,8 @@ def test_a_write_with_a_long_timeout_waits_until_a_second_is_left(store):
 
 
 def test_clients_take_turns_and_keep_their_order(store):
-    store.write(100, outlet=ReplyBuffer())
-    other = store.write(outlet=ReplyBuffer())
+    store.write(100, stream=ReplyBuffer())
+    other = store.write(stream=ReplyBuffer())
     store.run(1, finishes=3)
     assert store.running.pop(-2) is other
     assert [request.request_id for request in store.running] == list(range(3, FIT + 2))

@@ -28,7 +28,7 @@ def test_the_answer_is_held_and_counted_until_the_check_ends(then):
         await asyncio.sleep(0.05)
         process, peer = next(pair for pair in sim.operator.leaders() if pair[1].region.contains(b"k"))
         host, store = process.node.host, process.node.store
-        outlet, answers, held, receive = SimpleNamespace(full=False, unsent_bytes=0), [], [], host.receive
+        stream, answers, held, receive = SimpleNamespace(full=False, unsent_bytes=0), [], [], host.receive
 
         def send():
             host.receive = lambda *batch: held.append(batch)
@@ -41,7 +41,7 @@ def test_the_answer_is_held_and_counted_until_the_check_ends(then):
                 write=False,
                 commands=pack_gets([b"k"]),
                 reply=lambda _, error, results, __: answers.append(error or unpack_results(results)),
-                outlet=outlet,
+                stream=stream,
             )
 
         def go_on():
@@ -54,14 +54,14 @@ def test_the_answer_is_held_and_counted_until_the_check_ends(then):
 
         process.life.call_soon(send)
         await asyncio.sleep(0.02)
-        assert outlet.unsent_bytes > len(b"value") and not answers
+        assert stream.unsent_bytes > len(b"value") and not answers
         process.life.call_soon(go_on)
         await asyncio.sleep(0.001)
         assert bool(answers) == (then != "unanswered")
         await asyncio.sleep(0.5)
         (answer,) = answers
         assert isinstance(answer, NotLeader) if then == "closed" else answer == [b"value"]
-        assert outlet.unsent_bytes == 0
+        assert stream.unsent_bytes == 0
 
     with sim.founded():
         sim.finish("the get", program(), 60)

@@ -261,7 +261,7 @@ def test_a_slow_client_that_takes_its_answer_after_the_replica_has_left(store: O
         def hold(self, request: KvRequest, resume: Callable[[], None]) -> None:
             held.append(resume)
 
-    answer = store.get(b"a", outlet=SlowClient())
+    answer = store.get(b"a", stream=SlowClient())
     store.peer.flush()
     store.peer.on_read_states([ReadState(FIRST, store.rounds[0])])
     assert not answer and store.peer.requests.outstanding == 0

@@ -545,19 +545,19 @@ def test_a_large_answer_names_the_timestamp_for_its_rest(leader, monkeypatch):
 
 @pytest.mark.parametrize(("then", "outcome"), [("room", [None]), ("late", DeadlineExceeded), ("gone", RegionNotFound)])
 def test_a_read_waits_for_its_slow_client(leader, then, outcome):
-    class Outlet:
+    class ReplyStream:
         full = True
 
         def hold(self, request, resume):
             self.resume = resume
 
-    get = leader.get(b"a", outlet=(outlet := Outlet()), deadline_ns=5)
+    get = leader.get(b"a", stream=(stream := ReplyStream()), deadline_ns=5)
     leader.settle()
     assert outcomes(get) == [None] and leader.queue.outstanding == 0
     leader.now = 5 if then == "late" else 4
     if then == "gone":
         leader.queue.close("removed")
-    outlet.resume()
+    stream.resume()
     assert outcomes(get) == [outcome] and leader.queue.outstanding == 0
 
 

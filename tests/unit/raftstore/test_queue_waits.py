@@ -401,9 +401,9 @@ def test_a_step_that_needs_the_disk_keeps_its_place_and_loads_only_once(leader, 
 def test_a_read_that_needs_the_disk_is_checked_again_after_its_load(leader, monkeypatch, kind, then):
     settled(leader, leader.put(b"a"))
     held = []
-    outlet = SimpleNamespace(full=False, resumes_scans=True, hold=lambda _request, resume: held.append(resume))
+    stream = SimpleNamespace(full=False, resumes_scans=True, hold=lambda _request, resume: held.append(resume))
     miss_once(monkeypatch, reads)
-    fields = {"deadline_ns": 5, "outlet": outlet}
+    fields = {"deadline_ns": 5, "stream": stream}
     request = leader.get(b"a", **fields) if kind == "get" else leader.scan(b"", b"", **fields)
     assert settled(leader, request) is None
     miss_once(monkeypatch, reads)  # the second attempt waits for the disk
@@ -412,7 +412,7 @@ def test_a_read_that_needs_the_disk_is_checked_again_after_its_load(leader, monk
     read()
     leader.now += then == "late afterwards"
     request.range_version += then == "split"
-    outlet.full = then == "slow client"
+    stream.full = then == "slow client"
     if then == "removed":
         leader.queue.close("removed")
     retry()

@@ -192,11 +192,11 @@ def test_a_scan_of_a_region_is_answered_after_its_load(leader, then):
 @pytest.mark.parametrize(("full", "scans"), [(False, 1), (True, 2)])
 def test_a_cold_scan_is_repeated_only_for_a_client_that_has_fallen_behind(leader, monkeypatch, full, scans):
     scan, held = leader.scan(b"a", b"z"), []
-    scan.outlet = SimpleNamespace(full=False, resumes_scans=True, hold=lambda _request, resume: held.append(resume))
+    scan.stream = SimpleNamespace(full=False, resumes_scans=True, hold=lambda _request, resume: held.append(resume))
     leader.settle()
     run_scan = Mock(wraps=reads.run_scan)
     monkeypatch.setattr(reads, "run_scan", run_scan)
-    scan.outlet.full = full
+    scan.stream.full = full
     finish_load(leader)
     if full:
         assert scan.reply.outcome is None
