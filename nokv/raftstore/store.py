@@ -144,6 +144,8 @@ class RegionStore:
 
     def check(self) -> None:
         """Test the invariants of the parts. The simulators call this after every step."""
+        for peer in self.router:
+            peer.requests.check()
         self.exports.catch_ups.check()
         self.storage.outdated.check(peer.region for peer in self.hosted())
 

@@ -18,7 +18,7 @@ from nokv.env import Clock
 from nokv.errors import Busy, NoKVError
 from nokv.mvcc.requests import CommitAtOnce
 from nokv.raftstore.activity.sample import KEY_BYTES_MAX, KeySample, step_of
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import KvRequest, ReadRequest
 
 __all__ = ["RequestActivity", "SlowRequest"]
 
@@ -98,7 +98,7 @@ def _describe(request: KvRequest) -> tuple[str, bytes, int]:
         count = sum(len(part.mutations) for part in step.parts)
         kind = "commit" if isinstance(first, CommitAtOnce) else first.kind.name.lower().replace("_", "-")
         return kind, first.first_key(b""), count
-    if request.write:
+    if not isinstance(request, ReadRequest):
         keys = written_keys(request.commands)
         return "write", min(keys, default=b""), len(keys)
     reads = request.reads or unpack_reads(request.commands, b"", b"")[0]

@@ -13,7 +13,7 @@ from nokv._ext.cluster.transaction import is_step, written_keys
 from nokv.errors import KeyLocked
 from nokv.mvcc.requests import PutIfVersion, Step, StepGroup, WriteStep, decode_answer, decode_step
 from nokv.mvcc.steps import Outcome
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import KvRequest, ReadRequest, StepRequest
 
 __all__ = ["KEY_BYTES_MAX", "BusyKey", "ClientWork", "KeyCounts", "KeySample", "step_of"]
 
@@ -101,7 +101,7 @@ class KeySample:
         locks: list[Any] = [result.lock for result in unpacked if isinstance(result, KeyLocked)]
         if locks:
             self.conflicts.add([key for key, _ in locks], client)
-        if not request.write:
+        if isinstance(request, ReadRequest):
             # A number stands for a key that the client has to read again. A partial answer has fewer results.
             answered = zip(request.reads, unpacked, strict=False)
             reads = [read for read, result in answered if not isinstance(result, (int, KeyLocked))]
@@ -131,6 +131,8 @@ class KeySample:
 
 def step_of(request: KvRequest) -> Step | None:
     """Return the transaction step of a request, or None if it is none. Raises UsageError if it is malformed."""
-    if request.step is None and request.write and is_step(request.commands):
-        return decode_step(request.commands, b"", b"")  # It spans regions, or was refused before it was decoded.
-    return request.step
+    if isinstance(request, StepRequest):
+        return request.step
+    if request.write and is_step(request.commands):
+        return decode_step(request.commands, b"", b"")  # It was refused before it was decoded.
+    return None

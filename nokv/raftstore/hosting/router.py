@@ -12,7 +12,7 @@ from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome
 from nokv.raftstore.hosting.leaders import Leaders
 from nokv.raftstore.meta.former_replicas import MergedRegions
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.request import KvRequest, Reply
+from nokv.raftstore.request import Reply, StepRequest
 from nokv.raftstore.runtime import Runtime
 from nokv.region import Region
 
@@ -154,10 +154,9 @@ class Router:
             raise peer.not_leader()
         return peer
 
-    def submit_step(self, region_id: int, request: KvRequest) -> None:
+    def submit_step(self, region_id: int, request: StepRequest) -> None:
         """Queue a decoded step at the region's leader. Raises a NoKVError if this store cannot serve it."""
         step = request.step
-        assert step is not None
         if self.closed:
             raise NotLeader("the store stops", region_id=region_id)
         peer = self.leading(region_id)
@@ -172,5 +171,5 @@ class Router:
 
     def submit_group(self, region_id: int, steps: list[Step], reply: Reply) -> None:
         """Like `submit_step`, for steps of the store itself."""
-        request = KvRequest(region_id, True, b"", reply, self._runtime.deadline_ns(), step=StepGroup(steps))
+        request = StepRequest(0, b"", reply, self._runtime.deadline_ns(), region_id, step=StepGroup(steps))
         self.submit_step(region_id, request)

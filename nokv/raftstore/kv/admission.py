@@ -1,12 +1,19 @@
-"""Checks each client request and queues it at the replica of its region.
+"""Checks each client request, gives it the type of its kind (request.py), and queues it at the replica of its region.
 
-The checks run in this order: store id, region, epoch, leader, encoding and keys, and finally the timestamp. A write may
-then have to wait for its turn (backlog.py). Everything runs on the store's thread.
+The checks run in this order: store id, region, epoch, leader, encoding and keys, and finally the timestamp. A request
+that has passed them may have to wait before it reaches its replica:
+
+- a write, for its turn on a busy store (backlog.py);
+- a read, until the store knows that the cluster has reached its timestamp (replica/timestamp_gate.py);
+- both, until the store has removed the locks that a committed transaction has on their keys (locks/cleanup.py).
+
+The region may change during such a wait, so the request is routed again afterwards. Everything runs on the store's
+thread.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import cast
 
@@ -16,7 +23,7 @@ from nokv._ext.cluster.transaction import is_step
 from nokv.errors import Busy, DeadlineExceeded, NoKVError, NotLeader, StoreNotMatch, UsageError
 from nokv.mvcc.changes import SCAN_CHANGES
 from nokv.mvcc.guards import Guard
-from nokv.mvcc.requests import Step, StepGroup, check_step, decode_step
+from nokv.mvcc.requests import StepGroup, check_step, decode_step
 from nokv.raftstore.activity.clients import lock_clients
 from nokv.raftstore.data.scans import SCAN_GROUP_MAX
 from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, admission_outcome
@@ -28,12 +35,23 @@ from nokv.raftstore.kv.spanning_steps import SpanningSteps
 from nokv.raftstore.locks.cleanup import CommitCleanup
 from nokv.raftstore.replica.parts import BATCH_BYTES_MAX
 from nokv.raftstore.replica.peer import StorePeer
+from nokv.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.raftstore.replica.timestamps import HeardTimestamps
-from nokv.raftstore.request import KvRequest, Reply, ReplyStream
+from nokv.raftstore.request import (
+    KvRequest,
+    ReadCommand,
+    ReadRequest,
+    Reply,
+    ReplyStream,
+    StepRequest,
+    WatchRequest,
+    WriteRequest,
+    WriteState,
+)
 from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.watch.watchers import Watchers
 
-__all__ = ["Admission"]
+__all__ = ["Admission", "undecoded"]
 
 STEP_BYTES_MAX = 16 << 20
 # Module globals are faster to look up than enum members, and every request needs these.
@@ -61,6 +79,14 @@ class Admission:
         self._cleanup = cleanup
         self._checked = checked
         self._watchers = watchers
+        self._behind_cleanup: set[WriteRequest] = set()
+
+    def waiting_writes(self) -> Iterator[WriteRequest]:
+        """Yield every write that waits for its answer on this store, here or at a replica."""
+        yield from self.backlog.waiting()
+        yield from self._behind_cleanup
+        for peer in self._router:
+            yield from peer.requests.waiting_writes()
 
     def submit(
         self, group: RegionCommands, reply: Reply, stream: ReplyStream | None = None, guard: Guard | None = None
@@ -69,33 +95,19 @@ class Admission:
 
         This never raises a NoKVError. Every outcome, including a refusal, is passed to `reply`.
         """
-        deadline_ns = self._runtime.deadline_ns(group.deadline_ms)
         for tracer in self._runtime.tracers:
             reply = tracer.submitted(group.region_id, reply)
-        request = KvRequest(
-            group.request_id, group.write, group.commands, reply, deadline_ns, group.read_ts, group.answer_bytes_max
-        )
-        request.stream, request.range_version = stream, group.version
+        request: ReadRequest | WriteRequest | None = None
         try:
             peer = self._route(group)
-            if request.write:
-                request.guard = guard
-                self._decode_write(request, peer)
+            if group.write:
+                request = self._decode_write(group, peer, reply, stream, guard)
+                self._admit_write(request, peer, group)
             else:
-                self._decode_read(request, peer, group)
-            if request.read_ts and self._waits_for_timestamp(request, peer, group):
-                return
-            if request.write and not self.backlog.admit(request):
-                self.backlog.hold(request, partial(self._resume_write, request, group))
-                return
-            if self._cleanup.commits and self._waits_for_cleanup(request, group):
-                return
-            if not (request.write or request.read_ts) and request.all_gets and self._checked.takes(peer):
-                self._checked.add(RegionRead(peer, request, self._diagnostics, partial(self._resume, request, group)))
-                return
-            self._queue(request, peer)
+                request = self._decode_read(group, peer, reply, stream)
+                self._admit_read(request, peer, group)
         except NoKVError as error:
-            self._refuse(request, group.region_id, error)
+            self._refuse(request or undecoded(group, reply), error)
 
     def _route(self, group: RegionCommands) -> StorePeer:
         if self._router.closed:
@@ -103,75 +115,150 @@ class Admission:
         follower = group.follower and not group.write
         return self._router.check(group.region_id, group.store_id, group, follower=follower)
 
-    def _decode_write(self, request: KvRequest, peer: StorePeer) -> None:
-        commands, region = request.commands, peer.region
+    # -- writes -------------------------------------------------------------------------------------------------------
+    def _decode_write(
+        self, group: RegionCommands, peer: StorePeer, reply: Reply, stream: ReplyStream | None, guard: Guard | None
+    ) -> WriteRequest:
+        commands, region = group.commands, peer.region
         if len(commands) > BATCH_BYTES_MAX:
             raise UsageError(
                 f"a group of writes has at most {BATCH_BYTES_MAX:,} bytes, not {len(commands):,}",
                 hint="smaller values, or fewer at once",
             )
         if is_step(commands):
-            self._decode_step(request, region.start_key, region.end_key, peer.applied.max_ts)
-        else:
-            request.count = check_writes(commands, region.start_key, region.end_key)
+            request = self._decode_step(group, region.start_key, region.end_key, peer.applied.max_ts, reply, stream)
+            request.guard = guard
+            return request
+        return WriteRequest(
+            group.request_id,
+            commands,
+            reply,
+            self._runtime.deadline_ns(group.deadline_ms),
+            group.region_id,
+            group.version,
+            stream,
+            group.answer_bytes_max,
+            group.read_ts,
+            check_writes(commands, region.start_key, region.end_key),
+        )
 
-    def _decode_step(self, request: KvRequest, start_key: bytes, end_key: bytes, reached_ts: int) -> Step:
-        if len(request.commands) > STEP_BYTES_MAX:
+    def _decode_step(
+        self, group: RegionCommands, start: bytes, end: bytes, reached_ts: int, reply: Reply, stream: ReplyStream | None
+    ) -> StepRequest:
+        """Decode a step for the keys in [start, end). Its timestamps may not be far beyond `reached_ts`."""
+        commands = group.commands
+        if len(commands) > STEP_BYTES_MAX:
             raise UsageError(f"a step of a transaction has at most {STEP_BYTES_MAX:,} bytes")
-        step = request.step = decode_step(request.commands, start_key, end_key)
-        request.count = len(step.members) if isinstance(step, StepGroup) else 0
+        step = decode_step(commands, start, end)
         self._timestamps.check_read(check_step(step), reached_ts)
-        self.lock_clients.note(step, request.stream)
-        return step
+        self.lock_clients.note(step, stream)
+        return StepRequest(
+            group.request_id,
+            commands,
+            reply,
+            self._runtime.deadline_ns(group.deadline_ms),
+            group.region_id,
+            group.version,
+            stream,
+            group.answer_bytes_max,
+            group.read_ts,
+            len(step.members) if isinstance(step, StepGroup) else 0,
+            step=step,
+        )
 
-    def _decode_read(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> None:
-        region = peer.region
-        request.passing = group.passing if request.read_ts else ()
-        request.reads, request.all_gets = unpack_reads(request.commands, region.start_key, region.end_key)
-        if request.all_gets:
-            return
-        request.watches = any(not isinstance(read, bytes) and read[3] & SCAN_CHANGES for read in request.reads)
-        if request.watches and len(request.reads) > 1:
-            raise UsageError("a request for changes has no other commands")
-        if len(request.reads) > SCAN_GROUP_MAX:
-            raise UsageError(f"a group with a scan has at most {SCAN_GROUP_MAX} commands")
+    def _admit_write(self, request: WriteRequest, peer: StorePeer, group: RegionCommands) -> None:
+        if request.seen_ts:
+            is_verified = self._timestamps.gate is None or group.ts_reached or self._has_reached(request.seen_ts, peer)
+            if is_verified:
+                self._timestamps.check_read(request.seen_ts, peer.applied.max_ts)
+            else:
+                request.seen_ts = 0  # It is only a hint, which is not worth a call to the coordinator.
+        if not self.backlog.admit(request):
+            self.backlog.hold(request, partial(self._leave_backlog, request, group))
+        elif not (self._cleanup.commits and self._write_waits_for_cleanup(request, group)):
+            peer.submit(request)
+            self._diagnostics.admit(_WRITE, _ACCEPTED, peer.region_id)
 
-    def _waits_for_timestamp(self, request: KvRequest, peer: StorePeer, group: RegionCommands) -> bool:
-        """Defer a read until the store knows that the cluster has reached its timestamp. Return True if it does so."""
-        gate = self._timestamps.gate
-        if gate is not None and not group.ts_reached and not self._has_reached(request.read_ts, peer):
-            if not request.write:
-                gate.wait(partial(self._resume_dated, request, group))
-                return True
-            request.read_ts = 0  # for a write it is only a hint
-        self._timestamps.check_read(request.read_ts, peer.applied.max_ts)
-        return False
-
-    def _has_reached(self, timestamp: int, peer: StorePeer) -> bool:
-        return timestamp <= max(peer.applied.max_ts, self._timestamps.newest)
-
-    def _waits_for_cleanup(self, request: KvRequest, group: RegionCommands) -> bool:
-        """Defer a request whose keys are still locked by a committed transaction. Return True if it was deferred."""
-        return self._cleanup.defer(self._cleanup.keys_of(request), partial(self._resume, request, group))
-
-    def _resume_write(self, request: KvRequest, group: RegionCommands, refusal: NoKVError | None) -> None:
-        """Resume a write that has waited in the backlog."""
-        if refusal is not None or not (self._cleanup.commits and self._waits_for_cleanup(request, group)):
+    def _leave_backlog(self, request: WriteRequest, group: RegionCommands, refusal: NoKVError | None) -> None:
+        if refusal is not None or not (self._cleanup.commits and self._write_waits_for_cleanup(request, group)):
             self._resume(request, group, refusal=refusal)
 
-    def _resume_dated(self, request: KvRequest, group: RegionCommands) -> None:
-        """Resume a read that has waited for a timestamp."""
-        assert self._timestamps.gate is not None
+    def _write_waits_for_cleanup(self, request: WriteRequest, group: RegionCommands) -> bool:
+        return self._defer_write(request, self._cleanup.keys_of(request), partial(self._resume, request, group))
+
+    def _defer_write(self, request: WriteRequest, keys: Collection[bytes], resume: Callable[[], None]) -> bool:
+        """Put off a write until committed transactions have released its `keys`. Return False if they hold none."""
+
+        def released() -> None:
+            self._behind_cleanup.remove(request)
+            request.state = WriteState.ADMISSION
+            resume()
+
+        if not self._cleanup.defer(keys, released):
+            return False
+        request.state = WriteState.CLEANUP
+        self._behind_cleanup.add(request)
+        return True
+
+    # -- reads --------------------------------------------------------------------------------------------------------
+    def _decode_read(
+        self, group: RegionCommands, peer: StorePeer, reply: Reply, stream: ReplyStream | None
+    ) -> ReadRequest:
+        commands, region, read_ts = group.commands, peer.region, group.read_ts
+        reads, all_gets = unpack_reads(commands, region.start_key, region.end_key)
+        request_type = ReadRequest if all_gets else _type_of_scans(reads)
+        return request_type(
+            group.request_id,
+            commands,
+            reply,
+            self._runtime.deadline_ns(group.deadline_ms),
+            group.region_id,
+            group.version,
+            stream,
+            group.answer_bytes_max,
+            read_ts,
+            reads,
+            all_gets,
+            group.passing if read_ts else (),
+        )
+
+    def _admit_read(self, request: ReadRequest, peer: StorePeer, group: RegionCommands) -> None:
+        if request.read_ts:
+            gate = self._timestamps.gate
+            if gate is not None and not group.ts_reached and not self._has_reached(request.read_ts, peer):
+                gate.wait(partial(self._leave_gate, request, group, gate))
+                return
+            self._timestamps.check_read(request.read_ts, peer.applied.max_ts)
+        if self._cleanup.commits and self._read_waits_for_cleanup(request, group):
+            return
+        if not request.read_ts and request.all_gets and self._checked.takes(peer):
+            self._checked.add(RegionRead(peer, request, self._diagnostics, partial(self._resume, request, group)))
+        else:
+            self._queue(request, peer)
+
+    def _leave_gate(self, request: ReadRequest, group: RegionCommands, gate: TimestampGate) -> None:
+        """Resume a read that has waited for the coordinator, or refuse it if its timestamp is still ahead."""
         peer = self._router.find(group.region_id)
         if not self._router.closed and peer and not self._has_reached(request.read_ts, peer):
             error: NoKVError = UsageError(f"timestamp {request.read_ts} is in the future of this cluster")
-            if self._timestamps.gate.unreachable:
+            if gate.unreachable:
                 error = Busy("no coordinator answers, so this store cannot check the timestamp")
             self._resume(request, group, refusal=error)
-        elif not self._waits_for_cleanup(request, group):
+        elif not self._read_waits_for_cleanup(request, group):
             self._resume(request, group)
 
-    def _resume(self, request: KvRequest, group: RegionCommands, *, refusal: NoKVError | None = None) -> None:
+    def _read_waits_for_cleanup(self, request: ReadRequest, group: RegionCommands) -> bool:
+        """Put off a read until committed transactions have released its keys. Return False if they hold none."""
+        return self._cleanup.defer(self._cleanup.keys_of(request), partial(self._resume, request, group))
+
+    # -- both ---------------------------------------------------------------------------------------------------------
+    def _has_reached(self, timestamp: int, peer: StorePeer) -> bool:
+        """Return True if this store knows that the cluster has reached `timestamp`."""
+        return timestamp <= max(peer.applied.max_ts, self._timestamps.newest)
+
+    def _resume(
+        self, request: ReadRequest | WriteRequest, group: RegionCommands, *, refusal: NoKVError | None = None
+    ) -> None:
         """Admit a request that has waited, unless there is a `refusal`. Its region may have changed meanwhile."""
         try:
             peer = self._route(group)
@@ -181,71 +268,79 @@ class Admission:
                 raise DeadlineExceeded("the deadline passed while the store waited for a coordinator or a lock")
             self._queue(request, peer)
         except NoKVError as error:
-            self._refuse(request, group.region_id, error)
+            self._refuse(request, error)
 
-    def _queue(self, request: KvRequest, peer: StorePeer) -> None:
-        if request.watches:
+    def _queue(self, request: ReadRequest | WriteRequest, peer: StorePeer) -> None:
+        if isinstance(request, WatchRequest):
             self._watchers.submit(peer, request)
         else:
             peer.submit(request)
         self._diagnostics.admit(_WRITE if request.write else _READ, _ACCEPTED, peer.region_id)
 
-    def _refuse(self, request: KvRequest, region_id: int, error: NoKVError) -> None:
+    def _refuse(self, request: KvRequest, error: NoKVError) -> None:
         """Answer a request with `error`, and count the refusal."""
         kind = _WRITE if request.write else _READ
-        self._diagnostics.admit(kind, admission_outcome(error), region_id, str(error))
+        self._diagnostics.admit(kind, admission_outcome(error), request.region_id, str(error))
         request.reply(request, error, b"", 0)
 
     # -- requests for several regions ---------------------------------------------------------------------------------
     def submit_spanning(self, group: RegionCommands, reply: Reply, stream: ReplyStream) -> None:
         """Like `submit`, for gets or transaction steps in several regions, which `group.key_regions` names."""
-        deadline_ns, regions = self._runtime.deadline_ns(group.deadline_ms), list(group.key_regions)
-        request = KvRequest(group.request_id, group.write, group.commands, reply, deadline_ns)
-        request.answer_bytes_max = group.answer_bytes_max
+        regions = list(group.key_regions)
+        request: ReadRequest | StepRequest
         try:
             if group.store_id != self._router.store_id:
                 raise StoreNotMatch(f"this is store {self._router.store_id}, not {group.store_id}")
             if group.write:
-                request.stream = stream
-                steps = self._decode_spanning_steps(request, group)
+                request = self._decode_spanning_steps(group, regions, reply, stream)
             else:
-                keys = self._decode_spanning_read(request, regions)
+                request = self._decode_spanning_read(group, regions, reply)
         except NoKVError as error:
-            request.reply(request, error, b"", 0)
+            reply(undecoded(group, reply), error, b"", 0)
             return
-        if not group.write:
+
+        if isinstance(request, ReadRequest):
             read = SpanningRead(self._router, self._diagnostics, request, stream, regions)
+            keys = cast("list[bytes]", request.reads)
             if not (self._cleanup.commits and self._cleanup.defer(keys, partial(self._checked.add, read))):
                 self._checked.add(read)
-            return
-        spanning = SpanningSteps(self._router, self._cleanup, request, steps, regions)
-        if self.backlog.admit(request):
-            self._begin_spanning(request, spanning, regions[0], None)
+        elif self.backlog.admit(request):
+            self._begin_spanning(request, regions, None)
         else:
-            self.backlog.hold(request, partial(self._begin_spanning, request, spanning, regions[0]))
+            self.backlog.hold(request, partial(self._begin_spanning, request, regions))
 
-    def _decode_spanning_read(self, request: KvRequest, regions: list[int]) -> list[bytes]:
+    def _decode_spanning_read(self, group: RegionCommands, regions: list[int], reply: Reply) -> ReadRequest:
         if self._router.closed:
             raise NotLeader("the store stops", region_id=regions[0])
-        request.reads, all_gets = unpack_reads(request.commands, b"", b"")
-        if not all_gets or len(request.reads) != len(regions):
+        keys, all_gets = unpack_reads(group.commands, b"", b"")
+        if not all_gets or len(keys) != len(regions):
             raise UsageError("a read over several regions has only gets, and names the region of each")
-        return cast("list[bytes]", request.reads)
+        deadline_ns = self._runtime.deadline_ns(group.deadline_ms)
+        request = ReadRequest(group.request_id, group.commands, reply, deadline_ns, regions[0])
+        request.answer_bytes_max = group.answer_bytes_max
+        request.reads = keys
+        return request
 
-    def _decode_spanning_steps(self, request: KvRequest, group: RegionCommands) -> Sequence[Step]:
-        timestamps = self._timestamps
-        if group.ts_reached or group.read_ts <= timestamps.newest:  # Otherwise it is left out, as it is only a hint.
-            request.read_ts = group.read_ts
-        timestamps.check_read(request.read_ts, timestamps.newest)
-        step = self._decode_step(request, b"", b"", timestamps.newest)
-        if not isinstance(step, StepGroup) or len(step.members) != len(group.key_regions):
+    def _decode_spanning_steps(
+        self, group: RegionCommands, regions: list[int], reply: Reply, stream: ReplyStream
+    ) -> StepRequest:
+        newest_ts = self._timestamps.newest
+        # As in `_admit_write`, the client's timestamp is left out if the store cannot verify it.
+        seen_ts = group.read_ts if group.ts_reached or group.read_ts <= newest_ts else 0
+        self._timestamps.check_read(seen_ts, newest_ts)
+        request = self._decode_step(group, b"", b"", newest_ts, reply, stream)
+        if request.count != len(regions):  # The count of a single step is 0, and `regions` is never empty.
             raise UsageError("a write over several regions is a group of steps, and names the region of each")
-        return step.members
+        request.region_id = regions[0]
+        request.seen_ts = seen_ts
+        return request
 
-    def _begin_spanning(
-        self, request: KvRequest, spanning: SpanningSteps, region_id: int, refusal: NoKVError | None
-    ) -> None:
+    def _begin_spanning(self, request: StepRequest, regions: list[int], refusal: NoKVError | None) -> None:
         """Start steps that have left the backlog, once the committed transactions have released their keys."""
+        if refusal is not None:
+            self._refuse(request, refusal)
+            return
+        spanning = SpanningSteps(self._router, self._cleanup, request, regions)
 
         def resume() -> None:
             if request.deadline_ns > self._runtime.now_ns():
@@ -253,8 +348,25 @@ class Admission:
             else:
                 request.reply(request, DeadlineExceeded("the deadline passed before anything was proposed"), b"", 0)
 
-        assert request.step is not None
-        if refusal is not None:
-            self._refuse(request, region_id, refusal)
-        elif not (self._cleanup.commits and self._cleanup.defer(request.step.keys, resume)):
+        if not (self._cleanup.commits and self._defer_write(request, request.step.keys, resume)):
             spanning.submit()
+
+
+def undecoded(group: RegionCommands, reply: Reply) -> KvRequest:
+    """Return the request to pass to `reply` if `group` is refused before its commands are decoded."""
+    request_type = WriteRequest if group.write else ReadRequest
+    return request_type(group.request_id, group.commands, reply, 0, group.region_id)
+
+
+def _type_of_scans(reads: Sequence[ReadCommand]) -> type[ReadRequest]:
+    """Return the type of a request that has scans. Raises UsageError if it has too many commands."""
+    for command in reads:
+        if not isinstance(command, bytes):
+            _, _, _, flags = command
+            if flags & SCAN_CHANGES:
+                if len(reads) > 1:
+                    raise UsageError("a request for changes has no other commands")
+                return WatchRequest
+    if len(reads) > SCAN_GROUP_MAX:
+        raise UsageError(f"a group with a scan has at most {SCAN_GROUP_MAX} commands")
+    return ReadRequest

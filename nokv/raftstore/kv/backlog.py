@@ -8,12 +8,12 @@ say how long they waited, which makes clients slow down (client/routing/throttle
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
 from nokv.errors import Busy, NoKVError
 from nokv.mvcc.requests import only_finishes
-from nokv.raftstore.request import KvRequest, Reply, ReplyStream
+from nokv.raftstore.request import Reply, ReplyStream, StepRequest, WriteRequest, WriteState
 
 __all__ = ["WriteBacklog"]
 
@@ -28,6 +28,7 @@ REQUEST_BYTES = 2048
 KEY_BYTES = 64
 """Each key of a plain write adds this much."""
 ROOM_BYTES_MIN = 256 << 10
+"""The *room* is the total cost of the writes that may be under way. It follows the store's speed, within bounds."""
 ROOM_BYTES_FIRST = 1 << 20
 ROOM_BYTES_MAX = 64 << 20
 TURN_BYTES = 32 << 10
@@ -42,8 +43,20 @@ OVERLOADED_NS = 2_000_000_000
 """A store is overloaded if writes have been waiting for this long, without a break of half this time."""
 
 
+_Started = tuple[Reply, int, int]
+"""The original `reply` of a write under way, its cost, and the tick at which it started."""
+
+
+class _Sample(NamedTuple):
+    """The readings from whose changes the store's speed is computed."""
+
+    now_ns: int
+    busy_ns: int
+    finished_bytes: int
+
+
 class _Waiting(NamedTuple):
-    request: KvRequest
+    request: WriteRequest
     cost: int
     since_ns: int
     resume: Callable[[NoKVError | None], None]
@@ -71,28 +84,28 @@ class WriteBacklog:
         self._busy_clock = busy_clock
         self._ticks = 0
         self._room = ROOM_BYTES_FIRST
-        self._under_way: dict[KvRequest, tuple[Reply, int, int]] = {}  # its own reply, its cost, and when it started
+        self._under_way: dict[WriteRequest, _Started] = {}  # in the order in which they started
         self._started = self._finished = 0  # the total costs; their difference is under way
-        self._sample: tuple[int, int, int] | None = None  # the time, the busy time and `_finished`
+        self._sample: _Sample | None = None
         self._queues: dict[ReplyStream | None, deque[_Waiting]] = {}  # in the order of their turns
         self._waiting_bytes = self._turn_bytes = 0
         self._is_scheduled = False
-        self._queued_from_ns = self._queued_until_ns = 0
+        self._queued_from_ns = self._queued_until_ns = 0  # the latest period in which writes have waited
 
     @property
     def is_overloaded(self) -> bool:
         is_recent = self._now_ns() - self._queued_until_ns < OVERLOADED_NS // 2
         return is_recent and self._queued_until_ns - self._queued_from_ns >= OVERLOADED_NS
 
-    def admit(self, request: KvRequest) -> bool:
+    def admit(self, request: WriteRequest) -> bool:
         """Return True if a decoded write may start now. Otherwise the caller must pass it to `hold`."""
         cost = _cost(request)
         if self._queues or (self._under_way and not self._has_room(cost)):
-            return request.step is not None and only_finishes(request.step)
+            return isinstance(request, StepRequest) and only_finishes(request.step)
         self._start(request, cost)
         return True
 
-    def hold(self, request: KvRequest, resume: Callable[[NoKVError | None], None]) -> None:
+    def hold(self, request: WriteRequest, resume: Callable[[NoKVError | None], None]) -> None:
         """Call `resume(None)` when the write may start, or `resume(error)` to refuse it."""
         waiting = _Waiting(request, _cost(request), self._now_ns(), resume)
         is_full = self._waiting_bytes >= WAITING_BYTES_MAX
@@ -100,16 +113,23 @@ class WriteBacklog:
         if is_full:
             self._release(waiting, waiting.since_ns, refuse=True)
         else:
+            request.state = WriteState.BACKLOG
             self._queues.setdefault(request.stream, deque()).append(waiting)
+
+    def waiting(self) -> Iterator[WriteRequest]:
+        return (waiting.request for queue in self._queues.values() for waiting in queue)
 
     def close(self) -> None:
         """Refuse all waiting writes."""
         self._refuse_if(lambda _waiting, _now_ns: True)
 
     def tick(self) -> None:
+        """Take the room from writes that make no progress, adapt it to the store's speed, and start waiting writes."""
         self._ticks += 1
         for request, (_, _, tick) in list(self._under_way.items()):
-            if self._ticks - tick >= (STUCK_TICKS if request.in_log else BLOCKED_TICKS):
+            # The groups of a divided request wait for no lock, so they are proposed at once.
+            is_in_log = request.state in (WriteState.PROPOSED, WriteState.DIVIDED)
+            if self._ticks - tick >= (STUCK_TICKS if is_in_log else BLOCKED_TICKS):
                 request.reply, cost, _ = self._under_way.pop(request)
                 self._finished += cost
         self._measure()
@@ -130,12 +150,13 @@ class WriteBacklog:
         _, oldest_cost, _ = next(iter(self._under_way.values()))
         return oldest_cost > self._room and used - oldest_cost + cost <= self._room // 4
 
-    def _start(self, request: KvRequest, cost: int) -> None:
+    def _start(self, request: WriteRequest, cost: int) -> None:
         self._started += cost
         self._under_way[request] = (request.reply, cost, self._ticks)
         request.reply = self._answer
 
-    def _answer(self, request: KvRequest, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
+    def _answer(self, request: Any, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
+        """Take the place of the `reply` of each write under way, so that its answer frees its room."""
         reply, cost, _ = self._under_way.pop(request)
         self._finished += cost
         if self._queues and not self._is_scheduled:
@@ -150,17 +171,22 @@ class WriteBacklog:
             self._room = min(self._room, max(self._room // 2, ROOM_BYTES_FIRST))
             return
         before = self._sample
-        if before is not None and before[2] == self._finished:
+        if before is not None and before.finished_bytes == self._finished:
             return
-        self._sample = (self._now_ns(), self._busy_clock(), self._finished)
-        if before is not None:
-            took_ns, busy_ns, finished = (now - then for now, then in zip(self._sample, before, strict=True))
-            room = finished / max(busy_ns / BUSY_NS, max(took_ns, 1) / COMMIT_NS)
-            self._room += int((room - self._room) * min(1, took_ns / MEASURE_NS))
-            self._room = max(ROOM_BYTES_MIN, min(self._room, ROOM_BYTES_MAX))
+        now = self._sample = _Sample(self._now_ns(), self._busy_clock(), self._finished)
+        if before is None:
+            return
+        # The room is what the store finishes in BUSY_NS of work or in COMMIT_NS of real time, whichever is less.
+        took_ns = now.now_ns - before.now_ns
+        periods = max((now.busy_ns - before.busy_ns) / BUSY_NS, max(took_ns, 1) / COMMIT_NS)
+        room = (now.finished_bytes - before.finished_bytes) / periods
+        weight = min(1, took_ns / MEASURE_NS)
+        self._room += int((room - self._room) * weight)
+        self._room = max(ROOM_BYTES_MIN, min(self._room, ROOM_BYTES_MAX))
 
     # -- the waiting writes -------------------------------------------------------------------------------------------
     def _start_waiting(self) -> None:
+        """Start waiting writes while there is room. A client goes to the end of the order after TURN_BYTES."""
         self._is_scheduled = False
         now_ns = self._now_ns()
         while self._queues:
@@ -194,11 +220,12 @@ class WriteBacklog:
         if refuse:
             waiting.resume(Busy(f"the store is overloaded, and has not started the write in {request.waited_ms} ms"))
         else:
+            request.state = WriteState.ADMISSION
             self._start(request, waiting.cost)
             waiting.resume(None)
 
 
-def _cost(request: KvRequest) -> int:
-    if request.step is None:
-        return len(request.commands) + REQUEST_BYTES + KEY_BYTES * request.count
-    return len(request.commands) + REQUEST_BYTES * (request.count or 1)
+def _cost(request: WriteRequest) -> int:
+    if isinstance(request, StepRequest):
+        return len(request.commands) + REQUEST_BYTES * (request.count or 1)
+    return len(request.commands) + REQUEST_BYTES + KEY_BYTES * request.count

@@ -25,7 +25,7 @@ from nokv.raftstore.key_loads import KeyLoad
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.reads import NEVER_MS
 from nokv.raftstore.replica.timestamps import HeardTimestamps
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest
 from nokv.raftstore.runtime import Runtime
 from nokv.timestamps import physical_ms
 
@@ -157,7 +157,7 @@ class RegionRead:
     __slots__ = ("_diagnostics", "_keys", "_may_load", "_otherwise", "_peer", "_request", "_results")
 
     def __init__(
-        self, peer: StorePeer, request: KvRequest, diagnostics: Diagnostics, otherwise: Callable[[], None]
+        self, peer: StorePeer, request: ReadRequest, diagnostics: Diagnostics, otherwise: Callable[[], None]
     ) -> None:
         self._diagnostics = diagnostics
         self._peer = peer

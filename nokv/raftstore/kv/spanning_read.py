@@ -21,7 +21,7 @@ from nokv.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, Diagnost
 from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.kv.checked_reads import CheckedReads
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.request import KvRequest, ReplyStream
+from nokv.raftstore.request import KvRequest, ReadRequest, ReplyStream
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
@@ -67,7 +67,7 @@ class SpanningRead:
         self,
         router: Router,
         diagnostics: Diagnostics,
-        request: KvRequest,
+        request: ReadRequest,
         stream: ReplyStream,
         key_regions: Sequence[int],
     ) -> None:
@@ -174,10 +174,10 @@ class SpanningRead:
         def reply(_proof: KvRequest, error: NoKVError | None, _results: bytes, _commit_ts: int) -> None:
             self._settle(part, confirmed=error is None)
 
+        proof = ReadRequest(0, b"", reply, self._request.deadline_ns, part.peer.region_id, reads=part.keys)
+        proof.results = _KNOWN
         try:
-            part.peer.submit(
-                KvRequest(0, False, b"", reply, self._request.deadline_ns, reads=part.keys, results=_KNOWN)
-            )
+            part.peer.submit(proof)
         except NoKVError:
             return False  # The ordinary read of these keys reports it.
         return True

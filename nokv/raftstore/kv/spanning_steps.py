@@ -6,7 +6,6 @@ every prewrite of a parallel commit and they all succeed, the store cleans up af
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -16,7 +15,7 @@ from nokv.errors import Corruption, Indeterminate, NoKVError
 from nokv.mvcc.requests import Prewrite, Step, StepGroup
 from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.locks.cleanup import CommitCleanup, LocalCommit, Rider
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import KvRequest, StepRequest, WriteState
 
 __all__ = ["SpanningSteps"]
 
@@ -25,17 +24,15 @@ UNSURE = 0
 
 
 class SpanningSteps:
-    """One such request, from its admission to its answer. `regions` has the region of each of its `steps`."""
+    """One such request, from its admission to its answer. `regions` has the region of each of its steps."""
 
     __slots__ = ("_cleanup", "_commit_ts", "_commits", "_left", "_regions", "_request", "_results", "_router", "_steps")
 
-    def __init__(
-        self, router: Router, cleanup: CommitCleanup, request: KvRequest, steps: Sequence[Step], regions: list[int]
-    ) -> None:
+    def __init__(self, router: Router, cleanup: CommitCleanup, request: StepRequest, regions: list[int]) -> None:
         self._router = router
         self._cleanup = cleanup
         self._request = request
-        self._steps = steps
+        self._steps = request.step.parts
         self._regions = regions
         self._results: list[Any] = [None] * len(regions)
         self._commits: list[tuple[LocalCommit, int, int]] = []  # with the bounds of their steps
@@ -53,7 +50,8 @@ class SpanningSteps:
                     self._submit_part(self._regions[at], step, [at], [])
                     continue
             groups.setdefault(self._regions[at], []).append(at)
-        self._request.in_log = bool(groups)  # It keeps its room in the backlog, because groups wait for no lock.
+        if groups:  # Otherwise all steps may wait for locks, and the backlog must soon take the request's room back.
+            self._request.state = WriteState.DIVIDED
         for region_id, positions in groups.items():
             riders = cleanup.take(region_id)
             members: list[Step] = [step for step, _ in riders] + [steps[at] for at in positions]
@@ -74,8 +72,9 @@ class SpanningSteps:
             self._cleanup.begin(commit)
 
     def _submit_part(self, region_id: int, step: Step, positions: list[int], riders: list[Rider]) -> None:
-        request, reply = self._request, partial(self._replied, positions, riders)
-        part = KvRequest(region_id, True, b"", reply, request.deadline_ns, request.read_ts, step=step)
+        reply = partial(self._replied, positions, riders, isinstance(step, StepGroup))
+        part = StepRequest(0, b"", reply, self._request.deadline_ns, region_id, step=step)
+        part.seen_ts = self._request.seen_ts
         self._left += 1
         try:
             self._router.submit_step(region_id, part)
@@ -86,7 +85,8 @@ class SpanningSteps:
         self,
         positions: list[int],
         riders: list[Rider],
-        part: KvRequest,
+        is_group: bool,
+        _part: KvRequest,
         error: NoKVError | None,
         packed: bytes,
         ts: int,
@@ -96,7 +96,7 @@ class SpanningSteps:
             unsure = isinstance(error, (Indeterminate, Corruption))
             results = [UNSURE if unsure else None] * (len(riders) + len(positions))
         else:
-            results = unpack_results(packed) if part.count else [packed]
+            results = unpack_results(packed) if is_group else [packed]
             self._commit_ts = max(self._commit_ts, ts)
         for at, result in zip(positions, results[len(riders) :], strict=True):
             self._results[at] = result

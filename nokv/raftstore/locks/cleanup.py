@@ -20,7 +20,7 @@ from nokv._ext.cluster.transaction import done_ts
 from nokv.errors import NoKVError
 from nokv.mvcc.requests import CommitLocks, Forget, LockRanges, Step, decode_answer
 from nokv.mvcc.steps import Answer, Outcome
-from nokv.raftstore.request import KvRequest, Reply
+from nokv.raftstore.request import KvRequest, ReadRequest, Reply, StepRequest, WriteRequest
 
 __all__ = ["CommitCleanup", "LocalCommit", "Rider", "SendStep"]
 
@@ -133,10 +133,10 @@ class CommitCleanup:
         for commit in self._commits_of(keys):
             self._hurry(commit)
 
-    def keys_of(self, request: KvRequest) -> Collection[bytes]:
+    def keys_of(self, request: ReadRequest | WriteRequest) -> Collection[bytes]:
         """Return the keys of a request for `defer`. A scan has those of its range that a commit is locking."""
-        if request.write:
-            if isinstance(request.step, LockRanges):
+        if isinstance(request, WriteRequest):
+            if isinstance(request, StepRequest) and isinstance(request.step, LockRanges):
                 return list(self.commits)
             return request.touched_keys()
         keys: list[bytes] = []

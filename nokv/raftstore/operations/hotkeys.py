@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 
 from nokv._ext.cluster.transaction import written_keys
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest, StepRequest, WriteRequest
 
 __all__ = ["NOTED_MIN", "KeyNotes", "load_middle"]
 
@@ -28,12 +28,12 @@ class KeyNotes:
         self.keys: list[bytes] = []
         self._bytes = 0
 
-    def note(self, request: KvRequest) -> None:
+    def note(self, request: ReadRequest | WriteRequest) -> None:
         if len(self.keys) >= NOTED_MAX or self._bytes >= NOTED_BYTES_MAX:
             return
-        if request.step is not None:
+        if isinstance(request, StepRequest):
             keys = request.step.keys
-        elif request.write:
+        elif isinstance(request, WriteRequest):
             keys = sorted(written_keys(request.commands))
         else:
             keys = [read if isinstance(read, bytes) else read[0] for read in request.reads]

@@ -37,7 +37,7 @@ from nokv.raftstore.replica.applier import Applied, AppliedChange, AppliedMerge,
 from nokv.raftstore.replica.request_queue import RequestQueue
 from nokv.raftstore.replica.rounds import Rounds
 from nokv.raftstore.replica.timestamps import HeardTimestamps
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest, WriteRequest
 from nokv.raftstore.runtime import Runtime
 from nokv.region import Peer, Region
 
@@ -189,7 +189,7 @@ class StorePeer(GroupCallbacks):
         )
 
     # -- requests -----------------------------------------------------------------------------------------------------
-    def submit(self, request: KvRequest) -> None:
+    def submit(self, request: ReadRequest | WriteRequest) -> None:
         """Queue a checked request for the next round. Raises Busy if the region waits to be merged."""
         self.requests.submit(request)
         self._rounds.flush_soon(self)

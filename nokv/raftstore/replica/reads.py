@@ -1,7 +1,7 @@
 """The reads of one region, from their ReadIndex round to the answer.
 
 A read runs when a quorum has confirmed the leader, the replica has applied the read index, and the writes that may be
-ordered before the read are settled (`KvRequest.behind`). The answer to a write that changed nothing takes the same
+ordered before the read are settled (`ReadRequest.behind`). The answer to a write that changed nothing takes the same
 round, because a deposed leader could have computed it from old data. One thread.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, cast
@@ -43,7 +43,7 @@ from nokv.raftstore.meta import undated
 from nokv.raftstore.meta.range_safe_points import divide
 from nokv.raftstore.replica.applier import Applier
 from nokv.raftstore.replica.timestamps import HeardTimestamps
-from nokv.raftstore.request import KvRequest, Replies
+from nokv.raftstore.request import ReadRequest, Replies, WriteRequest, WriteState
 from nokv.raftstore.runtime import Runtime
 from nokv.region import Region
 from nokv.timestamps import physical_ms
@@ -51,7 +51,7 @@ from nokv.timestamps import physical_ms
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
 
-__all__ = ["ReadQueue"]
+__all__ = ["ReadQueue", "RoundRequest"]
 
 logger = logging.getLogger("nokv.raftstore")
 NO_TIME_NS = 500_000_000
@@ -62,12 +62,15 @@ FOLLOWER_LAG_MAX = 1_000
 CONTINUATIONS_MAX = 64
 UNCONFIRMED = "the read was confirmed"
 
+RoundRequest = ReadRequest | WriteRequest
+"""A request that takes a ReadIndex round: a read, or a write that has changed nothing."""
+
 
 @dataclass(slots=True)
 class _Doubtful:
     """A read that has met a value whose time to live may have ended."""
 
-    request: KvRequest
+    request: ReadRequest
     expires_ms: int
     until_ns: int
 
@@ -84,7 +87,7 @@ class ReadQueue:
         replies: Replies,
         not_leader: Callable[[], NoKVError],
     ) -> None:
-        self.queued: list[KvRequest] = []
+        self.queued: list[ReadRequest] = []
         """The reads that no round covers yet."""
         self.leads = False
         """Whether this replica led at the last flush."""
@@ -100,14 +103,35 @@ class ReadQueue:
         self._applier = applier
         self._replies = replies
         self._not_leader = not_leader
-        self._rounds: dict[bytes, list[KvRequest]] = {}  # by the context of their ReadIndex
-        self._confirmed: list[tuple[int, list[KvRequest]]] = []  # (read index, reads waiting for its apply)
-        self._blocked: list[KvRequest] = []  # confirmed reads that wait for a write
+        self._rounds: dict[bytes, list[RoundRequest]] = {}  # by the context of their ReadIndex
+        self._confirmed: list[tuple[int, list[RoundRequest]]] = []  # (read index, reads waiting for its apply)
+        self._blocked: list[ReadRequest] = []  # confirmed reads that wait for a write
         self._no_news_since = 0  # the newest timestamp when a read had waited needlessly for a later one
         self._continuations: deque[int] = deque(maxlen=CONTINUATIONS_MAX)  # recent values of `go_on_ts`
 
+    def requests(self) -> Iterator[RoundRequest]:
+        """Yield the requests of all queues here. A read that waits for its client or the disk is in none of them."""
+        for waiting in self._rounds.values():
+            yield from waiting
+        for _, waiting in self._confirmed:
+            yield from waiting
+        yield from self._blocked
+        yield from self.queued
+        for read in self.doubtful:
+            yield read.request
+
+    def check(self) -> None:
+        """Test the invariants of the queues."""
+        for request in self.requests():
+            assert not request.answered
+            if isinstance(request, WriteRequest):
+                assert request.state is WriteState.READ_INDEX, request.state
+                assert request.results
+        for request in self._blocked:
+            assert request.behind
+
     # -- into Raft ----------------------------------------------------------------------------------------------------
-    def take_floor_reads(self) -> tuple[int, list[KvRequest]]:
+    def take_floor_reads(self) -> tuple[int, list[ReadRequest]]:
         """Remove the reads that need a replicated floor first, and return that floor with them.
 
         These are reads that must see a value expire, and reads at a new timestamp in a region that does not record its
@@ -135,11 +159,11 @@ class ReadQueue:
                 self._timestamps.ask()
         return floor, ahead
 
-    def ask_index(self, requests: list[KvRequest]) -> None:
+    def ask_index(self, requests: Sequence[RoundRequest]) -> None:
         """Start one ReadIndex round for these requests."""
         if requests:
             context = self._runtime.new_id().to_bytes(8, "big")
-            self._rounds[context] = requests
+            self._rounds[context] = [*requests]
             for tracer in self._runtime.tracers:
                 tracer.read_index_asked(self._region_id, context)
             self._host.read_index(self._region_id, context)
@@ -174,7 +198,7 @@ class ReadQueue:
             blocked, self._blocked = self._blocked, []
             self.run(blocked)
 
-    def take_queued(self) -> list[KvRequest]:
+    def take_queued(self) -> list[ReadRequest]:
         """Remove and return the reads that wait for a flush."""
         queued = self.queued + [read.request for read in self.doubtful]
         self.queued, self.doubtful = [], []
@@ -188,9 +212,9 @@ class ReadQueue:
 
     def refuse_all(self) -> None:
         self.refuse_unconfirmed()
-        waiting = [request for _, requests in self._confirmed for request in requests] + self._blocked
-        self._confirmed, self._blocked = [], []
-        self._replies.refuse(waiting + self.take_queued(), self._not_leader())
+        waiting = list(self.requests())
+        self._confirmed, self._blocked, self.queued, self.doubtful = [], [], [], []
+        self._replies.refuse(waiting, self._not_leader())
 
     def expire(self, now_ns: int) -> None:
         expire = self._replies.expire
@@ -208,14 +232,14 @@ class ReadQueue:
             self._end_doubts(now_ns)
 
     # -- reading ------------------------------------------------------------------------------------------------------
-    def run(self, requests: list[KvRequest]) -> None:
+    def run(self, requests: Sequence[RoundRequest]) -> None:
         """Answer requests for which the leadership has been proved."""
         if not requests:
             return
         reader = self._applier.reader
         for request in requests:
             stream = request.stream
-            if request.results:
+            if request.results or not isinstance(request, ReadRequest):  # its answer has only waited for this proof
                 self._replies.send(request, None, request.results)
             elif request.behind and not all(write.is_settled for write in request.behind):
                 self._blocked.append(request)
@@ -225,11 +249,11 @@ class ReadQueue:
             else:
                 self._answer(reader, request)
 
-    def _resume(self, request: KvRequest) -> None:
+    def _resume(self, request: ReadRequest) -> None:
         self._replies.outstanding += 1
         self._retry(request, has_room=True)
 
-    def _retry(self, request: KvRequest, *, has_room: bool = False) -> None:
+    def _retry(self, request: ReadRequest, *, has_room: bool = False) -> None:
         """Run a read that waited for its client or the disk. Its read index is applied, so any replica may answer."""
         replies = self._replies
         if self.closed:
@@ -241,7 +265,7 @@ class ReadQueue:
         else:
             self._answer(self._applier.reader, request)
 
-    def _answer(self, reader: MvccReader, request: KvRequest) -> None:
+    def _answer(self, reader: MvccReader, request: ReadRequest) -> None:
         lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
         try:
             self._check(request)
@@ -257,11 +281,11 @@ class ReadQueue:
             else:
                 self._send(request, results, lifetimes)
 
-    def _send(self, request: KvRequest, results: bytes, lifetimes: Lifetimes) -> None:
+    def _send(self, request: ReadRequest, results: bytes, lifetimes: Lifetimes) -> None:
         if lifetimes.next_ms == NEVER_MS or request.read_ts or not self._doubt(request, lifetimes.next_ms):
             self._replies.send(request, None, results, request.commit_ts)
 
-    def _failed(self, request: KvRequest, error: Exception) -> None:
+    def _failed(self, request: ReadRequest, error: Exception) -> None:
         if isinstance(error, NotInMemory):
             request.missed = True
             return self._load_keys(request) if request.all_gets else self._scan_on_thread(request)
@@ -273,7 +297,7 @@ class ReadQueue:
             error = Unavailable(f"region {self._region_id}: a read failed: {type(error).__name__}: {error}")
         self._replies.send(request, error)
 
-    def _load_keys(self, request: KvRequest) -> None:
+    def _load_keys(self, request: ReadRequest) -> None:
         """Bring the keys of gets into memory, and then run the gets again."""
         applier, keys = self._applier, cast("Sequence[bytes]", request.reads)
         load = KeyLoad(
@@ -287,7 +311,7 @@ class ReadQueue:
         )
         self._runtime.key_loads.add(load)
 
-    def _scan_on_thread(self, request: KvRequest) -> None:
+    def _scan_on_thread(self, request: ReadRequest) -> None:
         """Run a scan that needs the disk on another thread, from a snapshot of the current state, and answer it."""
         snapshot = self._applier.db.snapshot()
         view = self._applier.view.at(snapshot)
@@ -317,7 +341,7 @@ class ReadQueue:
 
         self._runtime.load_pages(read, loaded)
 
-    def _begin_long(self, request: KvRequest, lifetimes: Lifetimes) -> None:
+    def _begin_long(self, request: ReadRequest, lifetimes: Lifetimes) -> None:
         """Read again in steps, from a snapshot of the current state, which later changes of the region do not touch."""
         snapshot = self._applier.db.snapshot()
         view = self._applier.view.at(snapshot)
@@ -341,7 +365,7 @@ class ReadQueue:
 
         self._runtime.in_steps(step)
 
-    def _doubt(self, request: KvRequest, expires_ms: int) -> bool:
+    def _doubt(self, request: ReadRequest, expires_ms: int) -> bool:
         """Put off a read without a timestamp if a value that it found may have expired, and return True in that case.
 
         The read is repeated when the region's time has advanced.
@@ -365,7 +389,7 @@ class ReadQueue:
             self._no_news_since = self._timestamps.newest
             self.run(self._replies.expire(late, now_ns, "the time was known"))
 
-    def _check(self, request: KvRequest) -> None:
+    def _check(self, request: ReadRequest) -> None:
         """Raise an error if this replica cannot serve the read."""
         applier, ts = self._applier, request.read_ts
         region, state = applier.region, applier.state
@@ -389,7 +413,7 @@ class ReadQueue:
                 "what was visible then; take a new snapshot"
             )
 
-    def _read(self, reader: MvccReader, request: KvRequest, lifetimes: Lifetimes) -> bytes | None:
+    def _read(self, reader: MvccReader, request: ReadRequest, lifetimes: Lifetimes) -> bytes | None:
         """Return the packed results, or None if a scan needs more than one step."""
         ts = request.read_ts or TS_MAX
         if request.all_gets:
@@ -414,19 +438,19 @@ class ReadQueue:
         return None
 
 
-def _is_kept(request: KvRequest, region: Region, collected: RangeSafePoints) -> bool:
+def _is_kept(request: ReadRequest, region: Region, collected: RangeSafePoints) -> bool:
     """Return True if the sweeps have spared, for a watcher, every version that this read at a timestamp needs."""
     swept = [one for one in divide(region.start_key, region.end_key, collected) if one.after_ts > request.read_ts]
     ranges = ((read, read + b"\0") if isinstance(read, bytes) else read[:2] for read in request.reads)
     return not any(intersection(low, high, one.low, one.high) for low, high in ranges for one in swept)
 
 
-def _answer_bytes_max(request: KvRequest) -> int:
+def _answer_bytes_max(request: ReadRequest) -> int:
     return min(request.answer_bytes_max, ANSWER_BYTES_MAX) or UNDIVIDED_BYTES_MAX
 
 
 def _run_commands(
-    view: RegionView, reader: MvccReader, request: KvRequest, lifetimes: Lifetimes
+    view: RegionView, reader: MvccReader, request: ReadRequest, lifetimes: Lifetimes
 ) -> Generator[None, None, bytes]:
     """Return the packed results of a group that has a scan. It yields whenever `run_scan` does."""
     ts = request.read_ts or TS_MAX

@@ -11,16 +11,16 @@ A follower answers only reads whose client allows it, and its leader does that w
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from nokv.errors import Busy, NoKVError
 from nokv.multiraft.host import MultiRaftHost
 from nokv.raftstore.data.scans import wants_versions
 from nokv.raftstore.replica.applier import Applied, Applier
-from nokv.raftstore.replica.reads import ReadQueue
+from nokv.raftstore.replica.reads import ReadQueue, RoundRequest
 from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.replica.writes import WriteQueue
-from nokv.raftstore.request import KvRequest, Replies
+from nokv.raftstore.request import ReadRequest, Replies, WriteRequest
 from nokv.raftstore.runtime import Runtime
 
 __all__ = ["RequestQueue"]
@@ -51,7 +51,7 @@ class RequestQueue:
     ) -> None:
         self.reads_taken = 0
         self.writes_taken = 0
-        self.note: Callable[[KvRequest], None] | None = None
+        self.note: Callable[[ReadRequest | WriteRequest], None] | None = None
         """If set, it is called with every request. The splitter samples keys in this way."""
         self._replies = Replies()
         self.reads = ReadQueue(applier, runtime, timestamps, host, self._replies, not_leader)
@@ -62,21 +62,36 @@ class RequestQueue:
         self._not_leader = not_leader
         self._is_frozen = False
         self._time_passes = False
-        self._uncounted: list[KvRequest] = []  # reads of versions that wait until the region counts versions
-        self._deferred: list[tuple[list[KvRequest], Callable[[], None]]] = []
+        self._uncounted: list[ReadRequest] = []  # reads of versions that wait until the region counts versions
+        self._deferred: list[tuple[list[WriteRequest], Callable[[], None]]] = []  # see `defer`
 
     @property
     def outstanding(self) -> int:
         """The number of requests that wait for their answer."""
         return self._replies.outstanding
 
+    def waiting_writes(self) -> list[WriteRequest]:
+        """Return the writes that wait for their answer."""
+        requests = [*self.writes.requests(), *self.reads.requests()]
+        return [request for request in requests if isinstance(request, WriteRequest) and not request.answered]
+
+    def check(self) -> None:
+        """Test the invariants of the queues. The simulators call this after every step."""
+        self.writes.check()
+        self.reads.check()
+        requests = [*self.writes.requests(), *self.reads.requests(), *self._uncounted]
+        assert len(set(requests)) == len(requests), "a request is in two queues"
+        # A read that waits for the disk, or that scans over several iterations, is outstanding but in no queue.
+        assert sum(not request.answered for request in requests) <= self.outstanding
+        assert len(self._deferred) <= DEFERRED_MAX
+
     # -- from the queue into Raft -------------------------------------------------------------------------------------
-    def submit(self, request: KvRequest) -> None:
+    def submit(self, request: ReadRequest | WriteRequest) -> None:
         """Queue a validated request for the next flush. Raise Busy if the region waits to be merged."""
         if self._is_frozen:
             raise self._frozen_error()
         self._replies.outstanding += 1
-        if request.write:
+        if isinstance(request, WriteRequest):
             self.writes_taken += request.count or 1  # a step of a transaction counts as one
             self.writes.submit(request)
         else:
@@ -104,12 +119,19 @@ class RequestQueue:
         if not reads.leads:
             reads.leads = True
             writes.end_former_terms()
+
+        # 1. Make sure that the writes of this flush commit above every timestamp that a read has named.
         floor, floor_reads = reads.take_floor_reads() if reads.queued or reads.doubtful else (0, [])
         if floor > writes.newest_ts or reads.newest_read_ts > writes.newest_ts:
             writes.newest_ts = max(reads.newest_read_ts, floor)
-        asking, reads.queued = reads.queued, []
-        if (asking or floor_reads or self._uncounted) and writes.has_requests:
-            self._order_behind_writes(asking + floor_reads + self._uncounted)
+
+        # 2. Note which of the writes in flight each read must wait for.
+        new_reads, reads.queued = reads.queued, []
+        if (new_reads or floor_reads or self._uncounted) and writes.has_requests:
+            self._order_behind_writes(new_reads + floor_reads + self._uncounted)
+
+        # 3. Propose the writes, and the entries that reads wait for.
+        asking: Sequence[RoundRequest] = new_reads
         if writes.accepts_entries:
             if self._time_passes:
                 self._time_passes = False
@@ -118,16 +140,20 @@ class RequestQueue:
                 uncounted, self._uncounted = self._uncounted, []
                 writes.count_versions(uncounted)
             if floor_reads or writes.has_work:
-                asking += writes.propose(floor, floor_reads)
+                unchanged = writes.propose(floor, floor_reads)
+                if unchanged:
+                    asking = [*new_reads, *unchanged]
         else:
             reads.queued = floor_reads  # they wait until the log takes entries again
             writes.propose_parts()
+
+        # 4. Have the leadership confirmed, for the reads and for the writes that have changed nothing.
         if asking:
             reads.ask_index(asking)
         if self._deferred:
             self._resume_deferred()
 
-    def _order_behind_writes(self, reads: list[KvRequest]) -> None:
+    def _order_behind_writes(self, reads: list[ReadRequest]) -> None:
         """Note for each read which writes it must wait for.
 
         A read at a timestamp waits for the entries that commit at or below it. Writes that are not proposed yet will
@@ -176,7 +202,7 @@ class RequestQueue:
     def flush_follower(self, *, asks: bool) -> None:
         """Send one ReadIndex request to the leader for the waiting reads if `asks` is true, and refuse all else."""
         self.reads.leads = False
-        reads: list[KvRequest] = []
+        reads: list[ReadRequest] = []
         if asks:
             reads, self.reads.queued = self.reads.queued, []
             until_ns = self._now_ns() + FOLLOWER_WAIT_NS
@@ -216,7 +242,7 @@ class RequestQueue:
 
     def refuse_queued(self, refusal: NoKVError | None = None) -> None:
         """Refuse every request that has not been handed to Raft yet, with NotLeader unless `refusal` is given."""
-        queued = self.writes.take_queued() + self.reads.take_queued() + self._uncounted
+        queued = [*self.writes.take_queued(), *self.reads.take_queued(), *self._uncounted]
         self._uncounted, self._time_passes = [], False
         if queued:
             self._replies.refuse(queued, refusal or self._not_leader())
@@ -241,12 +267,16 @@ class RequestQueue:
         self.reads.expire(now_ns)
 
 
-def _overlaps(read: KvRequest, keys: set[bytes]) -> bool:
+def _overlaps(read: ReadRequest, keys: set[bytes]) -> bool:
+    """Return True if one of the read's gets or scans covers one of `keys`."""
     if read.all_gets:
         return not keys.isdisjoint(read.reads)
-    return any(
-        command in keys
-        if isinstance(command, bytes)
-        else any(command[0] <= key and (not command[1] or key < command[1]) for key in keys)
-        for command in read.reads
-    )
+    for command in read.reads:
+        if isinstance(command, bytes):
+            if command in keys:
+                return True
+        else:
+            low, high, _, _ = command
+            if any(low <= key and (not high or key < high) for key in keys):
+                return True
+    return False

@@ -39,7 +39,7 @@ from nokv.mvcc.requests import (
 from nokv.mvcc.steps import Answer, Outcome, locks_of
 from nokv.raftstore.meta import undated
 from nokv.raftstore.replica.applier import Applier
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import StepRequest, WriteRequest, WriteState
 
 __all__ = ["Decisions", "StepQueue", "Write"]
 
@@ -58,13 +58,15 @@ PUSHES_MAX = 2
 """Maximum number of times that readers can push a commit. Later readers wait for it, so that it cannot starve."""
 PUSHED_MAX = 1024
 _ARRIVAL = attrgetter("arrival")
+# Module globals are faster to look up than enum members.
+_QUEUED, _EARLIER_WRITE, _DISK = WriteState.QUEUED, WriteState.EARLIER_WRITE, WriteState.DISK
 
 
 @dataclass(slots=True)
 class Write:
     """The records of some steps, which become one entry."""
 
-    requests: list[KvRequest] = field(default_factory=list)
+    requests: list[WriteRequest] = field(default_factory=list)
     records: Records = field(default_factory=Records)
     keys: set[bytes] = field(default_factory=set)
     ts: int = 0
@@ -80,11 +82,11 @@ class Decisions:
     now_ms: int
     """The store's estimate of the coordinator's time."""
     writes: list[Write] = field(default_factory=list)
-    unchanged: list[KvRequest] = field(default_factory=list)
+    unchanged: list[WriteRequest] = field(default_factory=list)
     """The requests that wrote nothing. Their `results` may be sent once a quorum has confirmed the leader."""
-    failed: list[tuple[KvRequest, NoKVError]] = field(default_factory=list)
-    missed: list[KvRequest] = field(default_factory=list)
-    """The steps that need data from the disk. Each waits until its `loading` is cleared."""
+    failed: list[tuple[WriteRequest, NoKVError]] = field(default_factory=list)
+    missed: list[WriteRequest] = field(default_factory=list)
+    """The steps that need data from the disk. Each waits in the state DISK until its keys are loaded."""
 
 
 class StepQueue:
@@ -94,30 +96,45 @@ class StepQueue:
     """
 
     def __init__(self, applier: Applier) -> None:
-        self.waiting: list[KvRequest] = []
-        self.held: list[KvRequest] = []
+        self.waiting: list[StepRequest] = []
+        """The steps that the next flush tries to carry out."""
+        self.held: list[WriteRequest] = []
         """Plain writes that wait for a step on the same key."""
         self.counts = False
         """True if the log says that the region counts versions, even if that entry is not applied yet."""
         self._locked = applier.locked_keys
         self._applier = applier
         self._taken: dict[int, set[bytes]] = {}  # by the id of a proposal: the keys that its records touch
-        self._parked: dict[bytes, list[KvRequest]] = {}  # by a locked key: the writes that wait for it
+        self._parked: dict[bytes, list[WriteRequest]] = {}  # by a locked key: the writes that wait for it
         self._pushes: dict[int, int] = {}  # by start_ts: how often a commit was too early
 
     @property
     def has_requests(self) -> bool:
         return bool(self.waiting or self.held or self._parked)
 
-    def concerns(self, plain: list[KvRequest]) -> bool:
+    def concerns(self, plain: list[WriteRequest]) -> bool:
         """Return True if steps wait, or if these plain writes may meet a step, a lock or a dropped family."""
         ranges = self._applier.view.ranges
         if self.waiting or self.held or self._taken or self._locked or ranges.locks:
             return True
         return bool(ranges.records) and ranges.may_name_dropped(request.commands for request in plain)
 
-    def requests(self) -> Iterator[KvRequest]:
+    def requests(self) -> Iterator[WriteRequest]:
         return chain(self.waiting, self.held, *self._parked.values())
+
+    def check(self) -> None:
+        """Test that each write is in the queue that its state names."""
+        for request in self.requests():
+            assert not request.answered
+        for request in self.waiting:
+            assert request.state in (_QUEUED, _EARLIER_WRITE, _DISK), request.state
+        for request in self.held:
+            assert request.state in (_QUEUED, _EARLIER_WRITE), request.state
+            assert not isinstance(request, StepRequest)
+        for parked in self._parked.values():
+            assert parked
+            for request in parked:
+                assert request.state is WriteState.LOCK, request.state
 
     def proposed(self, proposal_id: int, write: Write) -> None:
         self._taken[proposal_id] = write.keys
@@ -132,54 +149,64 @@ class StepQueue:
         self._taken.clear()
         self.counts = False  # the entry that said so may be lost
 
-    def release(self) -> list[KvRequest]:
+    def release(self) -> list[WriteRequest]:
         """Remove and return the held plain writes, so that they try again."""
         held, self.held = self.held, []
+        for request in held:
+            request.state = _QUEUED
         return sorted(held, key=_ARRIVAL) if held else held
 
-    def take_all(self) -> list[KvRequest]:
+    def take_all(self) -> list[WriteRequest]:
         requests = list(self.requests())
         self.waiting, self.held, self._parked = [], [], {}
         return requests
 
     # -- waiting for a lock -------------------------------------------------------------------------------------------
-    def _park(self, request: KvRequest, key: bytes, lock_ts: int, now_ns: int) -> bool:
+    def _park(self, request: WriteRequest, key: bytes, lock_ts: int, now_ns: int) -> bool:
         """Queue a write behind a lock. Return False if it has waited long enough for this one."""
-        if request.lock_wait[0] != lock_ts:
-            request.lock_wait = (lock_ts, now_ns + min(LOCK_WAIT_NS, (request.deadline_ns - now_ns) // 2))
-        if now_ns >= request.lock_wait[1]:
+        if request.lock_ts != lock_ts:
+            request.lock_ts = lock_ts
+            # Leave the client half of its remaining time to deal with the lock itself.
+            request.lock_until_ns = now_ns + min(LOCK_WAIT_NS, (request.deadline_ns - now_ns) // 2)
+        if now_ns >= request.lock_until_ns:
             return False
+        request.state = WriteState.LOCK
         self._parked.setdefault(key, []).append(request)
         return True
 
     def wake_overdue(self, now_ns: int) -> bool:
         """Requeue the writes that have waited long enough for a lock. Return True if there were any."""
-        keys = [key for key, parked in self._parked.items() if any(each.lock_wait[1] <= now_ns for each in parked)]
+        keys = [key for key, parked in self._parked.items() if any(each.lock_until_ns <= now_ns for each in parked)]
         self._unpark(keys)
         return bool(keys)
 
     def _unpark(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             for request in self._parked.pop(key):
-                (self.held if request.step is None else self.waiting).append(request)
+                request.state = _QUEUED
+                if isinstance(request, StepRequest):
+                    self.waiting.append(request)
+                else:
+                    self.held.append(request)
 
     # -- one flush ----------------------------------------------------------------------------------------------------
-    def run(self, in_log: Iterable[KvRequest], plain: list[KvRequest], decided: Decisions, now_ns: int) -> None:
+    def run(self, in_log: Iterable[WriteRequest], plain: list[WriteRequest], decided: Decisions, now_ns: int) -> None:
         """Carry out the steps that may go. Their commits get timestamps above `decided.newest_ts`.
 
         `in_log` are the writes that are proposed and not applied, and `plain` the plain writes that are not proposed.
         """
         waiting, self.waiting = sorted(self.waiting, key=_ARRIVAL), []
         in_flight: set[bytes] = set().union(*self._taken.values())
-        for each in in_log:
-            if each.step is None:
-                in_flight |= each.touched_keys()
+        for proposed in in_log:
+            if not isinstance(proposed, StepRequest):  # The keys of proposed steps are in `_taken`.
+                in_flight |= proposed.touched_keys()
         first_plain = _first_arrivals(plain) if plain else {}
         reserved: set[bytes] = set()  # by steps that must wait; later steps do not overtake them
+
         for request in waiting:
             step = request.step
-            assert step is not None
             try:
+                # 1. Find the keys of the step. Those of two kinds are not in the request.
                 busy = in_flight
                 if isinstance(step, Resolve):
                     request.keys = self._locks_of(step)
@@ -187,30 +214,39 @@ class StepQueue:
                     request.keys = {_EVERY_KEY}
                     busy = in_flight - {step.primary}  # the transaction's own lock orders the writes of that key
                 keys = request.touched_keys()
+
+                # 2. Let it wait if an earlier request has one of them. A step that only finishes a transaction may
+                #    overtake a queued plain write, which is likely to wait for that transaction's lock.
                 behind_plain = (
                     first_plain
                     and step.kind in _NEW_WRITES
                     and any(first_plain.get(key, request.arrival) < request.arrival for key in keys)
                 )
-                blocked = request.loading or behind_plain
-                if blocked or (busy and _overlap(busy, keys)) or (reserved and _overlap(reserved, keys)):
+                is_behind = behind_plain or (busy and _overlap(busy, keys)) or (reserved and _overlap(reserved, keys))
+                if is_behind or request.state is _DISK:
+                    if request.state is not _DISK:
+                        request.state = _EARLIER_WRITE
                     self.waiting.append(request)
                     reserved |= keys
-                elif (
-                    self._carry_out(request, step, decided, now_ns)
-                    if request.missed
-                    else without_waiting(self._carry_out, request, step, decided, now_ns)
-                ):
+                    continue
+
+                # 3. Carry it out. Only a step whose keys have been loaded once may wait for the disk.
+                if request.missed:
+                    has_written = self._carry_out(request, step, decided, now_ns)
+                else:
+                    has_written = without_waiting(self._carry_out, request, step, decided, now_ns)
+                if has_written:
                     in_flight |= keys
             except NotInMemory:
-                request.missed = request.loading = True
+                request.missed = True
+                request.state = _DISK
                 decided.missed.append(request)
                 self.waiting.append(request)
                 reserved |= request.touched_keys()
             except NoKVError as error:
                 decided.failed.append((request, error))
 
-    def _carry_out(self, request: KvRequest, step: Step, decided: Decisions, now_ns: int) -> bool:
+    def _carry_out(self, request: StepRequest, step: Step, decided: Decisions, now_ns: int) -> bool:
         """Add the step to `decided`, or park it. Return True if it wrote records."""
         if request.guard is not None:
             request.guard(self._applier.view.for_transaction(step.start_ts))
@@ -342,17 +378,18 @@ class StepQueue:
         locks = locks_of(self._applier.view, step.first_key(region.start_key), region.end_key, step.start_ts)
         return {key for key, _ in islice(locks, LOCKS_AT_ONCE)}
 
-    def sort(self, writes: list[KvRequest], decided: Decisions, now_ns: int) -> list[KvRequest]:
+    def sort(self, writes: list[WriteRequest], decided: Decisions, now_ns: int) -> list[WriteRequest]:
         """Return the plain writes that may go. The others wait here, or are refused in `decided`."""
         if not writes:
             return []
         taken = set().union(*self._taken.values())
         first_step = _first_arrivals(self.waiting)
-        free: list[KvRequest] = []
+        free: list[WriteRequest] = []
         for request in writes:
             keys, arrival = request.touched_keys(), request.arrival
             behind_step = first_step and any(first_step.get(key, arrival) < arrival for key in (_EVERY_KEY, *keys))
             if behind_step or _overlap(taken, keys):
+                request.state = _EARLIER_WRITE
                 self.held.append(request)
                 continue
             try:
@@ -391,6 +428,6 @@ def _overlap(busy: set[bytes], keys: set[bytes]) -> bool:
     return _EVERY_KEY in busy or (_EVERY_KEY in keys and bool(busy)) or not busy.isdisjoint(keys)
 
 
-def _first_arrivals(requests: list[KvRequest]) -> dict[bytes, int]:
+def _first_arrivals(requests: Sequence[WriteRequest]) -> dict[bytes, int]:
     """Return for each key the arrival of its first request. `requests` are in the order of their arrival."""
     return {key: request.arrival for request in reversed(requests) for key in request.touched_keys()}

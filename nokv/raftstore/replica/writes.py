@@ -25,7 +25,7 @@ from nokv.raftstore.replica.parts import WHOLE_BYTES_MAX, cut
 from nokv.raftstore.replica.step_queue import Decisions, StepQueue
 from nokv.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.raftstore.replica.timestamps import HeardTimestamps
-from nokv.raftstore.request import KvRequest, Replies
+from nokv.raftstore.request import ReadRequest, Replies, StepRequest, WriteRequest, WriteState
 from nokv.raftstore.runtime import Runtime
 
 __all__ = ["WriteQueue"]
@@ -39,15 +39,18 @@ SUCCESSOR_NS = 1_000_000_000
 CLOSE_PAUSE_NS = 50_000_000
 """The pause after Raft has dropped the entry that closes a span. A later request causes the next attempt."""
 UNPROPOSED = "anything was proposed"
-_READ_TS = attrgetter("read_ts")
+_SEEN_TS = attrgetter("seen_ts")
+# Module globals are faster to look up than enum members, and every write needs these.
+_TIMESTAMP, _QUEUED = WriteState.TIMESTAMP, WriteState.QUEUED
+_PROPOSED, _ENDED = WriteState.PROPOSED, WriteState.ENDED
 
 
 @dataclass(slots=True)
 class _Proposal:
     """The requests that wait until one batch is applied. `writes` are its groups, in the same order."""
 
-    writes: list[KvRequest] = field(default_factory=list)
-    reads: list[KvRequest] = field(default_factory=list)
+    writes: list[WriteRequest] = field(default_factory=list)
+    reads: list[ReadRequest] = field(default_factory=list)
 
 
 class WriteQueue:
@@ -78,8 +81,8 @@ class WriteQueue:
         self._replies = replies
         self._wake = wake
         self._arrivals = 0
-        self._gated: list[KvRequest] = []  # these wait for a timestamp
-        self._plain: list[KvRequest] = []
+        self._gated: list[WriteRequest] = []  # these wait for a timestamp
+        self._plain: list[WriteRequest] = []
         self._proposed: dict[int, _Proposal] = {}
         self._parts: Iterator[bytes] | None = None  # the parts of a large batch that are not proposed yet
         self._parts_of = 0  # the proposal id of that batch
@@ -87,15 +90,24 @@ class WriteQueue:
         self._close_ticket: int | None = None  # taken after the last undated write
         self._close_from_ns = 0
 
-    def submit(self, request: KvRequest) -> None:
+    def submit(self, request: WriteRequest) -> None:
+        """Queue a write for the next flush, or for the timestamp gate if it needs a newer timestamp first."""
         self._arrivals = request.arrival = self._arrivals + 1
         gate = self._timestamps.gate
-        if gate is not None and (request.step is None or request.is_dated):
+        if gate is not None and request.is_dated:
             request.ticket = gate.ticket()
-            if request.ticket > gate.answered or self._gated:
+            if request.ticket > gate.answered or self._gated:  # Even under a lease, it must not overtake the others.
+                request.state = _TIMESTAMP
                 self._gated.append(request)
                 return
-        (self._plain if request.step is None else self.steps.waiting).append(request)
+        self._enqueue(request)
+
+    def _enqueue(self, request: WriteRequest) -> None:
+        request.state = _QUEUED
+        if isinstance(request, StepRequest):
+            self.steps.waiting.append(request)
+        else:
+            self._plain.append(request)
 
     @property
     def has_work(self) -> bool:
@@ -123,11 +135,39 @@ class WriteQueue:
     def accepts_entries(self) -> bool:
         return self._parts is None and not self.held
 
-    def in_log(self) -> list[KvRequest]:
+    def in_log(self) -> list[WriteRequest]:
         """Return the writes that are proposed and not applied, in the order of the log."""
         return [request for proposal in self._proposed.values() for request in proposal.writes]
 
-    def unsettled(self) -> list[KvRequest]:
+    def proposed_in(self, proposal_id: int) -> list[WriteRequest]:
+        """Return the writes that wait for the entry with this id."""
+        proposal = self._proposed.get(proposal_id)
+        return [] if proposal is None else proposal.writes
+
+    def requests(self) -> Iterator[ReadRequest | WriteRequest]:
+        """Yield the writes of all queues here, and the reads that wait for an entry."""
+        yield from chain(self._gated, self._plain, self.steps.requests())
+        for proposal in self._proposed.values():
+            yield from proposal.writes
+            yield from proposal.reads
+
+    def check(self) -> None:
+        """Test that each write is in the queue that its state names, and the other invariants of the queues."""
+        for request in self._gated:
+            assert request.state is _TIMESTAMP, request.state
+            assert not request.answered
+        for request in self._plain:
+            assert request.state is _QUEUED, request.state
+            assert not request.answered
+            assert not isinstance(request, StepRequest)
+        for proposal in self._proposed.values():
+            for request in proposal.writes:
+                assert request.state is _PROPOSED, request.state
+                assert request.commit_ts <= self.newest_ts
+        assert 0 <= self._parts_ahead <= PARTS_AHEAD_MAX
+        self.steps.check()
+
+    def unsettled(self) -> list[WriteRequest]:
         """Return the writes that may still commit below a timestamp that a client already has."""
         if self._timestamps.gate is None or not self.has_requests:
             return []
@@ -135,7 +175,7 @@ class WriteQueue:
         return [request for request in everything if request.is_dated]
 
     # -- into Raft ----------------------------------------------------------------------------------------------------
-    def propose(self, floor: int, floor_reads: list[KvRequest]) -> list[KvRequest]:
+    def propose(self, floor: int, floor_reads: list[ReadRequest]) -> list[WriteRequest]:
         """Propose every write that may go now, and return those whose answer needs no entry.
 
         `floor_reads` wait for an entry that replicates `floor`. Call this only if `accepts_entries` is true.
@@ -160,11 +200,9 @@ class WriteQueue:
             if undated.is_open(spans):
                 ready, self._close_ticket = len(gated), None
             else:
-                self._mark(
-                    undated.OPEN_ID, max(self._timestamps.lower_bound(), *(request.read_ts for request in gated))
-                )
+                self._mark(undated.OPEN_ID, max(self._timestamps.lower_bound(), *map(_SEEN_TS, gated)))
         for request in gated[:ready]:
-            (self._plain if request.step is None else self.steps.waiting).append(request)
+            self._enqueue(request)
         del gated[:ready]
         if self._wants_close():
             if self._close_ticket is None:
@@ -197,7 +235,7 @@ class WriteQueue:
         self.newest_ts = max(self.newest_ts, self._timestamps.newest)
         self._host.propose(self._region_id, pack_batch(self._runtime.new_id(), self.newest_ts, []))
 
-    def count_versions(self, reads: list[KvRequest]) -> None:
+    def count_versions(self, reads: list[ReadRequest]) -> None:
         """Make the region count versions. `reads` asked for versions, and run when the entry is applied."""
         self.newest_ts = max(self.newest_ts, *(request.read_ts for request in reads))
         self.steps.counts = True
@@ -205,11 +243,11 @@ class WriteQueue:
         payload = pack_records(proposal_id, self.newest_ts, [(4, COUNTS_VERSIONS, b"")])
         self._send(proposal_id, payload, _Proposal(reads=reads))
 
-    def _run_steps(self) -> list[KvRequest]:
+    def _run_steps(self) -> list[WriteRequest]:
         """Propose the steps that may go, and keep back the plain writes that must not go beside them."""
         steps, now_ns = self.steps, self._runtime.now_ns()
         self._plain = steps.release() + self._plain
-        newest_ts = max(self.newest_ts, self._timestamps.newest, *map(_READ_TS, steps.waiting))
+        newest_ts = max(self.newest_ts, self._timestamps.newest, *map(_SEEN_TS, steps.waiting))
         decided = Decisions(newest_ts, self._timestamps.now_ms())
         if steps.waiting:
             steps.run(self.in_log(), self._plain, decided, now_ns)
@@ -226,25 +264,27 @@ class WriteQueue:
             self._replies.send(request, error)
         for request in decided.missed:
             self._load(request)
+        for request in decided.unchanged:
+            request.state = WriteState.READ_INDEX
         return decided.unchanged
 
-    def _load(self, request: KvRequest) -> None:
+    def _load(self, request: WriteRequest) -> None:
         """Bring the keys of a step into memory, and then flush again."""
         keys = [key for key in request.touched_keys() if isinstance(key, bytes)]
 
         def retry() -> None:
-            request.loading = False
+            request.state = _QUEUED
             self._wake()
 
         applier = self._applier
         self._runtime.key_loads.add(KeyLoad(applier.view, applier.locked_keys, keys, retry))
 
-    def _propose_plain(self, floor: int, floor_reads: list[KvRequest]) -> None:
+    def _propose_plain(self, floor: int, floor_reads: list[ReadRequest]) -> None:
         writes, self._plain = self._plain, []
         commit_ts = max(self.newest_ts, self._timestamps.newest)
         for request in writes:
-            if request.read_ts > commit_ts:  # the newest timestamp that its client has seen
-                commit_ts = request.read_ts
+            if request.seen_ts > commit_ts:
+                commit_ts = request.seen_ts
         while writes or floor_reads:
             size = 0
             groups: list[tuple[int, bytes]] = []
@@ -253,7 +293,7 @@ class WriteQueue:
                 if groups and size + len(commands) > ENTRY_BYTES_MAX:
                     break
                 request.commit_ts = commit_ts = commit_ts + 1
-                request.in_log = True
+                request.state = _PROPOSED
                 groups.append((commit_ts, commands))
                 size += len(commands)
             self.newest_ts = commit_ts
@@ -281,7 +321,7 @@ class WriteQueue:
     def _send(self, proposal_id: int, payload: bytes, proposal: _Proposal) -> None:
         self._proposed[proposal_id] = proposal
         for request in proposal.writes:
-            request.in_log = True
+            request.state = _PROPOSED
         self._host.propose(self._region_id, payload)
 
     def hold(self) -> None:
@@ -294,13 +334,13 @@ class WriteQueue:
         self._close_ticket = None  # a merge may have brought undated writes that are newer than the ticket
 
     # -- back from Raft -----------------------------------------------------------------------------------------------
-    def applied(self, done: Applied) -> list[KvRequest]:
+    def applied(self, done: Applied) -> list[ReadRequest]:
         """Answer the writes of these batches, and return the reads that waited for them."""
         if done.parts:
             self._parts_ahead = max(0, self._parts_ahead - done.parts)
         if self._applier.state.max_ts > self.newest_ts:
             self.newest_ts = self._applier.state.max_ts
-        reads: list[KvRequest] = []
+        reads: list[ReadRequest] = []
         for batch in done.writes if self._proposed else ():
             proposal = self._end(batch.proposal_id)
             if proposal is not None:
@@ -330,15 +370,15 @@ class WriteQueue:
         proposal = self._proposed.pop(proposal_id, None)
         if proposal is not None:
             for request in proposal.writes:
-                request.in_log = False
+                request.state = _ENDED
         return proposal
 
     def _refuse(self, proposal_id: int, refusal: NoKVError) -> None:
         proposal = self._end(proposal_id)
         if proposal is not None:
-            self._replies.refuse(proposal.writes + proposal.reads, refusal)
+            self._replies.refuse([*proposal.writes, *proposal.reads], refusal)
 
-    def take_queued(self) -> list[KvRequest]:
+    def take_queued(self) -> list[WriteRequest]:
         """Remove and return the writes that are not proposed."""
         queued = self._gated + self._plain + self.steps.take_all()
         self._gated, self._plain = [], []
@@ -360,7 +400,8 @@ class WriteQueue:
         proposed, self._proposed = self._proposed, {}
         for proposal_id, proposal in proposed.items():
             self._replies.refuse(proposal.reads, not_leader)
-            self._replies.refuse([each for each in proposal.writes if each.step is not None or not stays], unknown)
+            given_up = [request for request in proposal.writes if isinstance(request, StepRequest) or not stays]
+            self._replies.refuse(given_up, unknown)
             waiting = [request for request in proposal.writes if not request.answered]
             for request in waiting:
                 request.deadline_ns = min(request.deadline_ns, until_ns)

@@ -21,9 +21,9 @@ from nokv.mvcc import FAMILY_LOCK
 from nokv.mvcc.locks import decode_lock, lock_key
 from nokv.pb import kv_pb2, kv_pb2_grpc
 from nokv.raftstore.control.cut_off import hand_over_all
+from nokv.raftstore.kv.admission import undecoded
 from nokv.raftstore.locks.reaper import FinishLock
 from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.request import KvRequest
 from nokv.raftstore.service.compaction import compact
 from nokv.raftstore.service.errors import abort
 from nokv.raftstore.service.reply_buffer import ReplyBuffer
@@ -206,7 +206,7 @@ class _ReadsOnly:
             self._caller.refused("a write", Role.WRITER)
         replies.unanswered += 1
         refusal = ReadOnly(self._caller.lacks("a write", Role.WRITER))
-        replies.reply(KvRequest(group.request_id, True, b"", replies.reply, 0), refusal, b"", 0)
+        replies.reply(undecoded(group, replies.reply), refusal, b"", 0)
 
 
 class _Uploads:

@@ -13,15 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from nokv._ext.cluster.command import is_part, unpack_batch
-from nokv._ext.cluster.transaction import holds_records
+from nokv._ext.cluster.command import batch_proposal_id, is_part
 from nokv.env.stopwatch import Instant, Passed, now
 from nokv.errors import Busy, NoKVError
 from nokv.multiraft.raftlog import SaveItem
 from nokv.raft import Entry, EntryKind, ReadState
 from nokv.raftstore.hosting.router import Router
-from nokv.raftstore.plans.split import is_admin
-from nokv.raftstore.request import KvRequest, Reply, Tracer
+from nokv.raftstore.replica.writes import WriteQueue
+from nokv.raftstore.request import KvRequest, ReadRequest, Reply, StepRequest, Tracer, WriteRequest
 
 __all__ = ["STAGES", "StageClock"]
 
@@ -42,7 +41,7 @@ class StageClock(Tracer):
 
     def _reset(self) -> None:
         self._found = {(operation, name): Passed() for operation, names in STAGES.items() for name in names}
-        self._logged: dict[tuple[int, int], tuple[Instant, Instant]] = {}  # by region and commit timestamp
+        self._logged: dict[KvRequest, tuple[Instant, Instant]] = {}  # the start and the end of the save of each put
         self._asked: dict[bytes, Instant] = {}  # by the context of the ReadIndex
         self._saving: Instant = (0, 0)  # the start of the running save
         self._began: Instant = (0, 0)  # the start of the running apply
@@ -64,7 +63,7 @@ class StageClock(Tracer):
 
     # -- the points ---------------------------------------------------------------------------------------------------
     def submitted(self, region_id: int, reply: Reply) -> Reply:
-        return partial(self._reply, reply, region_id, self._clock())
+        return partial(self._reply, reply, self._clock())
 
     def read_index_asked(self, region_id: int, context: bytes) -> None:
         self._asked[context] = self._clock()
@@ -82,7 +81,7 @@ class StageClock(Tracer):
         for group_id, _, entries, _ in items:
             peer = self._router.find(group_id)
             if peer is not None and peer.is_leader:
-                self._logged |= {(group_id, commit_ts): logged for commit_ts in _commits(entries)}
+                self._logged |= dict.fromkeys(_puts_in(entries, peer.requests.writes), logged)
 
     def applying(self) -> None:
         self._began = self._clock()
@@ -93,7 +92,6 @@ class StageClock(Tracer):
     def _reply(
         self,
         inner: Reply,
-        region_id: int,
         began: Instant,
         request: KvRequest,
         error: NoKVError | None,
@@ -103,22 +101,25 @@ class StageClock(Tracer):
         """Answer a request and count it. A write is answered right after its apply, a read after its confirmation."""
         answers = self._clock()
         inner(request, error, results, commit_ts)
-        logged = self._logged.pop((region_id, commit_ts), None)
+        logged = self._logged.pop(request, None)
         if error is not None or self not in self._tracers:
             return
-        if logged is not None and request.count:
+        if isinstance(request, WriteRequest) and logged is not None:
             self._add("put", request.count, began, *logged, *self._applied, self._clock())
-        elif request.reads and request.all_gets and self._confirmed[0] >= began:
-            self._add("get", len(request.reads), began, *self._confirmed, answers, self._clock())
+        elif isinstance(request, ReadRequest) and request.all_gets:
+            asked, confirmed = self._confirmed
+            if asked >= began:  # An earlier round cannot have confirmed this read.
+                self._add("get", len(request.reads), began, asked, confirmed, answers, self._clock())
 
     def _add(self, operation: str, count: int, *instants: Instant) -> None:
         for name, begin, end in zip(STAGES[operation], instants, instants[1:], strict=False):
             self._found[operation, name].add(count, begin, end)
 
 
-def _commits(entries: list[Entry]) -> Iterator[int]:
-    """Yield the commit timestamps of the non-transactional writes in these entries."""
+def _puts_in(entries: list[Entry], writes: WriteQueue) -> Iterator[WriteRequest]:
+    """Yield the plain writes that wait for these entries. A write that is cut into parts has no single save."""
     for entry in entries:
-        data = entry.data
-        if entry.kind is EntryKind.NORMAL and data and not (is_admin(data) or is_part(data) or holds_records(data)):
-            yield from (commit_ts for commit_ts, _ in unpack_batch(data)[2])
+        if entry.kind is EntryKind.NORMAL and entry.data and not is_part(entry.data):
+            for request in writes.proposed_in(batch_proposal_id(entry.data)):
+                if not isinstance(request, StepRequest):
+                    yield request

@@ -31,7 +31,7 @@ from nokv.raftstore.data.commit_index import CommitIndex, IndexedRange
 from nokv.raftstore.locks.cleanup import CommitCleanup
 from nokv.raftstore.meta.range_safe_points import highest_in
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.request import KvRequest, Scan
+from nokv.raftstore.request import Scan, WatchRequest
 from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.watch.indexes import CommitIndexes
 
@@ -64,7 +64,7 @@ _Locks = Iterable[tuple[bytes, bytes | None]]
 
 @dataclass(slots=True, eq=False)
 class _Waiter:
-    request: KvRequest
+    request: WatchRequest
     low: bytes
     high: bytes
     after_ts: int
@@ -100,7 +100,7 @@ class Watchers:
         self._readers = 0
         self._want_reader: dict[StorePeer, None] = {}
 
-    def submit(self, peer: StorePeer, request: KvRequest) -> None:
+    def submit(self, peer: StorePeer, request: WatchRequest) -> None:
         """Answer a checked request now or later. Raises Busy if too many wait."""
         if len(self._waiters.get(peer, ())) >= WAITING_MAX:
             raise Busy(f"region {peer.region_id}: {WAITING_MAX} watchers are waiting")

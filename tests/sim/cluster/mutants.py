@@ -39,11 +39,11 @@ from nokv.raftstore.operations.publisher import EventPublisher
 from nokv.raftstore.replica import step_queue as transactions_module
 from nokv.raftstore.replica.applier import Applied, Applier
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.replica.reads import ReadQueue
+from nokv.raftstore.replica.reads import ReadQueue, RoundRequest
 from nokv.raftstore.replica.request_queue import RequestQueue
 from nokv.raftstore.replica.timestamp_gate import TimestampGate
 from nokv.raftstore.replica.writes import WriteQueue
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest
 from nokv.raftstore.topology import snapshots
 from nokv.timestamps import physical_ms
 from tests.sim.control.mutants import CONTROL_MUTANTS, Patch
@@ -216,8 +216,8 @@ def _scans_pass_writes(original: Any) -> Any:
 def _scans_unconfirmed(original: Any) -> Any:
     """A leader scans the newest data without asking a quorum whether it still leads."""
 
-    def ask_index(self: ReadQueue, reads: list[KvRequest]) -> None:
-        scans = [read for read in reads if not (read.read_ts or read.all_gets)]
+    def ask_index(self: ReadQueue, reads: list[RoundRequest]) -> None:
+        scans = [read for read in reads if isinstance(read, ReadRequest) and not (read.read_ts or read.all_gets)]
         original(self, [read for read in reads if read not in scans])
         self.run(scans)
 
@@ -228,7 +228,7 @@ def _scans_unconfirmed(original: Any) -> Any:
 def _followers_read_alone(original: Any) -> Any:
     """The leader is not asked whether this replica is up to date."""
 
-    def ask_index(self: ReadQueue, reads: list[KvRequest]) -> None:
+    def ask_index(self: ReadQueue, reads: list[RoundRequest]) -> None:
         if self.leads:
             original(self, reads)
         else:

@@ -15,7 +15,7 @@ from nokv.client import transport
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.client.wait_clock import WaitClock
 from nokv.errors import Busy
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest, WatchRequest
 from nokv.raftstore.service.kv import KvService
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
@@ -33,7 +33,7 @@ class EchoStore:
         self.meter = Meter()
 
     def submit(self, group: RegionCommands, reply: Any, replies: Any = None) -> None:
-        request = KvRequest(group.request_id, False, group.commands, reply, 0, answer_bytes_max=group.answer_bytes_max)
+        request = ReadRequest(group.request_id, group.commands, reply, 0, answer_bytes_max=group.answer_bytes_max)
         if self.keeps:
             self.kept.append(request)
         else:
@@ -86,11 +86,11 @@ async def test_large_requests_and_answers_arrive_whole_and_hold_up_nothing(strea
 
 
 async def test_the_meter_counts_neither_watchers_nor_errors(store: EchoStore, stream: StoreStream) -> None:
-    answers = iter([(False, None), (True, None), (False, Busy("no room"))])
+    answers = iter([(ReadRequest, None), (WatchRequest, None), (ReadRequest, Busy("no room"))])
 
     def submit(group, reply, replies):
-        watches, error = next(answers)
-        reply(KvRequest(group.request_id, False, b"", reply, 0, reads=[b"a", b"b"], watches=watches), error, b"", 0)
+        request_type, error = next(answers)
+        reply(request_type(group.request_id, b"", reply, 0, reads=[b"a", b"b"]), error, b"", 0)
 
     store.submit = submit
     for _ in range(3):

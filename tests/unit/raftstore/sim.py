@@ -377,7 +377,7 @@ class Sim:
 def check_peer(peer):
     """Assert the invariants of a replica."""
     region, applied = peer.applier.region, peer.applier.state
-    assert peer.requests.outstanding >= 0
+    peer.requests.check()
     assert applied.index <= peer.raw.state.log.committed
     if region is not None and not peer.removed:
         assert set(applied.conf_state.voters) == {one.peer_id for one in region.peers if one.role is PeerRole.VOTER}

@@ -16,7 +16,7 @@ from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore.activity import clients
 from nokv.raftstore.activity.requests import SAMPLES_MAX, RequestActivity
 from nokv.raftstore.activity.sample import COUNTED_MAX, KEY_BYTES_MAX, KeyCounts, KeySample
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest, WatchRequest, WriteRequest
 from nokv.raftstore.service.reply_buffer import ReplyBuffer
 from nokv.testing.clock import FakeClock
 from tests.unit.raftstore.sim import Sim
@@ -27,7 +27,7 @@ def ignore(*_):
 
 
 def request(commands, *, write, **fields):
-    return KvRequest(1, write, commands, ignore, 0, **fields)
+    return (WriteRequest if write else ReadRequest)(1, commands, ignore, 0, **fields)
 
 
 def uses(counts):
@@ -79,7 +79,7 @@ def test_of_a_flood_of_slow_requests_few_are_kept_and_all_are_counted():
         request(pack_gets([b"a", b"b"]), write=False),
         request(pack_scan(b"from", b"", 0), write=False),
         request(b"malformed", write=True),
-        request(b"", write=False, watches=True),
+        WatchRequest(1, b"", ignore, 0),
         *[request(pack_puts([(b"p", b"1")]), write=True)] * 500,
     ]
     replies = [TimedReply(ignore, meter, defaultdict(Histogram), RegionCommands(b"", 7), "c") for _ in requests]

@@ -5,7 +5,7 @@ import pytest
 from nokv.errors import Busy
 from nokv.mvcc.requests import CommitAtOnce, CommitLocks, RollBack, StepGroup
 from nokv.raftstore.kv import backlog
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import StepRequest, WriteRequest, WriteState
 from nokv.raftstore.service.reply_buffer import ReplyBuffer
 
 TICK_NS = 100_000_000
@@ -23,8 +23,9 @@ class BackloggedStore:
 
     def write(self, count=1, *, size=SIZE, ticks=1000, **fields):
         commands = bytes(size - backlog.REQUEST_BYTES)
+        request_type = StepRequest if "step" in fields else WriteRequest
         for number in range(count):
-            request = KvRequest(number, True, commands, lambda *_: None, self.now_ns + ticks * TICK_NS, **fields)
+            request = request_type(number, commands, lambda *_: None, self.now_ns + ticks * TICK_NS, **fields)
             if self.backlog.admit(request):
                 self.resume(request, None)
             else:
@@ -33,7 +34,8 @@ class BackloggedStore:
 
     def resume(self, request, error):
         assert error is None or type(error) is Busy
-        request.in_log = error is None
+        if error is None:
+            request.state = WriteState.PROPOSED
         (self.refused if error else self.running).append(request)
 
     def run(self, ticks, finishes=0):
@@ -98,11 +100,18 @@ def test_only_steps_that_finish_transactions_pass_the_queue(store):
     assert [store.write(step=step) in store.running for step in steps] == [True, True, True, False, False]
 
 
-@pytest.mark.parametrize(("in_log", "ticks"), [(False, backlog.BLOCKED_TICKS), (True, backlog.STUCK_TICKS)])
-def test_writes_that_wait_for_a_lock_or_a_majority_make_room(store, in_log, ticks):
+@pytest.mark.parametrize(
+    ("state", "ticks"),
+    [
+        (WriteState.LOCK, backlog.BLOCKED_TICKS),
+        (WriteState.PROPOSED, backlog.STUCK_TICKS),
+        (WriteState.DIVIDED, backlog.STUCK_TICKS),
+    ],
+)
+def test_writes_that_wait_for_a_lock_or_a_majority_make_room(store, state, ticks):
     waiting = store.write(FIT + 1)
     for request in store.running:
-        request.in_log = in_log
+        request.state = state
     store.run(ticks - 1)
     assert waiting not in store.running
     store.run(1)

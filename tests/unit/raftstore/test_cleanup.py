@@ -20,7 +20,7 @@ from nokv.mvcc.steps import Answer, Outcome
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.locks import reaper
 from nokv.raftstore.locks.cleanup import RIDE_TICKS, CommitCleanup, LocalCommit
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest, StepRequest
 from nokv.region import Region
 from tests.sim.control.host import VirtualLoop
 from tests.support.steps import decoded_step
@@ -172,15 +172,15 @@ def test_steps_for_a_region_that_has_moved_are_sent_as_a_client_would(failure):
 
 
 def test_the_keys_for_which_a_request_waits():
-    def keys(write=False, **fields):
-        return sorted(store.cleanup.keys_of(KvRequest(1, write, b"", None, 0, **fields)))
+    def keys(request_type=ReadRequest, **fields):
+        return sorted(store.cleanup.keys_of(request_type(1, b"", None, 0, **fields)))
 
     store = CleaningStore()
     store.locked(keys=(b"a", b"c", b"z"))
     assert keys(reads=[b"q", (b"a", b"c", 0, 0)]) == [b"a", b"q"]
     assert keys(reads=[(b"b", b"", 0, 0)]) == [b"c", b"z"]
-    assert keys(True, step=decoded_step(StepKind.LOCK_RANGES, 1, [(b"x", b"y")])) == [b"a", b"c", b"z"]
-    assert keys(True, step=decoded_step(StepKind.PREWRITE, 1, [(b"x", b"y")])) == [b"x"]
+    assert keys(StepRequest, step=decoded_step(StepKind.LOCK_RANGES, 1, [(b"x", b"y")])) == [b"a", b"c", b"z"]
+    assert keys(StepRequest, step=decoded_step(StepKind.PREWRITE, 1, [(b"x", b"y")])) == [b"x"]
 
 
 # -- the reaper -------------------------------------------------------------------------------------------------------

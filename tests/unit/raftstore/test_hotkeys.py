@@ -13,7 +13,7 @@ from nokv.mvcc.requests import (
 )
 from nokv.raftstore.operations import hotkeys
 from nokv.raftstore.operations.hotkeys import KeyNotes, load_middle
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest, StepRequest, WriteRequest
 
 ONE_KEY, MOVES_ON = "most of its load goes to one key", "its load moves on from key to key"
 
@@ -59,24 +59,24 @@ def test_each_part_gets_a_quarter_or_one_key_has_half(seed: int) -> None:
         assert len(keys) <= 4 * below <= 3 * len(keys)
 
 
-def request(write: bool, **given: Any) -> KvRequest:
-    return KvRequest(1, write, given.pop("commands", b""), cast(Any, None), 0, **given)
+def request(request_type: Any, **given: Any) -> Any:
+    return request_type(1, given.pop("commands", b""), cast(Any, None), 0, **given)
 
 
 def test_the_keys_of_all_kinds_of_requests_are_noted(monkeypatch: pytest.MonkeyPatch) -> None:
     notes = KeyNotes()
-    notes.note(request(True, commands=pack_writes([(b"b", b"1"), (b"a", None)])))
-    notes.note(request(False, reads=[b"c", (b"d", b"x", 10, 0)]))
-    notes.note(request(True, step=RollBack(1, [(b"e", None)])))
+    notes.note(request(WriteRequest, commands=pack_writes([(b"b", b"1"), (b"a", None)])))
+    notes.note(request(ReadRequest, reads=[b"c", (b"d", b"x", 10, 0)]))
+    notes.note(request(StepRequest, step=RollBack(1, [(b"e", None)])))
     assert notes.keys == [b"a", b"b", b"c", b"d", b"e"]
     monkeypatch.setattr(hotkeys, "NOTED_MAX", 6)
-    notes.note(request(False, reads=[b"f", b"g"]))
-    notes.note(request(False, reads=[b"h"]))
+    notes.note(request(ReadRequest, reads=[b"f", b"g"]))
+    notes.note(request(ReadRequest, reads=[b"h"]))
     assert notes.keys[5:] == [b"f"]
 
 
 def test_long_keys_do_not_fill_the_memory() -> None:
     notes = KeyNotes()
     for _ in range(1_000):
-        notes.note(request(False, reads=[b"k" * 50_000]))
+        notes.note(request(ReadRequest, reads=[b"k" * 50_000]))
     assert len(notes.keys) == 84

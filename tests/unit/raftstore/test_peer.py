@@ -34,7 +34,7 @@ from nokv.raftstore.plans.membership import plan_addition, plan_removal
 from nokv.raftstore.replica.applier import AppliedChange, Applier
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.writes import SUCCESSOR_NS
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import KvRequest, ReadRequest, WriteRequest
 from nokv.region import Peer, PeerRole, Region, RegionState
 from tests.support.memory_storage import MemoryStorage
 
@@ -140,7 +140,7 @@ class OneStore:
             answers.append((error, results, commit_ts))
 
         more.setdefault("range_version", self.peer.region.epoch.version)
-        request = KvRequest(1, write, commands, reply, more.pop("deadline_ns", 100), **more)
+        request = (WriteRequest if write else ReadRequest)(1, commands, reply, more.pop("deadline_ns", 100), **more)
         if write:
             request.count = command.check_writes(commands, b"", b"")
         else:

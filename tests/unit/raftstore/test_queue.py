@@ -37,7 +37,7 @@ from nokv.raftstore.meta.localmeta import ApplyState, LocalMeta
 from nokv.raftstore.replica import parts, reads, request_queue, step_queue, writes
 from nokv.raftstore.replica.applier import Applier
 from nokv.raftstore.replica.request_queue import RequestQueue
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import ReadRequest, StepRequest, WriteRequest
 from nokv.region import Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
@@ -113,7 +113,7 @@ class Leader:
         self.rounds.append(context)
 
     # -- what the test does -------------------------------------------------------------------------------------------
-    def submit(self, commands, *, write, deadline_ns=10 * SECOND_NS, **fields):
+    def submit(self, request_type, commands=b"", *, deadline_ns=10 * SECOND_NS, **fields):
         """Return the request. Its `reply.outcome` is None, then the class of its error or its decoded results."""
 
         def reply(request, error, results, commit_ts):
@@ -121,33 +121,34 @@ class Leader:
             reply.commit_ts = commit_ts
             if error is not None:
                 reply.outcome = type(error)
-            elif request.step is not None and not isinstance(request.step, StepGroup):
+            elif request_type is StepRequest and not isinstance(request.step, StepGroup):
                 reply.outcome = decode_answer(results).outcome
-            elif request.step is not None:
+            elif request_type is StepRequest:
                 reply.outcome = [one and decode_answer(one).outcome for one in command.unpack_results(results)]
             else:
                 found = [KeyLocked if isinstance(one, KeyLocked) else one for one in command.unpack_results(results)]
-                reply.outcome = DONE if write and found == [request.count] else found
+                reply.outcome = DONE if request.write and found == [request.count] else found
 
         reply.outcome, version = None, self.applier.region.epoch.version
-        self.queue.submit(request := KvRequest(1, write, commands, reply, deadline_ns, range_version=version, **fields))
+        request = request_type(1, commands, reply, deadline_ns, range_version=version, **fields)
+        self.queue.submit(request)
         return request
 
     def put(self, *keys, value=b"v", **fields):
-        return self.submit(command.pack_writes([(key, value) for key in keys]), write=True, count=len(keys), **fields)
+        return self.submit(WriteRequest, command.pack_writes([(key, value) for key in keys]), count=len(keys), **fields)
 
     def get(self, *keys, **fields):
-        return self.submit(b"", write=False, reads=list(keys), **fields)
+        return self.submit(ReadRequest, reads=list(keys), **fields)
 
     def scan(self, low, high, flags=0, **fields):
-        return self.submit(b"", write=False, reads=[(low, high, 0, flags)], all_gets=False, **fields)
+        return self.submit(ReadRequest, reads=[(low, high, 0, flags)], all_gets=False, **fields)
 
-    def step(self, *arguments, deadline_ns=10 * SECOND_NS, read_ts=0, **fields):
-        return self.submit(b"", write=True, step=step(*arguments, **fields), deadline_ns=deadline_ns, read_ts=read_ts)
+    def step(self, *arguments, deadline_ns=10 * SECOND_NS, seen_ts=0, **fields):
+        return self.submit(StepRequest, step=step(*arguments, **fields), deadline_ns=deadline_ns, seen_ts=seen_ts)
 
     def group(self, *steps):
         packed = encode_step(StepGroup(steps))
-        return self.submit(b"", write=True, step=decode_step(packed, b"", b""), count=len(steps))
+        return self.submit(StepRequest, step=decode_step(packed, b"", b""), count=len(steps))
 
     def commit(self, count=99):
         """Commit and apply the first proposals."""
@@ -164,8 +165,10 @@ class Leader:
         for _ in range(4):
             if self.queue.wants_flush:
                 self.queue.flush()
+            self.queue.check()
             self.confirm()
             self.commit()
+            self.queue.check()
 
     def expire(self, now_ns):
         self.now = now_ns
@@ -200,7 +203,7 @@ def test_writes_of_one_flush_share_an_entry_and_commit_above_all_that_is_known(l
     assert not leader.queue.wants_flush and leader.queue.writes.has_requests and not puts[0].is_settled
     leader.settle()
     assert outcomes(*puts) == [DONE] * 2 and [one.reply.commit_ts for one in puts] == [NOW + 1, NOW + 2]
-    seen = leader.put(b"c", read_ts=NOW + 10)
+    seen = leader.put(b"c", seen_ts=NOW + 10)
     leader.settle()
     leader.get(b"c", b"d", read_ts=NOW + 20)
     later = leader.put(b"c")
@@ -470,7 +473,7 @@ def test_a_read_waits_only_for_the_writes_that_may_precede_it(leader):
     leader.queue.flush()
     waiting = [leader.get(b"b"), leader.get(b"q", read_ts=NOW + 1), leader.scan(b"b", b"c"), leader.scan(b"a", b"")]
     free = [leader.get(b"a", b"x"), leader.get(b"b", read_ts=NOW), leader.scan(b"a", b"b")]
-    mixed = [leader.submit(b"", write=False, reads=[(b"c", b"d", 0, 0), key], all_gets=False) for key in (b"b", b"c")]
+    mixed = [leader.submit(ReadRequest, reads=[(b"c", b"d", 0, 0), key], all_gets=False) for key in (b"b", b"c")]
     leader.queue.flush()
     leader.confirm()
     assert outcomes(*waiting, mixed[0]) == [None] * 5 and None not in outcomes(*free, mixed[1])
@@ -644,7 +647,7 @@ def test_requests_for_one_key_go_in_the_order_of_their_arrival(leader):
 
 
 def test_steps_commit_above_what_their_clients_have_seen_and_later_writes_above_them(leader):
-    at_once = leader.step(AT_ONCE, NOW, b"a", read_ts=NOW + 10)
+    at_once = leader.step(AT_ONCE, NOW, b"a", seen_ts=NOW + 10)
     leader.settle()
     lock = leader.step(PREWRITE, NOW + 20, b"b")
     leader.settle()
@@ -770,7 +773,7 @@ def test_the_records_of_steps_are_bounded(leader, monkeypatch):
 
 
 def test_each_step_and_each_entry_is_above_the_newest_timestamp_of_any_client(leader):
-    steps = [leader.step(AT_ONCE, NOW - at, b"%d" % at, read_ts=NOW + 10 * at) for at in (1, 2)]
+    steps = [leader.step(AT_ONCE, NOW - at, b"%d" % at, seen_ts=NOW + 10 * at) for at in (1, 2)]
     leader.settle()
     assert [one.reply.commit_ts for one in steps] == [NOW + 21, NOW + 22]
 

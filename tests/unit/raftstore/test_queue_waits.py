@@ -222,7 +222,7 @@ def test_a_transaction_from_before_the_collected_timestamp_is_too_old_beside_a_s
 
 def test_a_span_opens_above_what_the_clients_of_its_writes_have_seen(leader):
     leader.gate.leased, leader.gate.unreachable = False, True
-    puts = [leader.put(b"a", read_ts=NOW + ts) for ts in (50, 70)]
+    puts = [leader.put(b"a", seen_ts=NOW + ts) for ts in (50, 70)]
     leader.settle()
     assert leader.applier.state.undated == ((NOW + 70, TS_MAX),) and outcomes(*puts) == [DONE] * 2
 

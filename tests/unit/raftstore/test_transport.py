@@ -13,7 +13,7 @@ from nokv._ext.cluster import command
 from nokv._ext.cluster.protowire import RegionReply
 from nokv.pb import kv_pb2
 from nokv.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX
-from nokv.raftstore.request import KvRequest
+from nokv.raftstore.request import KvRequest, ReadRequest
 from nokv.raftstore.service.reply_buffer import PIECE_BYTES, UNSENT_BYTES_MAX, ReplyBuffer
 from tests.unit.raftstore.sim import submit
 
@@ -22,7 +22,7 @@ from .sim import Sim
 
 def asked(outbox: ReplyBuffer, number: int, *, pieces: bool = True) -> KvRequest:
     outbox.unanswered += 1
-    return KvRequest(number, False, b"", outbox.reply, 0, answer_bytes_max=ANSWER_BYTES_MAX if pieces else 0)
+    return ReadRequest(number, b"", outbox.reply, 0, answer_bytes_max=ANSWER_BYTES_MAX if pieces else 0)
 
 
 def answer(outbox: ReplyBuffer, number: int, results: bytes, *, pieces: bool = True) -> None:
