@@ -181,6 +181,12 @@ class AdmissionRow(TypedDict):
     detail: str
 
 
+class WaitingWritesRow(TypedDict):
+    region_id: int
+    state: str
+    requests: int
+
+
 class TopologyRow(TypedDict):
     transition_id: str
     kind: str
@@ -215,6 +221,7 @@ class Execution(TypedDict):
     mode: str
     problems: list[str]
     last_admission: list[AdmissionRow]
+    waiting_writes: list[WaitingWritesRow]
     topology: list[TopologyRow]
     moves: list[MoveRow]
     restart: RestartRow

@@ -163,6 +163,10 @@ def execution(
             }
             for each in answer.last_admission
         ],
+        "waiting_writes": [
+            {"region_id": each.region_id, "state": each.state, "requests": each.requests}
+            for each in answer.waiting_writes
+        ],
         "topology": [
             {
                 "transition_id": each.transition_id,

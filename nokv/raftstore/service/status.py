@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict
@@ -97,6 +98,10 @@ def execution_status(
     for topology in diagnostics.topology.values():
         if request.region_id in (0, topology.region_id) and request.transition_id in ("", topology.transition_id):
             response.topology.add(**_values_of(topology))
+    waiting = Counter((write.region_id, write.state.value) for write in store.admission.waiting_writes())
+    for (region_id, state), requests in sorted(waiting.items()):
+        if request.region_id in (0, region_id):
+            response.waiting_writes.add(region_id=region_id, state=state, requests=requests)
     posture = diagnostics.restart
     response.restart.state = posture.state
     response.restart.region_count = posture.region_count

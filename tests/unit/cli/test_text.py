@@ -36,6 +36,7 @@ def test_execution_tells_the_restart_from_now() -> None:
             "mode": "cluster",
             "problems": ["region 1 has no leader"],
             "last_admission": [],
+            "waiting_writes": [],
             "topology": [],
             "moves": [],
             "restart": {**restart, "pending_root_events": 0},

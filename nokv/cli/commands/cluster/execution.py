@@ -48,8 +48,8 @@ def execution(
     """Show the problems of one store, or of each store of a cluster, with its recent activity.
 
     That is the regions it hosts and leads, its state at the last start, the latest request of each kind that it
-    accepted or refused, its unfinished moves, and its recent splits, merges and membership changes. STORE is an
-    address, or with --db a name such as store-1.
+    accepted or refused, the writes that wait, its unfinished moves, and its recent splits, merges and membership
+    changes. STORE is an address, or with --db a name such as store-1.
     """
     from nokv.maintenance import views
 
@@ -113,6 +113,8 @@ def _text(payload: Execution) -> str:
             ],
         ),
     ]
+    if waiting := [(row["region_id"], row["state"], row["requests"]) for row in payload["waiting_writes"]]:
+        lines += ["", table(["region", "waiting writes", "requests"], waiting)]
     changes = [
         (
             time_text(t["time_ms"]),
