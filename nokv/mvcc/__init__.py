@@ -2,7 +2,7 @@
 
 This package defines how versions, locks and values are stored in the families `lock`, `write` and `default`, and the
 fallback to plain records that makes promoted data readable. Pure. Timestamps and routing are handled elsewhere. Read
-`reader.py` first.
+`steps.py` first, and then `reader.py`.
 """
 
 from nokv.mvcc.reader import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_PLAIN, FAMILY_WRITE, MVCC_FAMILIES, TS_MAX, MvccReader

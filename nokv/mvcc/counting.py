@@ -10,19 +10,24 @@ counts as absent from the start.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.command import unpack_batch, unpack_writes
-from nokv._ext.cluster.mvcc import SHORT_VALUE_MAX, TS_MAX, decode_write, encode_write, versioned_key, write_extras
+from nokv._ext.cluster.mvcc import (
+    SHORT_VALUE_MAX,
+    TS_MAX,
+    decode_write,
+    encode_write,
+    split_versioned_key,
+    versioned_key,
+    write_extras,
+)
+from nokv.mvcc.locks import KIND_DELETE, KIND_PUT
 from nokv.mvcc.promoted import PromotedData
 from nokv.mvcc.view import FAMILY_WRITE, ReadView, RegionView
 from nokv.timestamps import physical_ms
 
 __all__ = ["present_token", "present_version", "write_counted"]
-
-_PUT, _DELETE = 1, 2
 
 
 def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> int:
@@ -30,9 +35,9 @@ def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -
     last = versioned_key(key, 0) + b"\0"
     for _, record in view.family(FAMILY_WRITE).scan(versioned_key(key, ts), last):
         kind, _, _ = decode_write(record)
-        if kind == _DELETE:
+        if kind == KIND_DELETE:
             return 0
-        if kind == _PUT:
+        if kind == KIND_PUT:
             expires_ms, version = write_extras(record)
             return 0 if 0 < expires_ms <= now_ms else version or 1
     promoted = view.promoted if isinstance(view, RegionView) else PromotedData(view)
@@ -48,10 +53,12 @@ def present_token(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> 
     """
     for place, record in view.family(FAMILY_WRITE).scan(versioned_key(key, ts), versioned_key(key, 0) + b"\0"):
         kind, _, _ = decode_write(record)
-        if kind == _DELETE:
+        if kind == KIND_DELETE:
             return 0
-        if kind == _PUT:
-            return 0 if 0 < write_extras(record)[0] <= now_ms else TS_MAX - int.from_bytes(place[-8:], "big")
+        if kind == KIND_PUT:
+            expires_ms, _ = write_extras(record)
+            _, commit_ts = split_versioned_key(place)
+            return 0 if 0 < expires_ms <= now_ms else commit_ts
     promoted = view.get(key)
     return 0 if promoted is None else 1 << 32 | crc32c(promoted)
 
@@ -59,25 +66,19 @@ def present_token(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> 
 def write_counted(payload: bytes, view: ReadView, batch: WriteBatch, write_family: int, default_family: int) -> None:
     """Add a write batch to `batch` like `apply_batch`, but with versions. The payload must be well formed."""
     known: dict[bytes, int] = {}  # the versions that this payload has written
-    for commit_ts, group in unpack_batch(payload)[2]:
-        for key, value in _last_of_each(unpack_writes(group)):
+    _, _, groups = unpack_batch(payload)
+    for commit_ts, group in groups:
+        for key, value in dict(unpack_writes(group)).items():  # Only the last write of a key in its group counts.
             place = versioned_key(key, commit_ts)
             if value is None:
                 known[key] = 0
-                batch.put(place, encode_write(_DELETE, commit_ts), write_family)
+                batch.put(place, encode_write(KIND_DELETE, commit_ts), write_family)
                 continue
-            before = known.get(key)
-            version = known[key] = (
-                present_version(view, key, physical_ms(commit_ts)) if before is None else before
-            ) + 1
+            before = known[key] if key in known else present_version(view, key, physical_ms(commit_ts))
+            version = known[key] = before + 1
             if len(value) > SHORT_VALUE_MAX:
                 batch.put(place, value, default_family)
-                record = encode_write(_PUT, commit_ts, version=version)
+                record = encode_write(KIND_PUT, commit_ts, version=version)
             else:
-                record = encode_write(_PUT, commit_ts, value, version=version)
+                record = encode_write(KIND_PUT, commit_ts, value, version=version)
             batch.put(place, record, write_family)
-
-
-def _last_of_each(writes: list[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes | None]]:
-    """Return only the last write of each key."""
-    return iter(dict(writes).items())

@@ -39,12 +39,18 @@ SCAN_LOCK_OWNERS = 10
 KIND_PUT = 1
 KIND_DELETE = 2
 _KIND_OUTCOME = 8
+_KIND_RANGE = 9  # ranges.py
 _VERSION = 1 << 4
-_LONG = 1
-_EXPIRES = 2
-_LOCK = struct.Struct(">BQBIQI")
+"""The first byte of a record has the version of the format in its upper half, and the kind in its lower half."""
+_KIND_MASK = 0x0F
+_OUTCOME_TAG = bytes([_VERSION | _KIND_OUTCOME])
+_OTHER_TAGS = (_OUTCOME_TAG, bytes([_VERSION | _KIND_RANGE]))
+_LONG = 1  # a flag of a lock: the value is stored in the family `default`
+_EXPIRES = 2  # a flag of a lock: the expiry time of the value follows the primary key
+_LOCK = struct.Struct(">BQBIQI")  # version and kind, start_ts, flags, ttl_ms, min_commit_ts, length of the primary key
 _MIN_COMMIT_TS = slice(14, 22)  # in a lock record
-_OUTCOME = struct.Struct(">BQQ")
+_OUTCOME = struct.Struct(">BQQ")  # version and kind, start_ts, commit_ts (0 while the outcome is pending)
+_COMMIT_TS = slice(9, 17)  # in an outcome record
 
 
 @dataclass(slots=True)
@@ -92,8 +98,8 @@ def decode_lock(record: bytes) -> Lock:
     if len(record) < _LOCK.size:
         raise _malformed(record)
     head, start_ts, flags, ttl_ms, min_commit_ts, size = _LOCK.unpack_from(record)
-    kind = head & 15
-    if head & 0xF0 != _VERSION or kind not in (KIND_PUT, KIND_DELETE) or flags & ~(_LONG | _EXPIRES):
+    kind = head & _KIND_MASK
+    if head & ~_KIND_MASK != _VERSION or kind not in (KIND_PUT, KIND_DELETE) or flags & ~(_LONG | _EXPIRES):
         raise _malformed(record)
     if kind == KIND_DELETE and flags:
         raise _malformed(record)
@@ -123,7 +129,7 @@ def decode_outcome(record: bytes) -> int:
     """Return the commit timestamp in an outcome record. Raises Corruption if the record is malformed."""
     if len(record) != _OUTCOME.size or not is_outcome(record):
         raise _malformed(record)
-    return int(_OUTCOME.unpack(record)[2])
+    return int.from_bytes(record[_COMMIT_TS], "big")
 
 
 def encode_pending(start_ts: int, secondaries: Sequence[bytes]) -> bytes:
@@ -146,16 +152,16 @@ def decode_pending(record: bytes) -> list[bytes]:
 
 
 def is_pending(record: bytes) -> bool:
-    return is_outcome(record) and record[9 : _OUTCOME.size] == bytes(8)
+    return is_outcome(record) and record[_COMMIT_TS] == bytes(8)
 
 
 def is_lock(record: bytes) -> bool:
     """Return True unless this record of the family `lock` is an outcome or a range record."""
-    return record[:1] not in (b"\x18", b"\x19")
+    return record[:1] not in _OTHER_TAGS
 
 
 def is_outcome(record: bytes) -> bool:
-    return record[:1] == b"\x18"
+    return record[:1] == _OUTCOME_TAG
 
 
 class LockedKeys(set[bytes]):

@@ -33,9 +33,10 @@ Piece = tuple[bytes, bytes, int]
 REWRITES_MAX = 1024
 """After this many keys were written under a region's tombstones, scans walk through what these hide."""
 _TAG = 1 << 4 | 9  # record version 1, kind 9
+_TAG_BYTE = bytes([_TAG])
 _HASH_BYTES = 10  # a key of this length is neither that of a lock nor that of an outcome
 _VALUE = struct.Struct(">BBQQII")  # tag, kind, start_ts, commit_ts, ttl_ms, length of the upper bound
-_FAMILY_IDS = re.compile(re.escape(RESERVED) + b"(?=(....))", re.DOTALL)
+_FAMILY_IDS = re.compile(re.escape(RESERVED) + b"(?=(....))", re.DOTALL)  # finds overlapping matches too
 
 
 class RangeKind(IntEnum):
@@ -74,7 +75,7 @@ class RangeRecord:
 
 def is_range_record(value: bytes) -> bool:
     """Return True if this value of the family `lock` belongs to a range record."""
-    return value[:1] == b"\x19"
+    return value[:1] == _TAG_BYTE
 
 
 def encode_range(record: RangeRecord) -> bytes:
@@ -85,15 +86,18 @@ def encode_range(record: RangeRecord) -> bytes:
 def decode_range(key: bytes, value: bytes) -> RangeRecord:
     """Decode a key and value of the family `lock`. Raises Corruption."""
     try:
-        tag, number, start_ts, commit_ts, ttl_ms, size = _VALUE.unpack_from(value)
+        tag, number, start_ts, commit_ts, ttl_ms, high_bytes = _VALUE.unpack_from(value)
         kind = RangeKind(number)
     except (struct.error, ValueError):
         raise _malformed(value) from None
-    low, rest = decode_key(key[:-_HASH_BYTES]), value[_VALUE.size :]
-    record = RangeRecord(kind, low, rest[:size], start_ts, commit_ts, rest[size:], ttl_ms)
-    if tag != _TAG or size > len(rest) or record.key != key or (size and record.high <= low):
+    low = decode_key(key[:-_HASH_BYTES])
+    body = value[_VALUE.size :]
+    high, primary = body[:high_bytes], body[high_bytes:]
+    record = RangeRecord(kind, low, high, start_ts, commit_ts, primary, ttl_ms)
+    if tag != _TAG or len(high) < high_bytes or record.key != key or (high and high <= low):
         raise _malformed(value)
-    if (commit_ts == 0) != (kind <= RangeKind.DROP_LOCK):
+    is_lock = kind in (RangeKind.LOCK, RangeKind.DROP_LOCK)
+    if is_lock != (commit_ts == 0):
         raise _malformed(value)
     return record
 
@@ -103,9 +107,9 @@ def _malformed(value: bytes) -> Corruption:
 
 
 class _Floors:
-    """A step function from keys to timestamps.
+    """The floor of every key, as sorted intervals: `_floors[i]` applies from `_starts[i]` up to the next start.
 
-    A newer tombstone replaces the steps that it covers, so the function stays small under repeated deletes of
+    A newer tombstone replaces the intervals that it covers, so the lists stay small under repeated deletes of
     overlapping ranges, as at the head of a queue.
     """
 
@@ -118,14 +122,15 @@ class _Floors:
             self.add(tombstone)
 
     def add(self, tombstone: RangeRecord) -> None:
+        """Raise the floors in the tombstone's range, and join the intervals there that become equal."""
         first = self._cut(tombstone.low)
         last = self._cut(tombstone.high) if tombstone.high else len(self._starts)
         starts: list[bytes] = []
         floors: list[int] = []
-        for at in range(first, last):
-            floor = max(self._floors[at], tombstone.commit_ts)
+        for index in range(first, last):
+            floor = max(self._floors[index], tombstone.commit_ts)
             if not floors or floors[-1] != floor:
-                starts.append(self._starts[at])
+                starts.append(self._starts[index])
                 floors.append(floor)
         self._starts[first:last], self._floors[first:last] = starts, floors
 
@@ -134,17 +139,19 @@ class _Floors:
 
     def pieces(self, low: bytes, high: bytes, *, reverse: bool) -> Iterator[Piece]:
         starts = self._starts
-        first, last = bisect_right(starts, low) - 1, bisect_left(starts, high) if high else len(starts)
-        for at in reversed(range(first, last)) if reverse else range(first, last):
-            yield max(low, starts[at]), starts[at + 1] if at + 1 < last else high, self._floors[at]
+        first = bisect_right(starts, low) - 1
+        last = bisect_left(starts, high) if high else len(starts)
+        for index in reversed(range(first, last)) if reverse else range(first, last):
+            end = starts[index + 1] if index + 1 < last else high
+            yield max(low, starts[index]), end, self._floors[index]
 
     def _cut(self, key: bytes) -> int:
-        """Make a step begin at `key`, and return its position."""
-        at = bisect_left(self._starts, key)
-        if at == len(self._starts) or self._starts[at] != key:
-            self._starts.insert(at, key)
-            self._floors.insert(at, self._floors[at - 1])
-        return at
+        """Make an interval begin at `key`, and return its position."""
+        index = bisect_left(self._starts, key)
+        if index == len(self._starts) or self._starts[index] != key:
+            self._starts.insert(index, key)
+            self._floors.insert(index, self._floors[index - 1])
+        return index
 
 
 class Rewrites:
@@ -167,6 +174,7 @@ class Rewrites:
 
     @property
     def useful(self) -> bool:
+        """True if the keys are worth noting, because a floor is known or a lock may still become such a tombstone."""
         return self.has_locks or any(self._known.values())
 
     def knows(self, floor: int) -> bool:
@@ -177,19 +185,22 @@ class Rewrites:
 
     def note(self, added: Iterable[RangeRecord], ranges: RangeDeletes, ts_before: int) -> None:
         """Note the records that were `added` to `ranges` when no commit of the region was above `ts_before`."""
+        # Commits under a tombstone may begin at its timestamp. All are noted if its lock was noted before that.
         for record in added:
             since = self._since.setdefault((record.start_ts, record.low, record.high), ts_before)
             if record.kind is RangeKind.TOMBSTONE:
                 self._known[record.commit_ts] = self._known.get(record.commit_ts, True) and since < record.commit_ts
+
+        # Forget the locks that have ended, and now and then the tombstones that have been removed.
         locked = {(lock.start_ts, lock.low, lock.high) for lock in ranges.locks.values()}
         self._since = {lock: since for lock, since in self._since.items() if lock in locked}
         if len(self._known) > 2 * len(ranges.tombstones):
-            self._known = {one.commit_ts: self.knows(one.commit_ts) for one in ranges.tombstones.values()}
+            self._known = {kept.commit_ts: self.knows(kept.commit_ts) for kept in ranges.tombstones.values()}
 
     def add(self, key: bytes) -> None:
-        at = bisect_left(self.keys, key)
-        if self.keys[at : at + 1] != [key]:
-            self.keys.insert(at, key)
+        index = bisect_left(self.keys, key)
+        if self.keys[index : index + 1] != [key]:
+            self.keys.insert(index, key)
 
 
 class RangeDeletes:
@@ -240,21 +251,24 @@ class RangeDeletes:
                 self.rewrites = Rewrites()  # the keys under earlier tombstones would only take up room
             self.rewrites.note(added, self, ts_before)
         rewrites = self.rewrites
-        for key in keys if rewrites.useful else ():
+        if not rewrites.useful:
+            return
+        for key in keys:
             if self._newest().at(key) or (self.locks and self.lock_in(key, key + b"\0", TS_MAX, ())):
                 if len(rewrites.keys) >= REWRITES_MAX:
                     self.rewrites = Rewrites(self.tombstones.values())  # a long scan may still use the old one
                     return
                 rewrites.add(key)
 
-    def cut(self, at: bytes) -> list[tuple[bytes, bytes | None]]:
-        """Return the deletes and puts after which no record reaches across the key `at`."""
+    def cut(self, border: bytes) -> list[tuple[bytes, bytes | None]]:
+        """Return the deletes and puts after which no record reaches across the key `border`."""
         changes: list[tuple[bytes, bytes | None]] = []
         for key, record in self.records.items():
-            if record.low < at and (not record.high or at < record.high):
+            if record.low < border and (not record.high or border < record.high):
                 changes.append((key, None))
                 changes += [
-                    (half.key, encode_range(half)) for half in (replace(record, high=at), replace(record, low=at))
+                    (half.key, encode_range(half))
+                    for half in (replace(record, high=border), replace(record, low=border))
                 ]
         return changes
 
@@ -282,7 +296,8 @@ class RangeDeletes:
         """Raise NotFound if one of these raw keys belongs to a family that was dropped at or before `ts`."""
         if self._dropped:
             for key in keys:
-                if self._dropped.get(key[:PREFIX_BYTES], ts + 1) <= ts:
+                dropped_ts = self._dropped.get(key[:PREFIX_BYTES])
+                if dropped_ts is not None and dropped_ts <= ts:
                     raise NotFound("the family was dropped", hint="db.family(name) returns a new handle")
 
     def floor(self, key: bytes, ts: int) -> int:
@@ -297,12 +312,12 @@ class RangeDeletes:
         if not self.tombstones:
             yield low, high, 0
             return
-        for piece in self._newest().pieces(low, high, reverse=reverse):
-            if piece[2] > ts:
-                rest = (low, piece[1]) if reverse else (piece[0], high)
-                yield from self._as_of(*rest, ts).pieces(*rest, reverse=reverse)
+        for start, end, floor in self._newest().pieces(low, high, reverse=reverse):
+            if floor > ts:  # The reader does not see this tombstone, but may see an older one under it.
+                remaining = (low, end) if reverse else (start, high)
+                yield from self._as_of(*remaining, ts).pieces(*remaining, reverse=reverse)
                 return
-            yield piece
+            yield start, end, floor
 
     def _newest(self) -> _Floors:
         if self._floors is None:
@@ -312,7 +327,7 @@ class RangeDeletes:
     def _as_of(self, low: bytes, high: bytes, ts: int) -> _Floors:
         """Build the floors of [low, high) as of `ts`. This is the slow path, for a reader older than a tombstone."""
         return _Floors(
-            one
-            for one in self.tombstones.values()
-            if one.commit_ts <= ts and (not high or one.low < high) and (not one.high or low < one.high)
+            record
+            for record in self.tombstones.values()
+            if record.commit_ts <= ts and (not high or record.low < high) and (not record.high or low < record.high)
         )

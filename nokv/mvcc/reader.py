@@ -115,30 +115,33 @@ class MvccReader:
         ranges.check_not_dropped(keys, ts)
         locked = self._locked(keys, ts, passing, bytes_max)
         if locked and 0 < bytes_max <= sum(map(_lock_bytes, locked.values())):
-            keys = keys[: max(locked) + 1]
+            keys = keys[: max(locked) + 1]  # The locks alone fill the answer, and later keys were not checked for one.
         lifetimes = lifetimes or _lifetimes_at(ts)
+        # The compiled loop needs the engine itself, and knows nothing of range tombstones.
         if self._core is not None and not (ranges.tombstones and any(ranges.floor(key, ts) for key in keys)):
-            found = self._get_many_compiled(self._core, keys, ts, lifetimes, bytes_max)
+            answers = self._get_many_compiled(self._core, keys, ts, lifetimes, bytes_max)
         elif bytes_max:
-            found = self._get_some(keys, ts, lifetimes, bytes_max)
+            answers = self._get_some(keys, ts, lifetimes, bytes_max)
         else:
-            found = self._get_each(keys, ts, lifetimes)
-        for at, error in locked.items():
-            if at < len(found):
-                found[at] = error
-        return found
+            answers = self._get_each(keys, ts, lifetimes)
+        for position, error in locked.items():
+            if position < len(answers):
+                answers[position] = error
+        return answers
 
     def _get_each(self, keys: Sequence[bytes], ts: int, lifetimes: Lifetimes) -> list[bytes | KeyLocked | None]:
+        """Look up the commit records key by key, and then the promoted values of all keys that have none."""
         out: list[bytes | KeyLocked | None] = []
-        plain_at: list[int] = []
+        missing: list[int] = []
         for key in keys:
             found, value = self._committed(key, ts, lifetimes)
             if not found:
-                plain_at.append(len(out))
+                missing.append(len(out))
             out.append(value)
-        if plain_at:
-            for at, value in zip(plain_at, self._promoted.get_many([keys[at] for at in plain_at]), strict=True):
-                out[at] = value
+        if missing:
+            promoted = self._promoted.get_many([keys[position] for position in missing])
+            for position, value in zip(missing, promoted, strict=True):
+                out[position] = value
         return out
 
     def _get_many_compiled(
@@ -149,22 +152,23 @@ class MvccReader:
             values, missing = committed_many(core, view.sequence, keys, ts, *families, lifetimes, bytes_max)
             out: list[bytes | KeyLocked | None] = list(values)
             if missing and not bytes_max:
-                promoted = self._promoted.get_many([keys[at] for at in missing], view)
-                for at, value in zip(missing, promoted, strict=True):
-                    out[at] = value
+                promoted = self._promoted.get_many([keys[position] for position in missing], view)
+                for position, value in zip(missing, promoted, strict=True):
+                    out[position] = value
             elif missing:
                 left = bytes_max
-                for at in missing:  # one by one, because their sizes are unknown
-                    value = out[at] = self._promoted.get(keys[at], view)
+                for position in missing:  # one by one, because their sizes are unknown
+                    value = out[position] = self._promoted.get(keys[position], view)
                     left -= len(value or b"")
                     if left <= 0:
-                        del out[at + 1 :]
+                        del out[position + 1 :]
                         break
         return out
 
     def _get_some(
         self, keys: Sequence[bytes], ts: int, lifetimes: Lifetimes, bytes_max: int
     ) -> list[bytes | KeyLocked | None]:
+        """Like `_get_each`, but stop at the value that reaches `bytes_max`."""
         out: list[bytes | KeyLocked | None] = []
         size = 0
         for key in keys:
@@ -210,7 +214,11 @@ class MvccReader:
         if families and not committed_only:
             self._ranges.check_not_dropped((start,), ts)
         spans = _spans(start, end, families=families)
-        pairs, more, stop = PackedPairs(keys_only=keys_only), False, None
+        pairs = PackedPairs(keys_only=keys_only)
+        more = False
+        stop = None
+
+        # 1. Merge the commit records with the promoted data, in pieces that each lie under one range tombstone or none.
         for low, high, floor in self._pieces(spans, ts, reverse):
             more = scan_visible(
                 pairs,
@@ -226,11 +234,17 @@ class MvccReader:
                 budget=budget,
             )
             if budget is not None and not pairs and (stop := budget.stopped_at) is not None:
-                decided, value = self._committed(stop, ts, lifetimes)  # This seeks, however many versions the key has.
-                if (value := value if decided else self._promoted.get(stop)) is not None:
+                # The budget ended within a key, before any pair. The next scan would begin at the same key, so decide
+                # it now. This seeks, however many versions the key has.
+                decided, value = self._committed(stop, ts, lifetimes)
+                if not decided:
+                    value = self._promoted.get(stop)
+                if value is not None:
                     pairs.append(stop, value)
             if more:
                 break
+
+        # 2. Look for locks, but only in the part of the range that the result covers.
         if not committed_only and (self._locked_keys or self._ranges.locks):
             if more:
                 last = pairs.last if stop is None else stop
@@ -252,7 +266,7 @@ class MvccReader:
         rewrites, scan = self._ranges.rewrites, self._write.scan
         if not (floor and rewrites.knows(floor)):
             return scan(encode_key(low), encode_key(high) if high else None, reverse=reverse)
-        keys = rewrites.between(low, high)
+        keys = rewrites.between(low, high)  # Only these were written since the tombstone, so the scan jumps to each.
         return chain.from_iterable(
             scan(encode_key(key), versioned_key(key, floor) + b"\0", reverse=reverse)
             for key in (reversed(keys) if reverse else keys)
@@ -284,22 +298,23 @@ class MvccReader:
         ranges, locked_keys, size = self._ranges, self._locked_keys, 0
         if not ranges.locks and (not locked_keys or locked_keys.isdisjoint(map(encode_key, keys))):
             return locked
-        for at, key in enumerate(keys):
-            found = ranges.lock_in(key, key + b"\0", ts, passing) if ranges.locks else None
-            if found is None and (encoded := encode_key(key)) in locked_keys:
+        for position, key in enumerate(keys):
+            lock = ranges.lock_in(key, key + b"\0", ts, passing) if ranges.locks else None
+            if lock is None and (encoded := encode_key(key)) in locked_keys:
                 record = self._lock.get(encoded)
                 if record is not None and blocks_reader(record, ts, passing):
-                    found = key, record
-            if found is not None:
-                locked[at] = _key_locked(*found)
-                size += _lock_bytes(locked[at])
+                    lock = key, record
+            if lock is not None:
+                locked[position] = _key_locked(*lock)
+                size += _lock_bytes(locked[position])
                 if 0 < bytes_max <= size:
                     break
         return locked
 
     def _check_range(self, low: bytes, high: bytes, ts: int, passing: Container[int]) -> None:
-        if found := self._ranges.lock_in(low, high, ts, passing):
-            raise _key_locked(*found)
+        """Raise KeyLocked if a lock in [low, high) is in the way of a reader at `ts`."""
+        if lock := self._ranges.lock_in(low, high, ts, passing):
+            raise _key_locked(*lock)
         for key in self._locked_keys.between(encode_key(low), encode_key(high) if high else None):
             record = self._lock.get(key)
             if record is not None and blocks_reader(record, ts, passing):

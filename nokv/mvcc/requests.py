@@ -1,5 +1,9 @@
 """The requests for the steps of transactions: a class for each kind, their encoding, and the dispatch to each step.
 
+A client builds a step and sends `encode_step` of it. The store passes the bytes through `decode_step` and `check_step`
+when it admits the request. Later the leader calls `carry_out`, which turns the step into `Records` for the Raft log
+and an `Answer` for the client.
+
 `steps.py` describes what each step does. The layout of the bytes is in docs/internals/formats/command.md.
 """
 
@@ -416,7 +420,7 @@ def check_step(step: Step) -> int:
             raise UsageError("malformed step: a write that expects a version has one key and a version below 2**63")
         if isinstance(part, (Prewrite, LockRanges)):
             primaries_bytes += len(part.primary) * count
-        # Each mention of a key would copy its lock.
+        # The step would write a lock or its value once for each mention, so a small request could make a huge entry.
         if count > 1 and isinstance(part, (Prewrite, CommitLocks, RollBack)) and len(dict(part.mutations)) < count:
             raise UsageError("malformed step: it names a key twice")
     if not step.mutations and isinstance(step, (CheckStatus, Heartbeat, Forget)):
@@ -450,6 +454,8 @@ class Records(list[tuple[int, bytes, bytes | None]]):
     """
 
     FAMILIES: ClassVar = {FAMILY_LOCK: 1, FAMILY_WRITE: 2, FAMILY_DEFAULT: 3}
+    REGION: ClassVar = 4
+    """Takes the place of the family in a record that is about the region itself."""
 
     def put(self, key: bytes, value: bytes, family: str, /) -> None:
         self.append((self.FAMILIES[family], key, value))
@@ -459,7 +465,7 @@ class Records(list[tuple[int, bytes, bytes | None]]):
 
     def count_versions(self) -> None:
         """Add the record that makes the region count versions from now on."""
-        self.append((4, COUNTS_VERSIONS, b""))
+        self.append((self.REGION, COUNTS_VERSIONS, b""))
 
 
 def carry_out(
@@ -485,6 +491,7 @@ def carry_out(
     `now_ms`, or from the commit if that is later. See `steps.commit_at_once` for `written`.
     """
     start_ts = step.start_ts
+    # The functions in steps.py know only single keys, so dropped families and range locks are handled here.
     if isinstance(view, RegionView):
         view = view.for_transaction(start_ts)
         if isinstance(step, (WriteStep, PutIfVersion, LockRanges)):
@@ -613,8 +620,8 @@ def _expiries(step: CommitAtOnce, commit_ts: int, now_ms: int) -> dict[bytes, in
 
 def _checked(step: WriteStep, answer: Answer, records: Records, reader: MvccReader) -> Answer:
     """Return `answer` if every checked key has the expected value. Otherwise discard the records and say why."""
-    assert step.checks is not None
-    keys = list(step.checks)
+    checks = step.checks or {}
+    keys = list(checks)
     lifetimes = Lifetimes(physical_ms(answer.ts))
     for key, value in zip(keys, reader.get_many(keys, passing=(step.start_ts,), lifetimes=lifetimes), strict=True):
         if isinstance(value, KeyLocked):
@@ -622,7 +629,7 @@ def _checked(step: WriteStep, answer: Answer, records: Records, reader: MvccRead
             _, lock = value.lock
             records.clear()
             return Answer(Outcome.LOCKED, decode_lock(lock).start_ts, key, lock)
-        if digest_of(value) != step.checks[key]:
+        if digest_of(value) != checks[key]:
             records.clear()
             return Answer(Outcome.CONFLICT, key=key)
     return answer

@@ -1,6 +1,24 @@
 """The steps of a transaction. Each one reads a view, writes to a batch, and returns an answer.
 
-Source: Peng and Dabek, "Large-scale incremental processing using distributed transactions and notifications" (2010).
+A transaction may write keys in many regions, but Raft makes only a write within one region atomic. Percolator (Peng and
+Dabek, "Large-scale incremental processing using distributed transactions and notifications", 2010) reduces the commit
+to one such write. The client first *prewrites*: it locks every key, and each lock names the same *primary* key. It then
+replaces the lock on the primary key with a commit record, which commits the whole transaction. The other locks are
+only replaced afterwards, and a reader that meets one can do that itself, after a look at the primary key. So no
+process has to survive for a transaction to end. As in TiKV, the records are in three families:
+
+    lock      key              -> the lock of the one transaction that is writing the key
+    write     key, commit_ts   -> a commit record with the start_ts, and the value if it is short; or a rollback record
+    default   key, start_ts    -> a long value
+
+The steps keep three invariants:
+
+1. A key is locked or committed only if it has no other lock, and no commit since the transaction's start_ts. Only a
+   *blind* transaction may ignore such a commit, because it does not depend on a snapshot at its start_ts.
+2. A transaction that is rolled back on a key never locks or commits it again. The rollback leaves a record at start_ts,
+   because the prewrite may still be on its way.
+3. No lock is committed below its `min_commit_ts`. A reader may therefore raise that, and then ignore the lock.
+
 docs/internals/transactions.md has the whole table (state, step) -> outcome, and a test checks every cell.
 
 Every step may be repeated and may arrive late. A step makes either all of its writes or none. `view` is any object with
@@ -77,10 +95,11 @@ Mutation = tuple[bytes, bytes | None]
 Expiries = Mapping[bytes, int]
 """For each written key that has a time to live, the Unix time in milliseconds at which its value expires."""
 
-_ROLLBACK = 3
+_ROLLBACK = 3  # the kind of a rollback record, beside KIND_PUT and KIND_DELETE
+_TIMESTAMP_BYTES = 8  # at the end of a versioned key; inverted, so that the newest version sorts first
 _RESOLVE_BYTES_MAX = 2 << 20  # of keys and values, so that the records fit into a Raft entry
 LOCKS_SEEN_MAX = 16_384
-"""A RESOLVE reads no more records than this. Whoever meets a later lock of the transaction begins another there."""
+"""A RESOLVE reads no more records than this. A reader that meets a later lock begins another there."""
 
 
 class Outcome(Enum):
@@ -113,6 +132,8 @@ class Outcome(Enum):
 
 @dataclass(slots=True)
 class Answer:
+    """The result of a step. The meaning of `ts` and `key` depends on the `Outcome`."""
+
     outcome: Outcome
     ts: int = 0
     key: bytes = b""
@@ -150,21 +171,25 @@ def prewrite(
     In a parallel commit, the step that locks the primary key also records `secondaries` as a pending outcome.
     """
     earliest = 0
-    overtaken: set[bytes] = set()
+    overtaken: set[bytes] = set()  # the keys that others have committed since `start_ts`
     missing: list[Mutation] = []
-    for mutation in mutations:
-        lock = lock_of(view, mutation[0], start_ts)
-        if lock is not None:
+
+    # 1. Check all keys before anything is written.
+    for key, value in mutations:
+        lock = lock_of(view, key, start_ts)
+        if lock is not None:  # An earlier attempt has taken it.
             earliest = max(earliest, lock.min_commit_ts)
             continue
-        refusal = _refuse(view, mutation[0], start_ts, collected_ts, after_ts)
+        refusal = _refuse(view, key, start_ts, collected_ts, after_ts)
         if refusal is not None:
             if not blind or refusal.outcome is not Outcome.CONFLICT:
                 return refusal
-            if view.family(FAMILY_WRITE).get(versioned_key(mutation[0], start_ts)) is not None:
+            if view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None:
                 return refusal  # this commit may occupy the key of our rollback record
-            overtaken.add(mutation[0])
-        missing.append(mutation)
+            overtaken.add(key)
+        missing.append((key, value))
+
+    # 2. Take the missing locks. The value of an overtaken key stays in its lock, as `commit_at_once` explains.
     if missing:
         earliest = max(earliest, min_commit_ts, start_ts + 1, after_ts + 1)
     for key, value in missing:
@@ -241,6 +266,8 @@ def put_if_version(
         return Answer(Outcome.LOCKED, decode_lock(record).start_ts, key, record)
     if start_ts < collected_ts:
         return Answer(Outcome.TOO_OLD, collected_ts, key)
+
+    # 1. Look for an earlier attempt of this step, and for other commits since `start_ts`.
     newest = 0
     for written_ts, kind, started in _records_since(view, key, start_ts):
         if _is_own(written_ts, kind, started, start_ts):  # the step was resent, or its client has withdrawn it
@@ -249,12 +276,17 @@ def put_if_version(
             return Answer(Outcome.COMMITTED, written_ts, key, version=0 if value is None else expected + 1)
         if kind != _ROLLBACK:
             newest = max(newest, written_ts)
+
+    # 2. Compare the key with the expectation.
     version = present_version(view, key, physical_ms(commit_ts))
     token = present_token(view, key, physical_ms(commit_ts))
-    if version != expected if expected_token is None else token != expected_token:
+    is_expected = version == expected if expected_token is None else token == expected_token
+    if not is_expected:
         return Answer(Outcome.CONFLICT, token, key, version=version)
     if newest and (not expected_token or view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None):
         return Answer(Outcome.TOO_EARLY, newest, key)  # a commit at `start_ts` occupies the key of a rollback record
+
+    # 3. Commit. A delete makes the versions start again.
     version = 0 if value is None else version + 1
     _put_committed(batch, key, value, start_ts, commit_ts, expires_ms, version, inline=bool(newest))
     return Answer(Outcome.DONE, commit_ts, version=version)
@@ -277,13 +309,14 @@ def commit(
     `forget` is called.
     """
     locked: list[tuple[bytes, Lock]] = []
-    decided = False
+    decided = False  # True once a key shows that the transaction has committed
     for key in keys:
         lock = lock_of(view, key, start_ts)
         if lock is None:
             fate = _fate(view, key, start_ts)
             if fate is not None and fate.outcome is Outcome.COMMITTED:
-                decided, commit_ts = True, fate.ts
+                decided = True
+                commit_ts = fate.ts  # The remaining keys must commit at the same timestamp.
             elif not decided:  # otherwise this key's commit record has been collected
                 return _without_commit(key, start_ts, collected_ts)
             continue
@@ -302,7 +335,7 @@ def roll_back(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts: 
 
     Even a very old transaction gets a rollback record, because the next leader may not have swept as far as this one.
     """
-    found: list[tuple[bytes, Lock | None]] = []
+    undecided: list[tuple[bytes, Lock | None]] = []
     for key in keys:
         lock = lock_of(view, key, start_ts)
         if lock is None:
@@ -311,10 +344,10 @@ def roll_back(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts: 
                 if fate.outcome is Outcome.COMMITTED:
                     return fate
                 continue
-        found.append((key, lock))
-    for key, lock in found:
+        undecided.append((key, lock))
+    for key, lock in undecided:
         _roll_back_lock(view, batch, key, start_ts, lock)
-    if any(lock is not None for _, lock in found):
+    if any(lock is not None for _, lock in undecided):
         return Answer(Outcome.ROLLED_BACK)
     return _without_commit(b"", start_ts, collected_ts)
 
@@ -379,9 +412,10 @@ def check_status(
     """
     lock = lock_of(view, primary, start_ts)
     if lock is not None:
+        has_outlived_ttl = lock.expires_ms() < physical_ms(now_ts)
         if (pending := pending_outcome(view, primary, start_ts)) is not None:
-            return Answer(Outcome.ALIVE, lock.min_commit_ts, primary, pending, lock.expires_ms() < physical_ms(now_ts))
-        if lock.expires_ms() < physical_ms(now_ts):
+            return Answer(Outcome.ALIVE, lock.min_commit_ts, primary, pending, has_outlived_ttl)
+        if has_outlived_ttl:
             _roll_back_lock(view, batch, primary, start_ts, lock)
             return Answer(Outcome.ROLLED_BACK)
         if reader_ts >= lock.min_commit_ts:
@@ -517,7 +551,7 @@ def _records_since(view: ReadView, key: bytes, start_ts: int) -> Iterator[tuple[
     last = versioned_key(key, start_ts) + b"\0"
     for versioned, record in view.family(FAMILY_WRITE).scan(versioned_key(key, TS_MAX), last):
         kind, started, _ = decode_write(record)
-        yield TS_MAX - int.from_bytes(versioned[-8:], "big"), kind, started
+        yield TS_MAX - int.from_bytes(versioned[-_TIMESTAMP_BYTES:], "big"), kind, started
 
 
 def _put_committed(
@@ -554,6 +588,7 @@ def _commit_lock(view: ReadView, batch: Batch, key: bytes, lock: Lock, commit_ts
 
 
 def _roll_back_lock(view: ReadView, batch: Batch, key: bytes, start_ts: int, lock: Lock | None) -> None:
+    """Remove the lock, if there is one, with everything that belongs to it, and leave a rollback record."""
     if lock is not None:
         batch.delete(lock_key(key), FAMILY_LOCK)
         if key == lock.primary and pending_outcome(view, key, start_ts) is not None:

@@ -136,7 +136,7 @@ class _Locks(_Overlay):
 
     def get(self, key: bytes, /) -> bytes | None:
         record = self._stored.get(key)
-        if record is not None or len(key) % _GROUP_BYTES:
+        if record is not None or len(key) % _GROUP_BYTES:  # A key of another length is that of an outcome.
             return record
         raw = decode_key(key)
         found = self._ranges.lock_in(raw, raw + b"\0", TS_MAX, self._own)
@@ -149,6 +149,8 @@ class _Writes(_Overlay):
     def scan(
         self, start: bytes | None = None, end: bytes | None = None, *, reverse: bool = False, limit: int | None = None
     ) -> Iterator[Pair]:
+        # The scan is of one key if `start` is a versioned key, and `end` has the same encoded key before its
+        # timestamp of 8 bytes and one zero byte.
         if start is not None and end is not None and len(start) % _GROUP_BYTES and start[:-8] == end[:-9]:
             key, newest_ts = split_versioned_key(start)
             floor = self._ranges.floor(key, newest_ts)
