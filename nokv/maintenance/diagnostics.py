@@ -58,8 +58,13 @@ class Survey:
                 return
             raise self._errors[addresses[0]]
         self.statuses = {address: status for address, (status, _) in answers.items()}
-        self.coordinators = {_coordinator_name(one.coordinator_id): at for at, one in self.statuses.items()}
-        status, listed = max(answers.values(), key=lambda answer: answer[0].view.served.revision)
+        self.coordinators = {
+            _coordinator_name(status.coordinator_id): address for address, status in self.statuses.items()
+        }
+
+        # The coordinator with the newest view names the stores and meta-roots. If it knows none, the given ones stay.
+        newest = max(self.statuses, key=lambda address: self.statuses[address].view.served.revision)
+        status, listed = answers[newest]
         members = [view.store for view in listed.stores if view.liveness != "tombstone"]
         self.stores = {f"store-{store.store_id}": store.address for store in members} or self.stores
         self.roots = {f"meta-root-{root.node_id}": root.address for root in status.meta_roots} or self.roots
@@ -137,15 +142,15 @@ def _describe(name: str, error: NoKVError) -> str:
 async def stats(cluster: Survey) -> dict[str, Any]:
     """Return the statistics of every process by its name, after the counters of the first coordinator that answers."""
     address, status = next(iter(cluster.statuses.items()))
-    found: dict[str, Any] = {
+    by_name: dict[str, Any] = {
         "coordinator": {"id_next": status.id_next, "tso_last": status.tso_last, "reads_served": status.reads_served},
         "cluster": {"region_count": status.region_count, "store_count": len(cluster.stores)},
     }
     answers = await cluster.ask(cluster.roots, cluster.connections.root, RootCalls.stats)
     answers |= await cluster.ask(cluster.coordinators, cluster.connections.coordinator, CoordinatorCalls.stats)
     answers |= await cluster.ask_stores(StoreCalls.stats)
-    found |= {name: json.loads(answer.json) for name, answer in answers.items()}
-    return {"address": address, "stats": found, "missing": cluster.missing()}
+    by_name |= {name: json.loads(answer.json) for name, answer in answers.items()}
+    return {"address": address, "stats": by_name, "missing": cluster.missing()}
 
 
 # -- hot keys ---------------------------------------------------------------------------------------------------------
@@ -184,30 +189,33 @@ async def hot(cluster: Survey, *, seconds: float, limit: int) -> Hot:
         "reads": _busiest([answer.reads for answer in answers.values()], seconds, limit),
         "writes": _busiest([answer.writes for answer in answers.values()], seconds, limit),
         "conflicts": _busiest([answer.conflicts for answer in answers.values()], seconds, limit),
-        "clients": _busiest_clients([one for answer in answers.values() for one in answer.clients], seconds)[:limit],
+        "clients": _busiest_clients([client for answer in answers.values() for client in answer.clients], seconds)[
+            :limit
+        ],
         "missing": cluster.missing(),
     }
 
 
 def _busiest_clients(entries: list[pb.HotClient], seconds: float) -> list[ClientRow]:
+    """Add up each client's work on all stores. Its key comes from the store where it has scanned the most."""
     rows: dict[str, ClientRow] = {}
-    for one in sorted(entries, key=lambda one: one.scanned, reverse=True):
-        key = one.scan_key if one.scanned else None
+    for entry in sorted(entries, key=lambda entry: entry.scanned, reverse=True):
+        key = entry.scan_key if entry.scanned else None
         row = rows.setdefault(
-            one.client, ClientRow(client=one.client, reads_per_s=0, scanned_per_s=0, writes_per_s=0, key=key)
+            entry.client, ClientRow(client=entry.client, reads_per_s=0, scanned_per_s=0, writes_per_s=0, key=key)
         )
-        row["reads_per_s"] += one.reads / seconds
-        row["scanned_per_s"] += one.scanned / seconds
-        row["writes_per_s"] += one.writes / seconds
+        row["reads_per_s"] += entry.reads / seconds
+        row["scanned_per_s"] += entry.scanned / seconds
+        row["writes_per_s"] += entry.writes / seconds
     return sorted(rows.values(), key=lambda row: -(row["reads_per_s"] + row["scanned_per_s"] + row["writes_per_s"]))
 
 
 def _busiest(lists: list[pb.HotKeyList], seconds: float, limit: int) -> list[HotRow]:
-    """Add up the stores' counts. Several stores count one key if followers serve it, or if its leader has moved."""
-    total = sum(one.total for one in lists)
+    """Add up the stores' counts. Several stores count of_store key if followers serve it, or if its leader has moved."""
+    total = sum(of_store.total for of_store in lists)
     counts: Counter[bytes] = Counter()
-    largest: dict[bytes, pb.HotKey] = {}
-    for entry in sorted((entry for one in lists for entry in one.keys), key=lambda entry: entry.count):
+    largest: dict[bytes, pb.HotKey] = {}  # The entry with the largest count names the region and client.
+    for entry in sorted((entry for of_store in lists for entry in of_store.keys), key=lambda entry: entry.count):
         counts[entry.key] += entry.count
         largest[entry.key] = entry
     return [
@@ -262,7 +270,11 @@ async def slow(cluster: Survey, *, limit: int) -> Slow:
         for request in answer.requests
     ]
     rows.sort(key=lambda row: row["time_ms"], reverse=True)
-    return {"requests": rows[:limit], "total": sum(one.total for one in answers.values()), "missing": cluster.missing()}
+    return {
+        "requests": rows[:limit],
+        "total": sum(answer.total for answer in answers.values()),
+        "missing": cluster.missing(),
+    }
 
 
 # -- locks, snapshots and watchers ------------------------------------------------------------------------------------
@@ -308,11 +320,11 @@ class Blockers(TypedDict):
 async def blockers(cluster: Survey) -> Blockers:
     """Return the locks, snapshots and watchers of all clients, and the safe point."""
     of_stores = await cluster.ask_stores(StoreCalls.blockers)
-    of_holder = await cluster.ask(cluster.lease_holder, cluster.connections.coordinator, CoordinatorCalls.holds)
-    cluster.require(of_stores, of_holder)
+    of_leaseholder = await cluster.ask(cluster.lease_holder, cluster.connections.coordinator, CoordinatorCalls.holds)
+    cluster.require(of_stores, of_leaseholder)
     holds: list[HoldRow] = []
     safe_point = None
-    for answer in of_holder.values():
+    for answer in of_leaseholder.values():  # There is at most one.
         holds = [_hold_row(held) for held in answer.holds]
         safe_point = SafePointRow(
             timestamp=answer.safe_point,
@@ -324,7 +336,7 @@ async def blockers(cluster: Survey) -> Blockers:
         "safe_point": safe_point,
         "locks": _locks(list(of_stores.values())),
         "snapshots": [hold for hold in holds if hold["kind"] in ("snapshot", "timestamp")],
-        "watchers": _watchers((one for answer in of_stores.values() for one in answer.watched), holds),
+        "watchers": _watchers((part for answer in of_stores.values() for part in answer.watched), holds),
         "missing": cluster.missing(),
     }
 
@@ -364,19 +376,20 @@ def _locks(answers: list[pb.BlockersResponse]) -> list[LockRow]:
     """Return one row for each transaction, whose locks may be on several stores."""
     clients = {start_ts: client for answer in answers for start_ts, client in answer.lock_clients.items()}
     rows: dict[int, LockRow] = {}
-    for one in sorted((one for answer in answers for one in answer.locks), key=lambda one: (one.start_ts, one.key)):
+    of_all_stores = (locks for answer in answers for locks in answer.locks)
+    for locks in sorted(of_all_stores, key=lambda locks: (locks.start_ts, locks.key)):
         row = LockRow(
-            client=clients.get(one.start_ts, ""), age_ms=one.age_ms, start_ts=one.start_ts, key=one.key, keys=0
+            client=clients.get(locks.start_ts, ""), age_ms=locks.age_ms, start_ts=locks.start_ts, key=locks.key, keys=0
         )
-        rows.setdefault(one.start_ts, row)["keys"] += one.keys
+        rows.setdefault(locks.start_ts, row)["keys"] += locks.keys
     return list(rows.values())
 
 
 def _watchers(watched: Iterable[pb.WatchedRange], holds: list[HoldRow]) -> list[WatcherRow]:
     """Join the parts of each client's ranges, and add the clients that only hold a position."""
     by_client: dict[str, list[pb.WatchedRange]] = {}
-    for one in watched:
-        by_client.setdefault(one.client, []).append(one)
+    for part in watched:
+        by_client.setdefault(part.client, []).append(part)
     rows: list[WatcherRow] = []
     for client, parts in by_client.items():
         # A range of plain keys may enclose those of the families, and then has a second part after them.
@@ -421,8 +434,8 @@ async def elections(cluster: Survey, *, region_id: int | None) -> Elections:
 
 def _changes(answers: Mapping[str, pb.ElectionsResponse], role: str) -> list[ElectionRow]:
     """Return one row for each change. Of several accounts, the winner's is the best, and then its predecessor's."""
-    accounts: dict[tuple[int, int, int], list[tuple[str, ElectionRow]]] = {}
-    for witness, answer in answers.items():
+    accounts: dict[tuple[int, int, int], list[tuple[str, ElectionRow]]] = {}  # by group, term and leader
+    for reporter, answer in answers.items():
         for change in answer.changes:
             row = ElectionRow(
                 time_ms=change.time_ms,
@@ -432,10 +445,10 @@ def _changes(answers: Mapping[str, pb.ElectionsResponse], role: str) -> list[Ele
                 leader=f"{role}-{change.leader}" if change.leader else None,
                 reason=change.reason or None,
             )
-            accounts.setdefault((change.group_id, change.term, change.leader), []).append((witness, row))
+            accounts.setdefault((change.group_id, change.term, change.leader), []).append((reporter, row))
 
     def quality(account: tuple[str, ElectionRow]) -> tuple[bool, ...]:
-        witness, row = account
-        return row["reason"] is not None, witness == row["leader"], witness == row["previous"]
+        reporter, row = account
+        return row["reason"] is not None, reporter == row["leader"], reporter == row["previous"]
 
     return [max(of_change, key=quality)[1] for of_change in accounts.values()]

@@ -115,6 +115,8 @@ class RestartPosture:
 
 
 class Diagnostics:
+    """The records of one store, which `nokv execution` shows."""
+
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.last_admission: dict[AdmissionKind, AdmissionRecord] = {}
@@ -124,8 +126,10 @@ class Diagnostics:
         self.restart = RestartPosture()
 
     def admit(self, kind: AdmissionKind, outcome: AdmissionOutcome, region_id: int, detail: str = "") -> None:
+        """Count a request, and remember it as the latest of its kind."""
         last = self.last_admission.get(kind)
         if outcome is _ACCEPTED and last is not None and last.outcome is _ACCEPTED:
+            # This is the usual case. Reusing the record saves an allocation for each request.
             last.region_id, last.time_ms, last.detail = region_id, self._clock.time_ms(), detail
         else:
             last = self.last_admission[kind] = AdmissionRecord(kind, outcome, region_id, self._clock.time_ms(), detail)
@@ -149,21 +153,21 @@ class Diagnostics:
 
         Only a call with a `kind` creates the record, and publishing does not change its time, because a new leader
         publishes old changes again, including those from before its start."""
-        found = self.topology.get(transition_id)
-        if found is None:
+        record = self.topology.get(transition_id)
+        if record is None:
             if not kind:
                 return
-            found = TransitionRecord(transition_id, kind, region_id, TopologyOutcome.QUEUED, PublishState.NOT_REQUIRED)
-            self.topology[transition_id] = found
+            record = TransitionRecord(transition_id, kind, region_id, TopologyOutcome.QUEUED, PublishState.NOT_REQUIRED)
+            self.topology[transition_id] = record
             while len(self.topology) > TOPOLOGY_MAX:
                 self.topology.popitem(last=False)
-        found.kind = kind or found.kind
-        found.outcome = outcome or found.outcome
-        found.publish = publish or found.publish
-        found.detail = found.detail if detail is None else detail
-        found.publish_attempts += attempts
+        record.kind = kind or record.kind
+        record.outcome = outcome or record.outcome
+        record.publish = publish or record.publish
+        record.detail = record.detail if detail is None else detail
+        record.publish_attempts += attempts
         if kind or outcome:
-            found.time_ms = self._clock.time_ms()
+            record.time_ms = self._clock.time_ms()
 
 
 _OUTCOMES: tuple[tuple[type[NoKVError], AdmissionOutcome], ...] = (

@@ -37,9 +37,12 @@ LOAD_WAIT_S = 0.05
 OVERDUE_LOADS_MAX = 8
 """While this many loads take longer, misses go straight to the queues of their regions, which limit their number."""
 PROBED_KEYS = 3
+"""After a miss, this many keys of each request are tried before a check is sent for it."""
 
 
 class CheckedRead(Protocol):
+    """A read in two phases. A flush calls `ask` on all reads, sends their checks together, and then calls `read`."""
+
     def ask(self, reads: CheckedReads) -> None:
         """Choose the regions to read, and add their leadership checks."""
 
@@ -132,6 +135,7 @@ class CheckedReads:
         The keys belong to the regions of `peers`, all of which the reader of the first must be able to read. With
         `may_load`, this raises NotInMemory if the caller should use `add_after_load`.
         """
+        # A value counts as expired only if it has by the time of every region that is read.
         oldest_ts = peers[0].applier.state.max_ts
         for peer in peers:
             if peer.applier.state.max_ts < oldest_ts:
@@ -147,14 +151,16 @@ class CheckedReads:
         if lifetimes.next_ms != NEVER_MS:
             newest_ts = max(max(peer.applier.state.max_ts, peer.requests.reads.newest_read_ts) for peer in peers)
             if lifetimes.next_ms <= max(self._timestamps.now_ms(), physical_ms(newest_ts)):
-                return []  # A value may have expired, which takes an entry in the log.
+                # A value may have expired. It may be reported as absent only after an entry in the log has advanced the
+                # region's time, or the next leader could show it again. The ordinary read proposes that entry.
+                return []
         return values
 
 
 class RegionRead:
     """An admitted request for keys of one region. `otherwise()` admits it again, into the region's queue."""
 
-    __slots__ = ("_diagnostics", "_keys", "_may_load", "_otherwise", "_peer", "_request", "_results")
+    __slots__ = ("_diagnostics", "_has_left", "_keys", "_may_load", "_otherwise", "_peer", "_request", "_results")
 
     def __init__(
         self, peer: StorePeer, request: ReadRequest, diagnostics: Diagnostics, otherwise: Callable[[], None]
@@ -163,7 +169,8 @@ class RegionRead:
         self._peer = peer
         self._request = request
         self._keys: Sequence[bytes] = request.reads  # type: ignore[assignment]  # They are all gets.
-        self._otherwise: Callable[[], None] | None = otherwise  # None once the request has left
+        self._otherwise = otherwise
+        self._has_left = False  # True once the queue or another object has taken over the request
         self._results = b""
         self._may_load = True
 
@@ -182,7 +189,7 @@ class RegionRead:
 
     def read(self, reads: CheckedReads) -> None:
         request, stream = self._request, self._request.stream
-        if self._otherwise is None or (stream is not None and stream.full):
+        if self._has_left or (stream is not None and stream.full):
             self._give_up()
             return
         keys, bytes_max = self._keys, min(request.answer_bytes_max, ANSWER_BYTES_MAX) or ANSWER_BYTES_MAX
@@ -200,12 +207,13 @@ class RegionRead:
 
     def _begin_again_after_load(self, reads: CheckedReads) -> None:
         """Pass the request to a new object, because a check that is under way proves nothing about a later instant."""
-        assert self._otherwise is not None
         again = RegionRead(self._peer, self._request, self._diagnostics, self._otherwise)
-        again._may_load, self._otherwise = False, None
+        again._may_load = False
+        self._has_left = True
         reads.add_after_load(again, self._peer, self._keys, self._request.deadline_ns)
 
     def _checked(self, confirmed: bool) -> None:
+        """Send the values that were read beside the check, if the check has succeeded and the read has too."""
         request, results = self._request, self._results
         if request.stream is not None:
             request.stream.unsent_bytes -= len(results)
@@ -217,6 +225,6 @@ class RegionRead:
         self._diagnostics.admit(_READ, _ACCEPTED, self._peer.region_id)
 
     def _give_up(self) -> None:
-        otherwise, self._otherwise = self._otherwise, None
-        if otherwise is not None:
-            otherwise()
+        if not self._has_left:
+            self._has_left = True
+            self._otherwise()

@@ -84,6 +84,7 @@ class SpanningRead:
         self._has_left = False  # another object has taken over the request
 
     def ask(self, reads: CheckedReads) -> None:
+        """Group the keys by region, and ask for a check in each region that can answer for all of its keys."""
         all_keys = cast("list[bytes]", self._request.reads)
         if self._stream.full or self._router.closed:
             return
@@ -93,8 +94,8 @@ class SpanningRead:
                 self._begin_again_after_load(reads, peer, all_keys)
                 return
         by_region: defaultdict[int, list[int]] = defaultdict(list)
-        for at, region_id in enumerate(self._key_regions):
-            by_region[region_id].append(at)
+        for position, region_id in enumerate(self._key_regions):
+            by_region[region_id].append(position)
         find, key_at = self._router.find, all_keys.__getitem__
         for region_id, positions in by_region.items():
             peer, keys = find(region_id), list(map(key_at, positions))
@@ -111,6 +112,7 @@ class SpanningRead:
                     part.checked = peer.host.check_leader(region_id, partial(self._checked, part))
 
     def read(self, reads: CheckedReads) -> None:
+        """Read the values of all chosen regions now. The answer is sent when the last of them is settled."""
         if self._has_left:
             return
         parts = list(self._unconfirmed)
@@ -119,6 +121,7 @@ class SpanningRead:
             self._answer()
             return
         try:
+            # One read for all regions is cheapest. If it fails, each region is tried alone.
             unread = [] if _share_a_reader(parts) and self._read(reads, parts) else parts
             unread = [part for part in unread if not self._read(reads, [part])]
         except NotInMemory:
@@ -135,7 +138,8 @@ class SpanningRead:
     def _begin_again_after_load(self, reads: CheckedReads, peer: StorePeer, keys: list[bytes]) -> None:
         """Pass the request to a new object, because all its values and checks must belong to the same instant."""
         again = SpanningRead(self._router, self._diagnostics, self._request, self._stream, self._key_regions)
-        again._may_load, self._has_left = False, True
+        again._may_load = False
+        self._has_left = True
         self._unconfirmed.clear()
         reads.add_after_load(again, peer, keys, self._request.deadline_ns)
 
@@ -151,8 +155,8 @@ class SpanningRead:
             keys += part.keys
             positions += part.positions
         values = reads.values(peers, keys, ANSWER_BYTES_MAX - self._size, may_load=self._may_load)
-        for at, value in zip(positions, values, strict=False):
-            self._results[at] = value
+        for position, value in zip(positions, values, strict=False):
+            self._results[position] = value
             if type(value) is bytes:
                 self._size += len(value)
         return bool(values)
@@ -171,6 +175,8 @@ class SpanningRead:
         self._settle(part, confirmed=confirmed)
 
     def _queue_proof(self, part: _Part) -> bool:
+        """Have the leadership confirmed by a ReadIndex round of the region. Return False if it takes no requests."""
+
         def reply(_proof: KvRequest, error: NoKVError | None, _results: bytes, _commit_ts: int) -> None:
             self._settle(part, confirmed=error is None)
 
@@ -183,12 +189,13 @@ class SpanningRead:
         return True
 
     def _settle(self, part: _Part, *, confirmed: bool) -> None:
+        """Keep or drop the values of one region, and answer the request if it was the last."""
         if part not in self._unconfirmed:
             return
         del self._unconfirmed[part]
         if not confirmed:
-            for at in part.positions:
-                self._results[at] = NOT_READ
+            for position in part.positions:
+                self._results[position] = NOT_READ
         if not self._unconfirmed:
             self._answer()
 

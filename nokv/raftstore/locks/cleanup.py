@@ -92,6 +92,7 @@ class CommitCleanup:
             self._hurry(commit)
 
     def _committed(self, commit: LocalCommit) -> None:
+        """Note that one key is committed. After the last, the outcomes are not needed any more."""
         commit.locks -= 1
         if not commit.locks:
             self._release(commit)
@@ -112,8 +113,9 @@ class CommitCleanup:
         if self.commits.keys().isdisjoint(keys):
             return False
         met = self._commits_of(keys)
-        holders = [commit for commit in met if commit.locks]
-        left = len(holders)
+        # The request waits only for commits that have all their locks, because only those are sure to end soon.
+        committed = [commit for commit in met if commit.locks]
+        left = len(committed)
 
         def released() -> None:
             nonlocal left
@@ -122,11 +124,11 @@ class CommitCleanup:
                 self.hurry(keys)  # other commits took the keys during the wait
                 resume()
 
-        for commit in holders:
+        for commit in committed:
             commit.waiters.append(released)
         for commit in met:
             self._hurry(commit)
-        return bool(holders)
+        return bool(committed)
 
     def hurry(self, keys: Iterable[bytes]) -> None:
         """Commit these keys as soon as their transactions have all their locks."""

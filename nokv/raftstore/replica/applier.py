@@ -1,8 +1,22 @@
 """Applies the committed entries of one region as one engine batch, which also holds the new apply state.
 
-The applier owns the region's local state: its descriptor, its apply state and its view of the data. Only entries and
-installed snapshots change them, atomically with the data. request_queue.py handles the requests that wait for an
-entry, and peer.py handles the other consequences of a region change. The applier runs on the store's thread.
+This is the state machine of the region's Raft group. It owns the region's local state: its descriptor, its apply state
+and its view of the data. Only entries and installed snapshots change them. Two invariants shape the code.
+
+First, the data and the apply state change together. Applied data bypasses the engine's log, because the Raft log has it
+already, so a crash loses everything since the last flush. Since the applied index is in the same batch as the data, it
+falls back by just as much, and the restart replays exactly the missing entries. TiKV's apply state and etcd's
+consistent index are stored with the data for the same reason.
+
+Second, every replica gets the same result from the same entries. The applier reads no clock, and does not decide about
+conflicts, which would depend on the old versions that this replica has already removed. The leader has put the
+timestamps and the records of transactions into the entries. An entry that is malformed, or that was planned for another
+epoch, is rejected by every replica alike: it changes no data, but still counts as applied.
+
+Most entries hold plain writes, and a compiled loop applies those (nokv/_ext/cluster/applying.pyx). The others are the
+records of transactions, the parts of a large batch (parts.py), membership changes, splits and the steps of merges. The
+applier only writes, and returns what has happened in an `Applied`. request_queue.py then answers the requests, and
+peer.py acts on the changes of the region. Everything runs on the store's thread.
 """
 
 from __future__ import annotations
@@ -19,6 +33,7 @@ from nokv._ext.cluster.transaction import apply_records, holds_records
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.control import RangeSafePoints
 from nokv.engine.db import DB
+from nokv.errors import InvariantError
 from nokv.metaroot.events import RegionMergeCommitted, RegionPublished, RootEvent
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, MvccReader
 from nokv.mvcc.counting import write_counted
@@ -150,8 +165,15 @@ class Applier:
         self._lock_family: int = db.family(FAMILY_LOCK).id
         self._parts = PartJoiner()
         self._part_index = 0  # the newest entry that held a part of a batch without completing it
-        self._loaded_index = 0
+        self._loaded_index = 0  # the newest entry whose keys were loaded; each is loaded only once
         self._load_view()
+
+    @property
+    def hosted_region(self) -> Region:
+        """The descriptor, for code that runs only after the first snapshot, such as the application of an entry."""
+        if self.region is None:
+            raise InvariantError(f"region {self.region_id} is used before its first snapshot")
+        return self.region
 
     @property
     def collected(self) -> RangeSafePoints:
@@ -168,14 +190,20 @@ class Applier:
 
     def apply(self, entries: list[Entry]) -> Applied:
         """Write these entries to the engine together with the apply state, except for `Applied.rest`."""
-        batch, before, part_index = WriteBatch(), self.state, self._part_index
+        before = self.state
+        part_index = self._part_index
+        batch = WriteBatch()
         done = Applied([], batch)
         state = ApplyState(before.index, before.term, before.max_ts, False, before.conf_state, before.undated)
-        if not self.counts_versions and (
-            plain := apply_plain(entries, state, batch, self._write_family, self._default_family, done.writes)
-        ):
-            self._parts.clear()
-            entries = entries[plain:]
+
+        # 1. The compiled loop takes the leading entries that hold plain writes, which usually are all.
+        if not self.counts_versions:
+            taken = apply_plain(entries, state, batch, self._write_family, self._default_family, done.writes)
+            if taken:
+                self._parts.clear()
+                entries = entries[taken:]
+
+        # 2. Add the other entries one by one. Any entry that is not a part ends an incomplete batch (parts.py).
         for entry in entries:
             if entry.index <= state.index:
                 continue
@@ -201,9 +229,11 @@ class Applier:
                         done.rest = [later for later in entries if later.index > state.index]
                         break
                     self._apply_split(entry.data, batch, state, done)
-                elif entry.data:
+                elif entry.data:  # A new leader's first entry is empty.
                     self._apply_writes(entry.data, batch, state, done)
             state.index, state.term = entry.index, entry.term
+
+        # 3. Write the batch, and only then advance the state in memory.
         self._write(batch, state)
         self.state, self._part_index = state, part_index
         if done.splits or done.merges:
@@ -211,20 +241,26 @@ class Applier:
         return done
 
     def first_load(self, entries: list[Entry]) -> tuple[int, Callable[[], None]] | None:
-        """Find the first entry whose versions are not in memory. Return its position and a read of them."""
-        view, families, parts = self.view, (self._write_family, self._default_family), self._parts.copy()
-        for at, entry in enumerate(entries):
+        """Find the first entry whose keys are not in memory. Return its position, and a function that reads them.
+
+        Only a region that counts versions reads while it applies, to find the present version of each written key. This
+        tries those reads without waiting, and throws the resulting records away.
+        """
+        families = (self._write_family, self._default_family)
+        parts = self._parts.copy()
+        for position, entry in enumerate(entries):
             data = entry.data if entry.kind is EntryKind.NORMAL else None
             if data and is_part(data):
                 data = parts.take(data)
-            if entry.index > self._loaded_index and data:
-                if is_admin(data) or holds_records(data) or not apply_batch(data, WriteBatch(), *families):
-                    continue
-                try:
-                    without_waiting(write_counted, data, view, WriteBatch(), *families)
-                except NotInMemory:
-                    self._loaded_index = entry.index
-                    return at, partial(write_counted, data, view.at(self.db.snapshot()), WriteBatch(), *families)
+            if entry.index <= self._loaded_index or not data:
+                continue
+            if is_admin(data) or holds_records(data) or not apply_batch(data, WriteBatch(), *families):
+                continue  # It is not a well-formed batch of plain writes, so applying it reads no versions.
+            try:
+                without_waiting(write_counted, data, self.view, WriteBatch(), *families)
+            except NotInMemory:
+                self._loaded_index = entry.index
+                return position, partial(write_counted, data, self.view.at(self.db.snapshot()), WriteBatch(), *families)
         return None
 
     def _load_view(self) -> None:
@@ -233,13 +269,16 @@ class Applier:
         self.reader = MvccReader(self.view, self.locked_keys)
 
     def _apply_writes(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
+        """Add an entry with plain writes or with the records of transactions to `batch`."""
         if holds_records(payload):
             families = self._lock_family, self._write_family, self._default_family
             records = apply_records(payload, batch, *families, self.locked_keys, self.view.ranges.apply)
-            outcome = None if records is None else (records[0], [records[1]], records[2])
-            if records is not None and records[3]:
-                self.counts_versions = True
-                batch.put(*versions_record(self.region_id, True), self._meta.family)
+            outcome = None
+            if records is not None:
+                proposal_id, count, max_ts, begins_counting = records
+                outcome = (proposal_id, [count], max_ts)
+                if begins_counting:
+                    self._count_versions(batch)
         elif self.counts_versions:
             outcome = self._apply_counted(payload, batch, state)
         else:
@@ -252,6 +291,10 @@ class Applier:
         if proposal_id in (undated.OPEN_ID, undated.CLOSE_ID):
             state.undated = undated.after_marker(state.undated, proposal_id, max_ts)
         done.writes.append(AppliedWrites(proposal_id, sum(counts), len(payload)))
+
+    def _count_versions(self, batch: WriteBatch) -> None:
+        self.counts_versions = True
+        batch.put(*versions_record(self.region_id, True), self._meta.family)
 
     def _apply_counted(self, payload: bytes, batch: WriteBatch, state: ApplyState) -> tuple[int, list[int], int] | None:
         """Apply a batch in a region that counts versions.
@@ -268,6 +311,7 @@ class Applier:
         return outcome
 
     def _write(self, batch: WriteBatch, state: ApplyState) -> None:
+        """Write `batch` with the apply state, and keep the indexes of watchers and of range deletes up to date."""
         batch.put(self._applied_key, encode_applied(state), self._meta.family)
         if self.index is not None:
             self.index.add_rows(batch)
@@ -282,9 +326,8 @@ class Applier:
 
     def _apply_split(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
         """Give the upper part of the range to a new region. No data moves, but range records are cut in two."""
-        assert self.region is not None, "entries are applied after the first snapshot only"
         split = decode_split(self.region_id, payload)
-        halves = split.apply_to(self.region) if split is not None else None
+        halves = split.apply_to(self.hosted_region) if split is not None else None
         if split is None or halves is None:
             self.rejected_entries += 1  # the same on every replica
             done.admins_without_effect += 1
@@ -319,13 +362,14 @@ class Applier:
     def _apply_merge_step(
         self, step: MergeEntry, entry: Entry, batch: WriteBatch, state: ApplyState, done: Applied
     ) -> None:
-        region, source = self.region, None
-        assert region is not None, "entries are applied after the first snapshot only"
+        """Freeze or thaw this region as the source of a merge, or merge or decline as its target."""
+        region = self.hosted_region
         if not step.fits(region, self.frozen):
             self.rejected_entries += 1  # the same on every replica
             done.admins_without_effect += 1
             return
         event: RootEvent | None = None
+        source: Region | None = None
         if step.step is MergeStep.MERGE:
             region, source, event = self._take_in(step, region, batch, state)
         elif step.step is MergeStep.FREEZE:
@@ -334,7 +378,7 @@ class Applier:
             self._meta.put_frozen(batch, region.region_id, self.frozen)
         else:
             if step.step is MergeStep.DECLINE:
-                region = renewed(region)
+                region = renewed(region)  # The merge needs the planned epoch, so no replica can apply it any more.
             else:
                 self.frozen = None
                 self._meta.put_frozen(batch, region.region_id, None)
@@ -350,31 +394,35 @@ class Applier:
     ) -> tuple[Region, Region, RootEvent]:
         """Take over the source's range. Return the merged region, the source as it was, and the event."""
         source = self._source_of(step)
-        assert source.region is not None
-        whole, self.index = after_merge(region, source.region), None
+        source_region = source.hosted_region
+        whole = after_merge(region, source_region)
+        self.index = None
         state.max_ts = max(state.max_ts, source.state.max_ts)  # stay above what was read in either region
         state.undated = undated.joined(state.undated, source.state.undated)
-        ended = self._meta.end_records(gone(source.region), Frozen(step.merge, step.index, step.term))
+
+        # End the source in the same batch, so that a restart finds either both regions or the merged one.
+        ended = self._meta.end_records(gone(source_region), Frozen(step.merge, step.index, step.term))
         self._meta.put_records(batch, ended)
-        self._meta.put_records(batch, removed_records(self.db, source.region.region_id))
+        self._meta.put_records(batch, removed_records(self.db, source_region.region_id))
+
+        # Each key keeps the safe point that its region had, and the whole counts versions if either half did.
         if collected_ts := max(self.collected_ts, source.collected_ts):
             pieces = divide(region.start_key, region.end_key, self.collected)
-            pieces += divide(source.region.start_key, source.region.end_key, source.collected)
+            pieces += divide(source_region.start_key, source_region.end_key, source.collected)
             collected = from_pieces(collected_ts, pieces)
             self._meta.put_records(batch, collected_records(region.region_id, collected, had_kept=bool(self.kept)))
             self.collected_ts, self.kept = collected
-        batch.delete(versions_record(source.region.region_id, False)[0], self._meta.family)
+        batch.delete(versions_record(source_region.region_id, False)[0], self._meta.family)
         if source.counts_versions and not self.counts_versions:
-            self.counts_versions = True
-            batch.put(*versions_record(region.region_id, True), self._meta.family)
-        return whole, source.region, RegionMergeCommitted(step.transition_id, whole, source.region)
+            self._count_versions(batch)
+        return whole, source_region, RegionMergeCommitted(step.transition_id, whole, source_region)
 
     def _apply_membership(self, entry: Entry, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
         conf_change = decode_conf_change(entry.kind, entry.data)
         change = decode_change(conf_change.context) if conf_change.context else None
-        region = self.region
-        assert region is not None, "entries are applied after the first snapshot only"
+        region = self.hosted_region
         if conf_change.as_v2().leaves_joint and state.conf_state.voters_outgoing:
+            # The second entry of a swap of voters concerns only Raft, and leaves the descriptor as it is.
             state.conf_state = self._apply_conf_change(conf_change)
             return
         if change is None or change.conf_version != region.epoch.conf_version or self.frozen is not None:
@@ -383,8 +431,8 @@ class Applier:
             self.rejected_entries += 1
             done.changes_without_effect += 1
             return
-        for one in (conf_change, *change.removals(region)):
-            state.conf_state = self._apply_conf_change(one)
+        for raft_change in (conf_change, *change.removals(region)):
+            state.conf_state = self._apply_conf_change(raft_change)
         region = self.region = change.apply_to(region)
         if region.peer(self.peer_id) is None:
             region = replace(region, state=RegionState.TOMBSTONE)

@@ -36,8 +36,7 @@ def log_end(log: RaftLog, region_id: int, applied: ApplyState) -> tuple[int, int
 
 def as_outdated(applier: Applier) -> OutdatedRange:
     """Describe the data of a replica as it is now."""
-    assert applier.region is not None
-    return OutdatedRange(applier.region, applier.state, applier.collected_ts, applier.counts_versions)
+    return OutdatedRange(applier.hosted_region, applier.state, applier.collected_ts, applier.counts_versions)
 
 
 def apply_writes_left(db: DB, meta: LocalMeta, log: RaftLog, region: Region, state: ApplyState) -> OutdatedRange:

@@ -1,9 +1,24 @@
 """One replica of one region on this store. It connects Raft, the region's local state and the clients' requests.
 
-This module tracks the replica's role and the changes that it has proposed as a leader. Requests are queued in
-request_queue.py, and committed entries are applied in applier.py. The replica reports what concerns other regions to a
-`ReplicaListener`. The MultiRaftHost drives it through GroupCallbacks, and `Rounds` through `flush` and `expire`, all
-on one thread. The module uses neither asyncio nor gRPC.
+Raft (nokv/raft) only agrees on a sequence of entries. A replica gives them a meaning: it turns requests into entries,
+turns committed entries into data, and answers the requests. `StorePeer` delegates the requests to a `RequestQueue`
+(request_queue.py) and the data to an `Applier` (applier.py). It keeps what concerns both: the replica's role, and the
+changes of the region itself, which are membership changes, splits and merges. TiKV's raftstore has the same division
+into a peer and an apply state machine, but runs them on different threads. Here everything runs on the store's thread,
+so nothing is applied between a check and the action that depends on it.
+
+The replica keeps these invariants:
+
+- Only a leader that has applied an entry of its own term proposes requests (`serves_own_term`). Before that it may not
+  have applied all committed entries, so it would choose timestamps and decide conflicts from old data.
+- A leader waits for at most one change of its region, and calls its `done` exactly once. If the leadership or the
+  deadline is lost first, the error is Indeterminate, because the entry may still be committed.
+- No write is proposed behind a split or a step of a merge that is not applied yet. Its keys were checked against the
+  present range, which that entry may change. The waiting writes are then refused, and clients route them again.
+
+The replica has no loop and no timer. The MultiRaftHost calls it with the results of Raft (`GroupCallbacks`), and
+`Rounds` calls `flush` and `expire`. It reports the events that concern other regions to a `ReplicaListener`. It uses
+neither asyncio nor gRPC, so tests can drive it by hand.
 """
 
 from __future__ import annotations
@@ -11,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, NotLeader, PreconditionFailed, RegionNotFound
 from nokv.multiraft.host import MultiRaftHost
@@ -44,7 +59,7 @@ from nokv.region import Peer, Region
 __all__ = ["ChangeDone", "ReplicaListener", "StorePeer"]
 
 _LEADER, _NORMAL = NodeRole.LEADER, EntryKind.NORMAL  # Module globals are faster, and every request needs these.
-SILENT = 3
+SILENT_TIMEOUTS_MAX = 3
 """A learner assumes that it has lost its leader after this many election timeouts without a message."""
 
 ChangeDone = Callable[[NoKVError | None, Region | None], None]
@@ -58,6 +73,13 @@ class PendingChange:
     change: MembershipChange | RegionSplit | MergeEntry
     done: ChangeDone
     deadline_ns: int
+
+
+class _Stop(NamedTuple):
+    """A request to call `act` when the log is applied exactly up to `log_index`."""
+
+    log_index: int
+    act: Callable[[], None]
 
 
 class ReplicaListener(Protocol):
@@ -116,11 +138,12 @@ class StorePeer(GroupCallbacks):
         self._listener = listener
         self._soft = SoftState(0, NodeRole.FOLLOWER)
         self._change: PendingChange | None = None
-        self._stops: list[tuple[int, Callable[[], None]]] = []
+        self._stops: list[_Stop] = []
 
     # -- state --------------------------------------------------------------------------------------------------------
     @property
     def hosted(self) -> bool:
+        """True from the replica's first snapshot until its removal."""
         return self.applier.region is not None and not self.removed
 
     @property
@@ -156,7 +179,7 @@ class StorePeer(GroupCallbacks):
         """
         state = self.raw.state
         return self.leader is None or (
-            state.is_learner and state.election_elapsed > SILENT * state.config.election_ticks
+            state.is_learner and state.election_elapsed > SILENT_TIMEOUTS_MAX * state.config.election_ticks
         )
 
     @property
@@ -179,14 +202,11 @@ class StorePeer(GroupCallbacks):
     def not_leader(self) -> NotLeader:
         """Return the error for a request that only the leader can serve. It names the leader if one is known."""
         leader = self.leader
-        return NotLeader(
-            f"peer {self.peer_id} does not lead region {self.region_id}"
-            if leader is not None
-            else f"region {self.region_id} has no leader now",
-            region_id=self.region_id,
-            leader=leader,
-            address=self.address_of(leader),
-        )
+        if leader is None:
+            message = f"region {self.region_id} has no leader now"
+        else:
+            message = f"peer {self.peer_id} does not lead region {self.region_id}"
+        return NotLeader(message, region_id=self.region_id, leader=leader, address=self.address_of(leader))
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def submit(self, request: ReadRequest | WriteRequest) -> None:
@@ -235,15 +255,17 @@ class StorePeer(GroupCallbacks):
     def apply(self, entries: list[Entry]) -> None:
         """Apply committed entries. One that needs the disk goes back to Raft until a thread has read its keys."""
         if self.applier.counts_versions and (load := self.applier.first_load(entries)) is not None:
-            self.raw.put_back(entries[load[0]].index)
-            self._runtime.load_pages(load[1], partial(self.host.resume, self.region_id))
-            entries = entries[: load[0]]
+            position, read_keys = load
+            self.raw.put_back(entries[position].index)
+            self._runtime.load_pages(read_keys, partial(self.host.resume, self.region_id))
+            entries = entries[:position]
         self.apply_now(entries)
 
     def apply_now(self, entries: list[Entry]) -> None:
         """Apply committed entries, answer their requests, and then act on any changes of the region."""
         requests, tracers = self.requests, self._runtime.tracers
         while entries and not self.removed:
+            # 1. Write as many entries as may share a batch. It ends at a stop, and around a step of a merge.
             later: Sequence[Entry] = ()
             if self._stops:
                 entries, later = self._until_stop(entries)
@@ -257,6 +279,8 @@ class StorePeer(GroupCallbacks):
                 return
             for tracer in tracers:
                 tracer.applied()
+
+            # 2. Answer the writes. Only then act on changes of the region, which may refuse or fail other requests.
             self._listener.applied(self, done)
             requests.applied(done)
             if done.splits or done.merges or done.changes or done.changes_without_effect or done.admins_without_effect:
@@ -266,6 +290,8 @@ class StorePeer(GroupCallbacks):
             if not (done.rest or later):
                 break
             entries = [*done.rest, *later]
+
+        # 3. Go on with the requests that have waited for these entries.
         if not self.removed:
             requests.reads.run_confirmed()
             if self.is_leader:
@@ -285,18 +311,21 @@ class StorePeer(GroupCallbacks):
         """Call `act` when the log is applied exactly up to `index`, before any later entry is applied."""
         if index <= self.applied.index:
             raise PreconditionFailed(f"region {self.region_id} has applied {self.applied.index} entries already")
-        self._stops.append((index, act))
+        self._stops.append(_Stop(index, act))
 
     def _until_stop(self, entries: list[Entry]) -> tuple[list[Entry], list[Entry]]:
-        index = min(stop for stop, _ in self._stops)
-        now = [entry for entry in entries if entry.index <= index]
-        return (now, entries[len(now) :]) if now else (entries, [])
+        """Divide `entries` into those up to the next stop and the later ones."""
+        index = min(stop.log_index for stop in self._stops)
+        first = [entry for entry in entries if entry.index <= index]
+        if not first:  # A snapshot has taken the replica past the stop.
+            return entries, []
+        return first, entries[len(first) :]
 
     def _pass_stops(self) -> None:
-        reached = [act for index, act in self._stops if index <= self.applied.index]
-        self._stops = [stop for stop in self._stops if stop[0] > self.applied.index]
-        for act in reached:
-            act()
+        reached = [stop for stop in self._stops if stop.log_index <= self.applied.index]
+        self._stops = [stop for stop in self._stops if stop.log_index > self.applied.index]
+        for stop in reached:
+            stop.act()
 
     def _region_changes(self, done: Applied) -> None:
         for split in done.splits:
@@ -309,12 +338,15 @@ class StorePeer(GroupCallbacks):
             self._check_overtaken(done.admins_without_effect)
 
     def on_soft_state(self, state: SoftState) -> None:
-        was_leader, leader = self.is_leader, self._soft.leader
-        self._soft, self.is_leader = state, state.role is _LEADER and not self.removed
+        """Take a new role or leader, and answer the requests that depended on the former one."""
+        was_leader = self.is_leader
+        former_leader = self._soft.leader
+        self._soft = state
+        self.is_leader = state.role is _LEADER and not self.removed
         if was_leader and not self.is_leader:
             self.requests.fail("leadership moved", stays=not self.removed)
             self._lose_change("leadership moved")
-        elif state.leader != leader:
+        elif state.leader != former_leader:
             self.requests.reads.refuse_unconfirmed()
         self._listener.leadership_changed(self, was_leader)
 
@@ -325,6 +357,7 @@ class StorePeer(GroupCallbacks):
             self._rounds.flush_soon(self)
 
     def defers_read_index(self, message: Message) -> bool:
+        """Keep a follower's ReadIndex request from Raft until the writes in flight are settled, if there are any."""
         if not self.is_leader or not self.requests.defer(partial(self.host.step, self.region_id, message)):
             return False
         self._rounds.flush_soon(self)
@@ -404,6 +437,7 @@ class StorePeer(GroupCallbacks):
 
         Writes that follow a merge must commit above every timestamp that the source has served.
         """
+        # A thaw is the one change that a frozen region accepts, so `changes_nothing` is false for it.
         if step.step is not MergeStep.THAW:
             self._check_changes_nothing()
         elif self._change is not None or not self.serves_own_term:
@@ -429,24 +463,24 @@ class StorePeer(GroupCallbacks):
         self.requests.writes.release()
         refusal = EpochNotMatch(f"region {self.region_id} was split", regions=(applied.parent, applied.child))
         self.requests.refuse_queued(refusal)  # these were checked against the former range
-        if self._change is not None and self._change.change == applied.split:
+        if self.pending_change == applied.split:
             self._finish_change(None, applied.parent)
 
     def _admin_dropped(self) -> None:
         """Fail the pending split or merge step, because Raft has dropped its proposal."""
         self.requests.writes.release()
-        if self._change is not None and isinstance(self._change.change, (RegionSplit, MergeEntry)):
+        if isinstance(self.pending_change, (RegionSplit, MergeEntry)):
             self._finish_change(Busy(f"region {self.region_id} takes no changes now"), None)
 
     def _merge_applied(self, applied: AppliedMerge) -> None:
         self._listener.merge_applied(self, applied)
-        requests, step = self.requests, applied.entry
+        requests = self.requests
         requests.writes.release()
         requests.freeze(self.applier.frozen is not None)
-        if self.applier.frozen is None:
+        if self.applier.frozen is None:  # Otherwise `freeze` has refused them.
             reason = f"region {self.region_id} has another range, or another version of it"
             requests.refuse_queued(EpochNotMatch(reason, regions=(applied.region,)))
-        if self._change is not None and self._change.change == step:
+        if self.pending_change == applied.entry:
             self._finish_change(None, applied.region)
 
     def _change_applied(self, applied: AppliedChange) -> None:
@@ -454,22 +488,23 @@ class StorePeer(GroupCallbacks):
         if self._change is not None and self._change.change.transition_id == applied.change.transition_id:
             self._finish_change(None, applied.region)
 
-    def _check_overtaken(self, admins: int) -> None:
-        change = None if self._change is None else self._change.change
-        if admins:
+    def _check_overtaken(self, rejected_admins: int) -> None:
+        """Fail the pending change if it can no longer take effect. Call this after the applier has rejected one."""
+        change = self.pending_change
+        if rejected_admins:
             self.requests.writes.release()
         if isinstance(change, (RegionSplit, MergeEntry)):
-            overtaken = admins > 0
+            overtaken = rejected_admins > 0
         else:
             overtaken = change is not None and change.conf_version != self.region.epoch.conf_version
         if overtaken:
             self._finish_change(PreconditionFailed("another change of the region came first"), None)
 
     def _lose_change(self, why: str) -> None:
-        if self._change is not None:
-            self._finish_change(Indeterminate(f"region {self.region_id}: {why} before the change was applied"), None)
+        self._finish_change(Indeterminate(f"region {self.region_id}: {why} before the change was applied"), None)
 
     def _finish_change(self, error: NoKVError | None, region: Region | None) -> None:
+        """Report the end of the pending change, if there is one. Its callback may propose the next."""
         pending, self._change = self._change, None
-        assert pending is not None
-        pending.done(error, region)
+        if pending is not None:
+            pending.done(error, region)

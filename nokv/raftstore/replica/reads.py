@@ -1,8 +1,25 @@
 """The reads of one region, from their ReadIndex round to the answer.
 
-A read runs when a quorum has confirmed the leader, the replica has applied the read index, and the writes that may be
-ordered before the read are settled (`ReadRequest.behind`). The answer to a write that changed nothing takes the same
-round, because a deposed leader could have computed it from old data. One thread.
+A leader cannot simply answer from its own data, because another leader may have been elected and have committed
+writes without its knowledge. It uses ReadIndex (Ongaro's dissertation, section 6.4): it notes its commit index, has a
+quorum confirm that it still leads, and reads once it has applied that index. All reads of one flush share a round. The
+answer to a write that changed nothing takes the same round, because a deposed leader could have computed it from old
+data. A read passes these queues, and skips those in which it has nothing to wait for:
+
+    queued -> _rounds -> _confirmed -> _blocked -> answer
+    flush     quorum     apply         the earlier writes in `ReadRequest.behind` (request_queue.py)
+
+From then on the replica's data is new enough, and stays so. The read may therefore be delayed or repeated without a new
+round, which keeps the event loop from ever waiting. If the client has fallen behind, its reply stream holds the read
+back. If the data is not in memory, another thread fetches it. A long scan goes on in later iterations, from a snapshot.
+
+Values expire by the region's time, which is its largest applied timestamp, and never by a store's clock. Otherwise a
+value could come back after a change of leader. That time stands still in a region without writes. So a read that
+meets a value which has probably expired becomes *doubtful*: the leader proposes an entry that advances the region's
+time to a *floor*, and repeats the read when that entry is applied.
+
+Most gets of the newest data take a shortcut, and never come here (kv/checked_reads.py). Everything runs on the store's
+thread, except where a function says otherwise.
 """
 
 from __future__ import annotations
@@ -18,6 +35,7 @@ from nokv._ext.cluster.command import pack_results
 from nokv._ext.cluster.mvcc import Lifetimes
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.control import RangeSafePoints
+from nokv.engine.handles import Snapshot
 from nokv.errors import (
     AmbiguousTimestamp,
     Busy,
@@ -57,13 +75,17 @@ logger = logging.getLogger("nokv.raftstore")
 NO_TIME_NS = 500_000_000
 """A read that needs to know the time waits this long for a coordinator."""
 NEVER_MS = (1 << 64) - 1
+"""The value of `Lifetimes.next_ms` if a read has found no value with a time to live."""
 FOLLOWER_LAG_MAX = 1_000
 """A follower that is this many entries behind refuses at once."""
 CONTINUATIONS_MAX = 64
+"""Maximum number of remembered timestamps at which clients were told to continue. The oldest is forgotten first."""
 UNCONFIRMED = "the read was confirmed"
 
 RoundRequest = ReadRequest | WriteRequest
 """A request that takes a ReadIndex round: a read, or a write that has changed nothing."""
+_Slices = Generator[None, None, bytes]
+"""A read in progress. Each `next` does a bounded slice of its work, and the last one returns the packed results."""
 
 
 @dataclass(slots=True)
@@ -137,7 +159,11 @@ class ReadQueue:
         These are reads that must see a value expire, and reads at a new timestamp in a region that does not record its
         undated writes. Other reads only raise `newest_read_ts`.
         """
-        state, floor = self._applier.state, 0
+        state = self._applier.state
+        floor = 0
+
+        # 1. Remember the timestamps that are ahead of the region. If the region records its undated writes, memory is
+        #    enough: the next leader gets newer timestamps from the coordinator, or records that it could not.
         ahead = []
         for request in self.queued:
             if request.read_ts > state.max_ts:
@@ -149,12 +175,15 @@ class ReadQueue:
                 self.queued = [request for request in self.queued if request.read_ts <= state.max_ts]
             else:
                 ahead = []
+
+        # 2. Add the doubtful reads whose value has certainly expired, and ask for the time on behalf of the others.
         if self.doubtful:
-            newest = max(self._timestamps.newest, self.newest_read_ts)
-            sure = [read.request for read in self.doubtful if read.expires_ms <= physical_ms(newest)]
-            self.doubtful = [read for read in self.doubtful if read.expires_ms > physical_ms(newest)]
-            if sure:
-                ahead, floor = ahead + sure, max(floor, newest)
+            newest_ts = max(self._timestamps.newest, self.newest_read_ts)
+            expired = [read.request for read in self.doubtful if read.expires_ms <= physical_ms(newest_ts)]
+            self.doubtful = [read for read in self.doubtful if read.expires_ms > physical_ms(newest_ts)]
+            if expired:
+                ahead += expired
+                floor = max(floor, newest_ts)
             if self.doubtful and self._timestamps.ask is not None:
                 self._timestamps.ask()
         return floor, ahead
@@ -176,11 +205,11 @@ class ReadQueue:
         for state in states:
             waiting = self._rounds.pop(state.context, None)
             if waiting is None:
-                continue
+                continue  # The round was given up, or was not started for reads.
             lag = state.index - self._applier.readable_index
             if lag > FOLLOWER_LAG_MAX and not self.leads:
                 self._replies.refuse(waiting, Busy(f"region {self._region_id}: this replica is {lag} entries behind"))
-            elif lag > 0 or self._confirmed:
+            elif lag > 0 or self._confirmed:  # Earlier rounds run first.
                 self._confirmed.append((state.index, waiting))
             else:
                 self.run(waiting)
@@ -217,6 +246,7 @@ class ReadQueue:
         self._replies.refuse(waiting, self._not_leader())
 
     def expire(self, now_ns: int) -> None:
+        """Refuse the reads whose deadline has passed, and run those that need not wait any longer."""
         expire = self._replies.expire
         self.queued = expire(self.queued, now_ns, "anything was proposed")
         self._rounds = {
@@ -226,7 +256,7 @@ class ReadQueue:
             (index, left) for index, waiting in self._confirmed if (left := expire(waiting, now_ns, UNCONFIRMED))
         ]
         self._blocked = expire(self._blocked, now_ns, "an earlier write had finished")
-        if self._blocked:
+        if self._blocked:  # The writes that they wait for may just have expired.
             self.run_confirmed()
         if self.doubtful:
             self._end_doubts(now_ns)
@@ -250,6 +280,7 @@ class ReadQueue:
                 self._answer(reader, request)
 
     def _resume(self, request: ReadRequest) -> None:
+        """Take a read back from the reply stream that has held it."""
         self._replies.outstanding += 1
         self._retry(request, has_room=True)
 
@@ -266,6 +297,7 @@ class ReadQueue:
             self._answer(self._applier.reader, request)
 
     def _answer(self, reader: MvccReader, request: ReadRequest) -> None:
+        """Read and answer now if that is quick. Otherwise arrange for a load or a longer scan."""
         lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
         try:
             self._check(request)
@@ -282,13 +314,19 @@ class ReadQueue:
                 self._send(request, results, lifetimes)
 
     def _send(self, request: ReadRequest, results: bytes, lifetimes: Lifetimes) -> None:
+        """Send the results, unless a value in them may have expired. For a read at a timestamp, that alone decides."""
         if lifetimes.next_ms == NEVER_MS or request.read_ts or not self._doubt(request, lifetimes.next_ms):
             self._replies.send(request, None, results, request.commit_ts)
 
     def _failed(self, request: ReadRequest, error: Exception) -> None:
+        """Load the data of a read that has missed the memory, or answer it with any other error."""
         if isinstance(error, NotInMemory):
             request.missed = True
-            return self._load_keys(request) if request.all_gets else self._scan_on_thread(request)
+            if request.all_gets:
+                self._load_keys(request)
+            else:
+                self._scan_on_thread(request)
+            return
         if isinstance(error, InvariantError):
             raise error  # the state of the store is wrong, so it must not write again
         if not isinstance(error, NoKVError):
@@ -311,21 +349,25 @@ class ReadQueue:
         )
         self._runtime.key_loads.add(load)
 
-    def _scan_on_thread(self, request: ReadRequest) -> None:
-        """Run a scan that needs the disk on another thread, from a snapshot of the current state, and answer it."""
+    def _scan_of_snapshot(self, request: ReadRequest, lifetimes: Lifetimes) -> tuple[Snapshot, _Slices]:
+        """Prepare a read of the current state that later entries do not affect. The caller closes the snapshot."""
         snapshot = self._applier.db.snapshot()
         view = self._applier.view.at(snapshot)
         reader = MvccReader(view, LockedKeys(self._applier.locked_keys))
+        return snapshot, _run_commands(view, reader, request, lifetimes)
+
+    def _scan_on_thread(self, request: ReadRequest) -> None:
+        """Run a scan that needs the disk on another thread, from a snapshot of the current state, and answer it."""
         lifetimes = Lifetimes(physical_ms(request.read_ts or self._applier.state.max_ts))
+        snapshot, slices = self._scan_of_snapshot(request, lifetimes)
         results = b""
 
         def read() -> None:
             nonlocal results
             with snapshot:
-                steps = _run_commands(view, reader, request, lifetimes)
                 try:
                     while self._runtime.now_ns() < request.deadline_ns:
-                        next(steps)
+                        next(slices)
                 except StopIteration as end:
                     results = end.value
 
@@ -342,19 +384,19 @@ class ReadQueue:
         self._runtime.load_pages(read, loaded)
 
     def _begin_long(self, request: ReadRequest, lifetimes: Lifetimes) -> None:
-        """Read again in steps, from a snapshot of the current state, which later changes of the region do not touch."""
-        snapshot = self._applier.db.snapshot()
-        view = self._applier.view.at(snapshot)
-        reader = MvccReader(view, LockedKeys(self._applier.locked_keys))
-        steps = _run_commands(view, reader, request, lifetimes)
+        """Begin a long scan again, from a snapshot, and run one slice of it at a time between other work."""
+        snapshot, slices = self._scan_of_snapshot(request, lifetimes)
 
-        def step() -> bool:
+        def run_slice() -> bool:
             try:
                 if self.closed:
                     raise RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id)
                 if request.deadline_ns <= self._runtime.now_ns():
                     raise DeadlineExceeded("the deadline passed while a scan stepped over deleted keys")
-                next(steps) if request.missed else without_waiting(next, steps)
+                if request.missed:
+                    next(slices)
+                else:
+                    without_waiting(next, slices)
                 return True
             except StopIteration as end:
                 self._send(request, end.value, lifetimes)
@@ -363,7 +405,7 @@ class ReadQueue:
             snapshot.close()
             return False
 
-        self._runtime.in_steps(step)
+        self._runtime.in_steps(run_slice)
 
     def _doubt(self, request: ReadRequest, expires_ms: int) -> bool:
         """Put off a read without a timestamp if a value that it found may have expired, and return True in that case.
@@ -371,14 +413,15 @@ class ReadQueue:
         The read is repeated when the region's time has advanced.
         """
         seen_expired = physical_ms(self.newest_read_ts) >= expires_ms
-        if not seen_expired and (
-            self._timestamps.now_ms() < expires_ms or self._timestamps.newest == self._no_news_since
-        ):
-            return False
+        if not seen_expired:  # Otherwise a read at a timestamp may have found it absent, and it must not come back.
+            is_alive = self._timestamps.now_ms() < expires_ms
+            coordinator_is_silent = self._timestamps.newest == self._no_news_since
+            if is_alive or coordinator_is_silent:
+                return False
         if self.leads:
             self.doubtful.append(_Doubtful(request, expires_ms, self._runtime.now_ns() + NO_TIME_NS))
         else:
-            self._replies.send(request, self._not_leader())
+            self._replies.send(request, self._not_leader())  # Only the leader can advance the region's time.
         return True
 
     def _end_doubts(self, now_ns: int) -> None:
@@ -387,7 +430,8 @@ class ReadQueue:
         if late:
             self.doubtful = [read for read in self.doubtful if read.request not in late]
             self._no_news_since = self._timestamps.newest
-            self.run(self._replies.expire(late, now_ns, "the time was known"))
+            in_time = self._replies.expire(late, now_ns, "the time was known")
+            self.run(in_time)
 
     def _check(self, request: ReadRequest) -> None:
         """Raise an error if this replica cannot serve the read."""
@@ -414,19 +458,19 @@ class ReadQueue:
             )
 
     def _read(self, reader: MvccReader, request: ReadRequest, lifetimes: Lifetimes) -> bytes | None:
-        """Return the packed results, or None if a scan needs more than one step."""
+        """Return the packed results, or None if a scan needs more than one slice."""
         ts = request.read_ts or TS_MAX
         if request.all_gets:
             bytes_max = _answer_bytes_max(request)
             keys = cast("Sequence[bytes]", request.reads)
             values = reader.get_many(keys, ts, bytes_max=bytes_max, passing=request.passing, lifetimes=lifetimes)
-            if len(values) < len(request.reads):
+            if len(values) < len(request.reads):  # The answer is full, and the client must ask for the other keys.
                 if not request.answer_bytes_max:
                     raise UsageError(
                         f"the answer has more than the {UNDIVIDED_BYTES_MAX:,} bytes that this client takes",
                         hint="ask for fewer keys at once, or update the client",
                     )
-                request.go_on_ts = request.read_ts or max(self._applier.state.max_ts, 1)
+                request.go_on_ts = request.read_ts or max(self._applier.state.max_ts, 1)  # 0 would mean the newest
                 self._timestamps.pin(request.go_on_ts)
                 if not request.read_ts:  # this timestamp is valid only for this region, not for the whole cluster
                     self._continuations.append(request.go_on_ts)
@@ -440,18 +484,17 @@ class ReadQueue:
 
 def _is_kept(request: ReadRequest, region: Region, collected: RangeSafePoints) -> bool:
     """Return True if the sweeps have spared, for a watcher, every version that this read at a timestamp needs."""
-    swept = [one for one in divide(region.start_key, region.end_key, collected) if one.after_ts > request.read_ts]
+    pieces = divide(region.start_key, region.end_key, collected)
+    swept = [piece for piece in pieces if piece.after_ts > request.read_ts]
     ranges = ((read, read + b"\0") if isinstance(read, bytes) else read[:2] for read in request.reads)
-    return not any(intersection(low, high, one.low, one.high) for low, high in ranges for one in swept)
+    return not any(intersection(low, high, piece.low, piece.high) for low, high in ranges for piece in swept)
 
 
 def _answer_bytes_max(request: ReadRequest) -> int:
     return min(request.answer_bytes_max, ANSWER_BYTES_MAX) or UNDIVIDED_BYTES_MAX
 
 
-def _run_commands(
-    view: RegionView, reader: MvccReader, request: ReadRequest, lifetimes: Lifetimes
-) -> Generator[None, None, bytes]:
+def _run_commands(view: RegionView, reader: MvccReader, request: ReadRequest, lifetimes: Lifetimes) -> _Slices:
     """Return the packed results of a group that has a scan. It yields whenever `run_scan` does."""
     ts = request.read_ts or TS_MAX
     resumes = request.stream is not None and request.stream.resumes_scans
@@ -460,8 +503,8 @@ def _run_commands(
         if isinstance(command, bytes):
             results.append(reader.get_many([command], ts, passing=request.passing, lifetimes=lifetimes)[0])
         else:
-            steps = run_scan(view, reader, command, ts, request.passing, lifetimes, client_resumes=resumes)
-            results.append((yield from steps))
+            slices = run_scan(view, reader, command, ts, request.passing, lifetimes, client_resumes=resumes)
+            results.append((yield from slices))
             if wants_versions((command,)):
                 request.commit_ts = present_token(view, command[0], lifetimes.now_ms, ts)
     return pack_results(results)

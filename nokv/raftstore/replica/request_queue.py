@@ -1,12 +1,27 @@
 """The requests of one region, and the order between its reads (reads.py) and its writes (writes.py).
 
+A Raft entry or a ReadIndex round costs nearly as much for one request as for a hundred. So requests are only queued
+when they arrive, and one `flush` hands all of them to Raft at the end of the event-loop iteration:
+
     requests of one event-loop iteration -> one entry for the writes, one ReadIndex round for the reads
     committed entries                    -> the answers
     leadership lost                      -> proposed writes wait a moment for the next leader to commit them, and are
                                             Indeterminate if it does not; everything else is NotLeader
 
-A write gets its timestamp before it is applied, so a read waits for the writes in flight that may be ordered before it.
-A follower answers only reads whose client allows it, and its leader does that waiting for it. One thread.
+In etcd, ReadIndex alone makes a read correct, because a write gets its revision when it is applied. Here a write gets
+its commit timestamp before it is proposed, and is invisible until it is applied. A read could pass it in that gap, and
+a later read at the same timestamp would see more. Two invariants close the gap:
+
+1. A write that is proposed after a read commits above the timestamp of that read. The leader remembers the newest
+   one, as CockroachDB does in its timestamp cache and TiKV in its `max_ts`.
+2. A read runs only when every write in flight that may be ordered before it is *settled*: applied, or certain never to
+   be. `_order_behind_writes` finds these writes.
+
+A follower answers only reads whose client allows it. It does not know the writes in flight, so its leader delays the
+answer to the ReadIndex request instead (`defer`). docs/internals/transactions.md has the whole argument.
+
+Every request is answered exactly once. Until then it is in at most one queue, and the state of a write names that
+queue. `check` tests this. Everything runs on the store's thread.
 """
 
 from __future__ import annotations
@@ -61,7 +76,7 @@ class RequestQueue:
         self._applier = applier
         self._not_leader = not_leader
         self._is_frozen = False
-        self._time_passes = False
+        self._time_passes = False  # True if the next flush must propose an entry that advances the region's time
         self._uncounted: list[ReadRequest] = []  # reads of versions that wait until the region counts versions
         self._deferred: list[tuple[list[WriteRequest], Callable[[], None]]] = []  # see `defer`
 
@@ -108,6 +123,7 @@ class RequestQueue:
 
     @property
     def wants_flush(self) -> bool:
+        """True if a flush may find something to do."""
         reads = self.reads
         if reads.queued or self._uncounted or self._deferred or reads.doubtful or self._time_passes:
             return True
@@ -160,6 +176,7 @@ class RequestQueue:
         commit above it. A read of the newest data waits for every earlier write of its keys, because such a write may
         be dated before a snapshot that was taken before the read.
         """
+        # A read is left out if an earlier flush has ordered it, or if it only needs the leader to be confirmed.
         newest = [read for read in reads if not (read.read_ts or read.behind or read.results)]
         if len(newest) < len(reads) and (in_log := self.writes.in_log()):
             for read in reads:
@@ -231,6 +248,7 @@ class RequestQueue:
             self.reads.run(reads)
 
     def snapshot_installed(self) -> None:
+        """Catch up with the apply state that a snapshot has brought. It may include the index that reads wait for."""
         self.applied(Applied())
         self.reads.run_confirmed()
 

@@ -3,7 +3,11 @@
 The leader carries a step out against what it has applied (nokv/mvcc/steps.py), and the log carries the resulting
 records. Therefore nothing else on the same keys may be in flight, and requests for one key go in the order of their
 arrival. A write that has read nothing cannot conflict, so it queues behind a lock instead of being refused.
-docs/internals/transactions.md explains why the replicas do not carry out steps themselves. One thread.
+
+TiKV's scheduler takes a latch for each key to the same end. Here no latch is kept: each flush collects the keys in
+flight, and goes through the waiting requests in their order. Only the writes behind a lock are *parked* out of its
+way, because they may wait for long. docs/internals/transactions.md explains why the replicas do not carry out steps
+themselves. Everything runs on the store's thread.
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ LOCK_WAIT_NS = 200_000_000
 PUSHES_MAX = 2
 """Maximum number of times that readers can push a commit. Later readers wait for it, so that it cannot starve."""
 PUSHED_MAX = 1024
+"""Maximum number of transactions whose pushes are counted. The one that was pushed longest ago is forgotten."""
 _ARRIVAL = attrgetter("arrival")
 # Module globals are faster to look up than enum members.
 _QUEUED, _EARLIER_WRITE, _DISK = WriteState.QUEUED, WriteState.EARLIER_WRITE, WriteState.DISK
@@ -143,9 +148,11 @@ class StepQueue:
         """Free the keys of a proposal that is applied or never will be."""
         keys = self._taken.pop(proposal_id, None)
         if keys is not None and self._parked:
-            self._unpark(keys & self._parked.keys() if keys else list(self._parked))  # no keys: it ended range locks
+            # A proposal without keys may have ended range locks, behind which any of the writes may be parked.
+            self._unpark(keys & self._parked.keys() if keys else list(self._parked))
 
     def clear(self) -> None:
+        """Forget all proposals, because the leadership is lost."""
         self._taken.clear()
         self.counts = False  # the entry that said so may be lost
 
@@ -250,12 +257,15 @@ class StepQueue:
         """Add the step to `decided`, or park it. Return True if it wrote records."""
         if request.guard is not None:
             request.guard(self._applier.view.for_transaction(step.start_ts))
-        records, newest_ts = Records(), decided.newest_ts
+
+        # 1. Compute the records and the answer. The compiled loop goes first, and leaves the unusual steps to Python.
+        records = Records()
+        newest_ts = decided.newest_ts
         run = GroupRun(records, newest_ts)
         parts = step.parts
         is_group = isinstance(step, StepGroup)
         self._run_usual(run, parts, decided)
-        if is_group or run.results:
+        if is_group or run.results:  # Otherwise it is a single unusual step, the only kind that may be parked.
             answers_bytes = 0
             while len(run.results) < len(parts):
                 self._run_member(run, parts[len(run.results)], decided)
@@ -264,12 +274,12 @@ class StepQueue:
                     raise UsageError(f"the answers to a group of steps have at most {ANSWERS_BYTES_MAX:,} bytes")
                 self._run_usual(run, parts, decided)
             request.results = pack_results(run.results) if is_group else run.results[0] or b""
-            request.commit_ts, newest_ts = run.commit_ts, run.newest_ts  # a read waits if it may see any member
+            request.commit_ts = run.commit_ts  # the earliest one, so that a read waits if it may see any member
+            newest_ts = run.newest_ts
         else:
             answer = self._answer_of(step, records, newest_ts + 1, decided.now_ms)
-            queues = isinstance(step, PutIfVersion) or (isinstance(step, WriteStep) and step.waits_for_locks)
-            queues |= isinstance(step, LockRanges) and not records  # it has met the lock of another range
-            if queues and answer.outcome is Outcome.LOCKED and self._park(request, answer.key, answer.ts, now_ns):
+            may_wait = answer.outcome is Outcome.LOCKED and _waits_for_locks(step, records)
+            if may_wait and self._park(request, answer.key, answer.ts, now_ns):
                 return False
             request.results = encode_answer(answer)
             if records:
@@ -279,6 +289,8 @@ class StepQueue:
         if not records:
             decided.unchanged.append(request)
             return False
+
+        # 2. Add the records to the last entry of this flush, or begin another if that is full.
         size = 0
         for _, key, value in records:
             size += len(key) + len(value) if value else len(key)
@@ -314,13 +326,16 @@ class StepQueue:
         keys, written = step.keys, run.written
         if not written.isdisjoint(keys):
             checks = step.checks if isinstance(step, WriteStep) else None
-            if checks and (changed := next((key for key in checks if key in written), None)) is not None:
-                run.results.append(encode_answer(Answer(Outcome.CONFLICT, key=changed)))
-                return
+            for key in checks or ():
+                if key in written:
+                    run.results.append(encode_answer(Answer(Outcome.CONFLICT, key=key)))
+                    return
             overwrites = checks is not None and isinstance(step, CommitAtOnce)
+            # A counted write needs the version of the earlier one, which is not applied yet.
             if not overwrites or self.counts or self._applier.counts_versions or not run.exclusive.isdisjoint(keys):
                 run.results.append(None)
                 return
+
         own = Records()
         answer = self._answer_of(step, own, run.newest_ts + 1, decided.now_ms, written)
         run.results.append(encode_answer(answer))
@@ -330,16 +345,18 @@ class StepQueue:
             if not isinstance(step, CommitAtOnce):
                 run.exclusive.update(keys)
             commit_ts = _commit_ts(step, answer)
-            if commit_ts and not 0 < run.commit_ts < commit_ts:
+            if commit_ts and (not run.commit_ts or commit_ts < run.commit_ts):
                 run.commit_ts = commit_ts
             run.newest_ts = max(run.newest_ts, commit_ts, step.start_ts)
 
     def _answer_of(
         self, step: Step, records: Records, next_ts: int, now_ms: int, written: Container[bytes] = ()
     ) -> Answer:
+        """Carry out one step in Python, add its writes to `records`, and return its answer."""
         applier = self._applier
-        region, collected_ts = applier.region, applier.collected_ts
-        assert region is not None
+        region, collected_ts = applier.hosted_region, applier.collected_ts
+
+        # Around undated writes, a step is made to look too old. Its client then begins again at a new timestamp.
         if spans := applier.state.undated:
             by_time = isinstance(step, WriteStep) and not step.is_blind
             if by_time and undated.covers(spans, step.start_ts):
@@ -347,7 +364,8 @@ class StepQueue:
             if step.is_parallel and undated.is_open(spans):
                 collected_ts = max(collected_ts, step.start_ts + 1)  # its lock could not be dated
         if isinstance(step, CheckStatus) and self._pushes.get(step.start_ts, 0) >= PUSHES_MAX:
-            step = replace(step, reader_ts=0)
+            step = replace(step, reader_ts=0)  # The reader must wait, instead of pushing the commit once more.
+
         answer = carry_out(
             step,
             self._applier.view,
@@ -361,6 +379,7 @@ class StepQueue:
             now_ms=now_ms,
             written=written,
         )
+
         if isinstance(step, PutIfVersion):
             if self.counts and not applier.counts_versions:
                 records.count_versions()  # Raft may have dropped the entry that said so first
@@ -373,8 +392,7 @@ class StepQueue:
 
     def _locks_of(self, step: Step) -> set[bytes]:
         """Return the keys that a RESOLVE would finish now."""
-        region = self._applier.region
-        assert region is not None
+        region = self._applier.hosted_region
         locks = locks_of(self._applier.view, step.first_key(region.start_key), region.end_key, step.start_ts)
         return {key for key, _ in islice(locks, LOCKS_AT_ONCE)}
 
@@ -400,7 +418,9 @@ class StepQueue:
             lock = self._lock_on(keys)
             if lock is None:
                 free.append(request)
-            elif not self._park(request, lock[0], lock_start_ts(lock[1]), now_ns):
+                continue
+            locked_key, record = lock
+            if not self._park(request, locked_key, lock_start_ts(record), now_ns):
                 request.results = pack_results([KeyLocked("the key is locked by a transaction", lock=lock)])
                 decided.unchanged.append(request)
         return free
@@ -418,6 +438,15 @@ class StepQueue:
         return None
 
 
+def _waits_for_locks(step: Step, records: Records) -> bool:
+    """Return True if a step that has met a lock queues behind it, instead of reporting it to its client."""
+    if isinstance(step, LockRanges):
+        return (
+            not records
+        )  # It has met the lock of another range. Otherwise it has taken its own, which must be stored.
+    return isinstance(step, PutIfVersion) or (isinstance(step, WriteStep) and step.waits_for_locks)
+
+
 def _commit_ts(step: Step, answer: Answer) -> int:
     """Return the earliest timestamp at which the records of this step become visible, or 0 if a later step decides."""
     commits = step.kind in _COMMITS or step.is_parallel
@@ -425,6 +454,7 @@ def _commit_ts(step: Step, answer: Answer) -> int:
 
 
 def _overlap(busy: set[bytes], keys: set[bytes]) -> bool:
+    """Return True if the sets share a key. `_EVERY_KEY` matches any."""
     return _EVERY_KEY in busy or (_EVERY_KEY in keys and bool(busy)) or not busy.isdisjoint(keys)
 
 

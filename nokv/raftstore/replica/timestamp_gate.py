@@ -104,6 +104,7 @@ class TimestampGate:
         self._release(self.calls + 1)
 
     async def run(self) -> None:
+        """Make one call at a time whenever a request needs one, and repeat it until it succeeds."""
         while True:
             await self._wake.wait()
             give_up_ns = self._now_ns() + int(ASK_TIMEOUT_S * 0.9e9)  # a timer may fire a little early
@@ -114,6 +115,7 @@ class TimestampGate:
                 await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _ask(self) -> bool:
+        """Call the coordinator once. Return True if it has answered."""
         self._wake.clear()
         asked_ns, lease_from_ns = self._now_ns(), self._lease_clock()
         self.calls += 1
@@ -125,8 +127,9 @@ class TimestampGate:
         self._heard(timestamp, asked_ns)
         if self.calls != self._recalled_call:
             self._lease_until_ns = lease_from_ns + lease_ms * 1_000_000
+            # Renew after half of the lease, or earlier if that would leave less than three round trips for the call.
             trip_ns = self._lease_clock() - lease_from_ns
-            self._renew_ns = self._lease_until_ns - max(lease_ms * 500_000, 3 * trip_ns)
+            self._renew_ns = self._lease_until_ns - max(lease_ms * 1_000_000 // 2, 3 * trip_ns)
         self._release(self.answered)
         return True
 

@@ -20,6 +20,7 @@ __all__ = ["HeardTimestamps"]
 READ_AHEAD_TS = compose(60_000)
 """A read's timestamp may be at most a minute ahead of what this store has seen, as later commits must stay above it."""
 AHEAD_MAX = 64
+"""Maximum number of remembered timestamps that await a check with the coordinator. The oldest is forgotten first."""
 SLOWEST_RATE = 0.75
 """The coordinator's monotonic clock is assumed to run at least this fast, relative to the store's."""
 PIN_NS = 60_000_000_000
@@ -28,6 +29,8 @@ _SECOND_BITS = LOGICAL_BITS + 10  # Pins are grouped by about one second of time
 
 
 class HeardTimestamps:
+    """The store's knowledge of the coordinator's time. All its replicas share one."""
+
     def __init__(self, clock: Clock) -> None:
         self.newest = 0
         """The newest timestamp from a coordinator. Commits get later ones."""
@@ -62,6 +65,7 @@ class HeardTimestamps:
         """Return a timestamp below every one that any coordinator will hand out from now on."""
         timestamp, fence, heard_ns = self._fenced
         passed_ms = int((self._clock.monotonic_ns() - heard_ns) * SLOWEST_RATE) // 1_000_000
+        # This coordinator's clock has advanced at least that far, and a successor would start above its fence.
         return max(self.newest, min(timestamp + compose(passed_ms), fence - compose(1)))
 
     def now_ms(self) -> int:
@@ -80,10 +84,11 @@ class HeardTimestamps:
         now_ns = self._clock.monotonic_ns()
         self._pins = {second: until_ns for second, until_ns in self._pins.items() if until_ns > now_ns}
         pinned = min(self._pins) << _SECOND_BITS if self._pins else TS_MAX
-        safe, unwatched_safe = min(self.safe_point, pinned), min(self.range_safe_points.timestamp, pinned)
-        return safe, RangeSafePoints(
-            unwatched_safe, self.range_safe_points.kept
-        ) if unwatched_safe > safe else RangeSafePoints(safe)
+        safe = min(self.safe_point, pinned)
+        unwatched_safe = min(self.range_safe_points.timestamp, pinned)
+        if unwatched_safe > safe:
+            return safe, RangeSafePoints(unwatched_safe, self.range_safe_points.kept)
+        return safe, RangeSafePoints(safe)
 
     def check_read(self, read_ts: int, applied_ts: int) -> None:
         """Raise UsageError or Busy if `read_ts` is too far in the future for a region that is at `applied_ts`.

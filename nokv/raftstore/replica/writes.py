@@ -3,8 +3,13 @@
     wait for a timestamp (timestamp_gate.py) -> wait for steps on the same keys (step_queue.py) -> proposed -> applied
 
 A write commits just above the largest of three timestamps: the newest one that was committed or read in the region,
-the newest one from the coordinator, and the newest one that its client has seen. While no coordinator answers, the
-leader records in the log that its writes are undated (meta/undated.py). One thread.
+the newest one from the coordinator, and the newest one that its client has seen. The plain writes of one flush share
+an entry. Each entry carries a proposal id, by which the leader finds its requests again when it is applied.
+
+While no coordinator answers, writes go on with timestamps that the leader cannot compare with those of clients. It
+records the *span* of these *undated* writes in the log, so that reads inside the span can be refused (meta/undated.py).
+One entry without writes, a *marker*, opens the span before the first of them. Another closes it once a coordinator has
+answered a call that began after the last. Everything runs on the store's thread.
 """
 
 from __future__ import annotations
@@ -15,9 +20,10 @@ from itertools import chain
 from operator import attrgetter
 
 from nokv._ext.cluster.command import batch_proposal_id, is_part, pack_batch, pack_done
-from nokv._ext.cluster.transaction import COUNTS_VERSIONS, pack_records
+from nokv._ext.cluster.transaction import pack_records
 from nokv.errors import Indeterminate, NoKVError
 from nokv.multiraft.host import MultiRaftHost
+from nokv.mvcc.requests import Records
 from nokv.raftstore.key_loads import KeyLoad
 from nokv.raftstore.meta import undated
 from nokv.raftstore.replica.applier import Applied, Applier
@@ -86,9 +92,9 @@ class WriteQueue:
         self._proposed: dict[int, _Proposal] = {}
         self._parts: Iterator[bytes] | None = None  # the parts of a large batch that are not proposed yet
         self._parts_of = 0  # the proposal id of that batch
-        self._parts_ahead = 0
+        self._parts_ahead = 0  # its parts that are proposed and not applied
         self._close_ticket: int | None = None  # taken after the last undated write
-        self._close_from_ns = 0
+        self._close_from_ns = 0  # the closing marker is not proposed again before this time
 
     def submit(self, request: WriteRequest) -> None:
         """Queue a write for the next flush, or for the timestamp gate if it needs a newer timestamp first."""
@@ -115,6 +121,7 @@ class WriteQueue:
         steps = self.steps
         if self._gated or self._plain or steps.waiting or steps.held or self._parts is not None:
             return True
+        # Almost every region records its spans and has none, which is the empty tuple.
         return self._applier.state.undated != () and self._wants_close()
 
     @property
@@ -133,6 +140,7 @@ class WriteQueue:
 
     @property
     def accepts_entries(self) -> bool:
+        """True unless the parts of a large batch, a split or a step of a merge keep other entries out of the log."""
         return self._parts is None and not self.held
 
     def in_log(self) -> list[WriteRequest]:
@@ -191,19 +199,26 @@ class WriteQueue:
     def _pass_gate(self, gate: TimestampGate) -> None:
         """Let the writes go that have a timestamp, and the others too if they can be recorded as undated."""
         gated, spans = self._gated, self._applier.state.undated
+
+        # 1. Count the leading writes whose call has been answered.
         ready = 0
         for request in gated:
             if request.ticket > gate.answered:
                 break
             ready += 1
+
+        # 2. Without a coordinator, the others may go too, but only once the log has an open span for them.
         if ready < len(gated) and gate.unreachable and not self._is_marking():
             if undated.is_open(spans):
-                ready, self._close_ticket = len(gated), None
+                ready = len(gated)
+                self._close_ticket = None  # The call that closes the span must begin after these writes.
             else:
                 self._mark(undated.OPEN_ID, max(self._timestamps.lower_bound(), *map(_SEEN_TS, gated)))
         for request in gated[:ready]:
             self._enqueue(request)
         del gated[:ready]
+
+        # 3. Close the span with a fresh timestamp. The marker that only begins the recording of spans needs none.
         if self._wants_close():
             if self._close_ticket is None:
                 self._close_ticket = 0 if spans is None else gate.ticket()
@@ -226,6 +241,7 @@ class WriteQueue:
         return undated.OPEN_ID in self._proposed or undated.CLOSE_ID in self._proposed
 
     def _mark(self, proposal_id: int, at_least_ts: int) -> None:
+        """Propose the marker that opens or closes a span, as its reserved `proposal_id` says."""
         self._close_ticket = None
         self.newest_ts = max(self.newest_ts, self._timestamps.newest, at_least_ts)
         self._send(proposal_id, pack_batch(proposal_id, self.newest_ts, []), _Proposal())
@@ -240,13 +256,16 @@ class WriteQueue:
         self.newest_ts = max(self.newest_ts, *(request.read_ts for request in reads))
         self.steps.counts = True
         proposal_id = self._runtime.new_id()
-        payload = pack_records(proposal_id, self.newest_ts, [(4, COUNTS_VERSIONS, b"")])
-        self._send(proposal_id, payload, _Proposal(reads=reads))
+        records = Records()
+        records.count_versions()
+        self._send(proposal_id, pack_records(proposal_id, self.newest_ts, records), _Proposal(reads=reads))
 
     def _run_steps(self) -> list[WriteRequest]:
         """Propose the steps that may go, and keep back the plain writes that must not go beside them."""
         steps, now_ns = self.steps, self._runtime.now_ns()
         self._plain = steps.release() + self._plain
+
+        # 1. Carry out the steps, and propose their records.
         newest_ts = max(self.newest_ts, self._timestamps.newest, *map(_SEEN_TS, steps.waiting))
         decided = Decisions(newest_ts, self._timestamps.now_ms())
         if steps.waiting:
@@ -256,10 +275,14 @@ class WriteQueue:
             proposal_id = self._runtime.new_id()
             steps.proposed(proposal_id, write)
             self._send(proposal_id, pack_records(proposal_id, write.ts, write.records), _Proposal(write.requests))
+
+        # 2. Take out the plain writes that must wait for a step or a lock.
         queued = len(self._plain)
         self._plain = steps.sort(self._plain, decided, now_ns)
         if steps.waiting and len(self._plain) + len(steps.held) < queued:
             self._wake()  # a step may have waited for a plain write that has now met a lock
+
+        # 3. Pass on the requests that need no entry now.
         for request, error in decided.failed:
             self._replies.send(request, error)
         for request in decided.missed:
@@ -270,7 +293,7 @@ class WriteQueue:
 
     def _load(self, request: WriteRequest) -> None:
         """Bring the keys of a step into memory, and then flush again."""
-        keys = [key for key in request.touched_keys() if isinstance(key, bytes)]
+        keys = [key for key in request.touched_keys() if isinstance(key, bytes)]  # A range lock has a placeholder.
 
         def retry() -> None:
             request.state = _QUEUED
@@ -280,12 +303,14 @@ class WriteQueue:
         self._runtime.key_loads.add(KeyLoad(applier.view, applier.locked_keys, keys, retry))
 
     def _propose_plain(self, floor: int, floor_reads: list[ReadRequest]) -> None:
+        """Give the queued plain writes consecutive timestamps, and propose them in as few entries as possible."""
         writes, self._plain = self._plain, []
         commit_ts = max(self.newest_ts, self._timestamps.newest)
         for request in writes:
             if request.seen_ts > commit_ts:
                 commit_ts = request.seen_ts
-        while writes or floor_reads:
+
+        while writes or floor_reads:  # The reads need an entry even if there are no writes.
             size = 0
             groups: list[tuple[int, bytes]] = []
             for request in writes:
@@ -301,6 +326,7 @@ class WriteQueue:
             self._proposed[proposal_id] = _Proposal(writes[: len(groups)], floor_reads)
             writes, floor_reads = writes[len(groups) :], []
             if len(groups) == 1 and size > WHOLE_BYTES_MAX:
+                # No other entry may come between the parts, so the remaining writes go back into the queue.
                 self._parts, self._parts_of = cut(proposal_id, floor, *groups[0]), proposal_id
                 self._plain = writes
                 self.propose_parts()
@@ -359,13 +385,14 @@ class WriteQueue:
         if self._parts_of == proposal_id:
             self._parts = None  # the parts that are in the log will never be complete
         elif proposal_id == undated.OPEN_ID:
-            gated, self._gated = self._gated, []
+            gated, self._gated = self._gated, []  # They have neither a timestamp nor a span.
             self._replies.refuse(gated, refusal)
         elif proposal_id == undated.CLOSE_ID:
             self._close_from_ns = self._runtime.now_ns() + CLOSE_PAUSE_NS
         self._refuse(proposal_id, refusal)
 
     def _end(self, proposal_id: int) -> _Proposal | None:
+        """Forget a proposal that is applied or never will be. Return None for an id that no request waits for."""
         self.steps.ended(proposal_id)
         proposal = self._proposed.pop(proposal_id, None)
         if proposal is not None:
@@ -414,6 +441,7 @@ class WriteQueue:
             self._refuse(proposal_id, Indeterminate(f"region {self._region_id}: another leader came in between"))
 
     def expire(self, now_ns: int, *, leads: bool) -> None:
+        """Answer the requests whose deadline has passed. A proposed write stays, because reads must wait for it."""
         replies, steps = self._replies, self.steps
         if steps.wake_overdue(now_ns):
             self._wake()

@@ -10,12 +10,15 @@ from itertools import islice
 from operator import attrgetter
 
 from nokv._ext.cluster.mvcc import decode_key, lock_start_ts
+from nokv._ext.rpc.metering import Meter
 from nokv.engine.db import DB
 from nokv.errors import UsageError
 from nokv.mvcc import FAMILY_LOCK
 from nokv.mvcc.locks import is_lock
 from nokv.pb import diagnostics_pb2 as pb
+from nokv.raftstore.activity.requests import RequestActivity
 from nokv.raftstore.activity.sample import KEY_BYTES_MAX, KeyCounts
+from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.store import RegionStore
 from nokv.timestamps import physical_ms
@@ -40,13 +43,13 @@ class _RegionIndex:
         return self._regions[at].region_id if at >= 0 and self._regions[at].contains(key) else 0
 
 
-async def hot_keys(store: RegionStore, request: pb.HotKeysRequest) -> pb.HotKeysResponse:
+async def hot_keys(activity: RequestActivity, router: Router, request: pb.HotKeysRequest) -> pb.HotKeysResponse:
     """Sample the store's keys for the requested time. A cancelled call ends its sample at once."""
     if not (0 < request.for_ms <= SAMPLE_MS_MAX and 0 < request.limit <= HOT_KEYS_MAX):
         raise UsageError(f"a sample takes 1 to {SAMPLE_MS_MAX:,} ms, and lists 1 to {HOT_KEYS_MAX:,} keys")
-    with store.activity.sampling() as sample:
+    with activity.sampling() as sample:
         await asyncio.sleep(request.for_ms / 1000)
-    regions = _RegionIndex(store.hosted())
+    regions = _RegionIndex(router.all_hosted())
 
     def listed(counts: KeyCounts) -> pb.HotKeyList:
         message = pb.HotKeyList(total=counts.total)
@@ -65,8 +68,8 @@ async def hot_keys(store: RegionStore, request: pb.HotKeysRequest) -> pb.HotKeys
     )
 
 
-def slow_requests(store: RegionStore) -> pb.SlowRequestsResponse:
-    return pb.SlowRequestsResponse(requests=map(asdict, store.activity.slow), total=store.meter.slow)
+def slow_requests(activity: RequestActivity, meter: Meter) -> pb.SlowRequestsResponse:
+    return pb.SlowRequestsResponse(requests=map(asdict, activity.slow), total=meter.slow)
 
 
 async def blockers(store: RegionStore) -> pb.BlockersResponse:
@@ -86,9 +89,9 @@ async def blockers(store: RegionStore) -> pb.BlockersResponse:
         age_ms = max(store.timestamps.now_ms() - physical_ms(start_ts), 0)
         response.locks.add(start_ts=start_ts, key=min(keys)[:KEY_BYTES_MAX], keys=len(keys), age_ms=age_ms)
     now_ns = store.runtime.now_ns()
-    for one in store.watchers.clients.current(now_ns):
-        age_ms = (now_ns - one.since_ns) // 1_000_000
-        response.watched.add(start_key=one.low, end_key=one.high, client=one.client, age_ms=age_ms)
+    for watched in store.watchers.clients.current(now_ns):
+        age_ms = (now_ns - watched.since_ns) // 1_000_000
+        response.watched.add(start_key=watched.low, end_key=watched.high, client=watched.client, age_ms=age_ms)
     return response
 
 

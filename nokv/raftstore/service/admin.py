@@ -1,4 +1,9 @@
-"""The Admin service of one store: unary calls with which operators and other stores change and inspect regions."""
+"""The Admin service of one store: the calls with which operators and other stores change and inspect regions.
+
+The methods only translate between messages and the parts that do the work: operations/ for the changes of a region,
+data/ for digests and listings, and the other modules of this folder for reports. They run on the store's event loop.
+A read that grows with the data moves to another thread, so that it delays no request.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,11 @@ logger = logging.getLogger("nokv.raftstore")
 
 CHUNK_BYTES = 1 << 20
 MORE_KEYS_MAX = 4096
+"""Maximum number of single keys that a call of `Expiries` may name beside its range."""
+DIGEST_WAIT_MS = 10_000
+"""The default time for which `RegionDigest` waits until the replica has applied the requested index."""
+TRANSFER_WAIT_SHARE = 0.9
+"""`TransferLeader` waits for this share of its time, so that its own error arrives before the call's deadline."""
 MEASURE_S_MAX = 60.0
 """A measurement stops after this time, because the client that started it may be gone."""
 
@@ -75,7 +85,7 @@ def _membership(region: Region) -> admin_pb2.MembershipResponse:
 
 @reports_errors(abort)
 class AdminService(admin_pb2_grpc.AdminServicer):
-    """`stats()` returns the statistics of the store's process."""
+    """The Admin service. `stats()` returns the statistics of the store's process."""
 
     def __init__(
         self,
@@ -98,7 +108,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self._tls = tls
         self._stats = stats
         self._stages = StageClock(store.router, store.runtime.tracers)
-        self._measures: asyncio.TimerHandle | None = None
+        self._measure_timer: asyncio.TimerHandle | None = None
 
     # -- membership ---------------------------------------------------------------------------------------------------
     # A change holds the region's lock, so that a concurrent one is planned on its result.
@@ -111,11 +121,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 hint="add it as a learner, then promote it",
             )
         async with self._members.lock(request.region_id):
-            return _membership(
-                await self._members.add(
-                    request.region_id, peer, request.store_address, _timeout_s(context), destination=request.destination
-                )
+            region = await self._members.add(
+                request.region_id, peer, request.store_address, _timeout_s(context), destination=request.destination
             )
+        return _membership(region)
 
     async def PromotePeer(self, request: admin_pb2.PromotePeerRequest, context: Any) -> admin_pb2.MembershipResponse:
         async with self._members.lock(request.region_id):
@@ -142,15 +151,16 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         await wait_until(
             self._clock,
             lambda: peer.leader is not None and peer.leader.peer_id == request.peer_id,
-            timeout_s * 0.9,
+            timeout_s * TRANSFER_WAIT_SHARE,
             f"peer {request.peer_id} did not become the leader of region {request.region_id}",
         )
         return _membership(peer.region)
 
     async def DrainStore(self, request: admin_pb2.DrainStoreRequest, context: Any) -> admin_pb2.DrainStoreResponse:
         store = self._store
-        if store.storage.drains is request.undo:
-            store.storage.drain(not request.undo)
+        drains = not request.undo
+        if store.storage.drains != drains:
+            store.storage.drain(drains)
             self._link.registrar.record_drain()
             logger.info("the store %s", "keeps its replicas after all" if request.undo else "gives its replicas away")
         return admin_pb2.DrainStoreResponse(
@@ -159,7 +169,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def SplitRegion(self, request: admin_pb2.SplitRegionRequest, context: Any) -> admin_pb2.SplitRegionResponse:
         splitter = self._operations.splitter
-        for_copy = request.for_copy if request.HasField("for_copy") else not request.key  # as `expand` of 0.7.0 asks
+        # `nokv migrate expand` of release 0.7.0 lacks the field, and asks for such a split by leaving out the key.
+        for_copy = request.for_copy if request.HasField("for_copy") else not request.key
         split = splitter.split_for_copy if for_copy else splitter.split
         async with self._members.lock(request.region_id):
             region, child = await split(request.region_id, request.key, _timeout_s(context))
@@ -195,7 +206,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: admin_pb2.RegionDigestRequest, context: Any
     ) -> admin_pb2.RegionDigestResponse:
         peer = self._router.hosted(request.region_id)
-        timeout_s = (request.timeout_ms or 10_000) / 1000
+        timeout_s = (request.timeout_ms or DIGEST_WAIT_MS) / 1000
         if request.at_index:
             region, applied, view = await self._view_at_index(peer, request.at_index, timeout_s)
         else:
@@ -229,9 +240,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         def read() -> ChecksumPage:
             with snapshot:
                 view = region_view(snapshot, region)
-                return ChecksumReader(self._db, snapshot.sequence, view, request.read_ts, request.expired_ms).page(
-                    *bounds
-                )
+                reader = ChecksumReader(self._db, snapshot.sequence, view, request.read_ts, request.expired_ms)
+                return reader.page(*bounds)
 
         page = await self._in_thread(read, Lane.JOBS)
         return admin_pb2.RangeChecksumResponse(
@@ -239,10 +249,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def ReachStore(self, request: admin_pb2.ReachStoreRequest, context: Any) -> admin_pb2.ReachStoreResponse:
+        """Check that this store can connect to another one at the given address."""
         async with PeerStores(tls=self._tls).at(request.address) as other:
-            found = (await other.execution_status(brief=True)).store_id
-        if found != request.store_id:
-            raise PreconditionFailed(f"store {found} answers at {request.address}")
+            store_id = (await other.execution_status(brief=True)).store_id
+        if store_id != request.store_id:
+            raise PreconditionFailed(f"store {store_id} answers at {request.address}")
         return admin_pb2.ReachStoreResponse()
 
     async def Usage(self, request: admin_pb2.UsageRequest, context: Any) -> admin_pb2.UsageResponse:
@@ -268,6 +279,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             raise DeadlineExceeded(f"region {peer.region_id} has not come to entry {index}") from None
 
     async def Expiries(self, request: admin_pb2.ExpiriesRequest, context: Any) -> admin_pb2.ExpiriesResponse:
+        """List the keys with a time to live in one page of a range, and among some single keys."""
         if len(request.more_keys) > MORE_KEYS_MAX:
             raise UsageError(f"a request has at most {MORE_KEYS_MAX:,} single keys, not {len(request.more_keys):,}")
         region, low, high = await self._readable(request)
@@ -275,7 +287,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         listed = await self._in_thread(
             lambda: [expiries(self._db, *bounds, request.read_ts or TS_MAX) for bounds in ranges], Lane.CLIENTS
         )
-        response = admin_pb2.ExpiriesResponse(next_key=listed[0][1], covers_more_keys=True)
+        _, end_of_page = listed[0]
+        response = admin_pb2.ExpiriesResponse(next_key=end_of_page, covers_more_keys=True)
         for (first, _), (found, next_key) in zip(ranges, listed, strict=True):
             self._check_kept(request.region_id, first, next_key, request.read_ts)
             response.found.extend(admin_pb2.Expiry(key=key, expires_at_ms=at_ms) for key, at_ms in found)
@@ -284,15 +297,14 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Changes(self, request: admin_pb2.ChangesRequest, context: Any) -> admin_pb2.ChangesResponse:
         region, low, high = await self._readable(request)
         bounds = region.start_key, region.end_key
-        found = await self._in_thread(
+        page = await self._in_thread(
             lambda: changes(self._db, bounds, low, high, request.after_ts, request.read_ts), Lane.CLIENTS
         )
         self._check_kept(request.region_id, low, high, request.after_ts)
         listed = [
-            admin_pb2.KeyChange(commit_ts=ts, key=key, value=value, range_end=end)
-            for ts, key, value, end in found.found
+            admin_pb2.KeyChange(commit_ts=ts, key=key, value=value, range_end=end) for ts, key, value, end in page.found
         ]
-        return admin_pb2.ChangesResponse(found=listed, next_key=found.next_key, locked=found.locked)
+        return admin_pb2.ChangesResponse(found=listed, next_key=page.next_key, locked=page.locked)
 
     def _check_kept(self, region_id: int, low: bytes, high: bytes, timestamp: int) -> None:
         """Refuse a listing that may lack versions. A client checks only the first key, which may be a watched one."""
@@ -301,26 +313,29 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             raise PreconditionFailed(f"timestamp {timestamp} is too old: versions before {collected_ts} may be gone")
 
     async def ExplainGet(self, request: admin_pb2.ExplainGetRequest, context: Any) -> admin_pb2.ExplainGetResponse:
-        return await explain_get(self._store, request.region_id, request.key)
+        return await explain_get(
+            self._router, self._store.admission, self._store.runtime.tracers, request.region_id, request.key
+        )
 
     async def Measure(self, request: admin_pb2.MeasureRequest, context: Any) -> admin_pb2.MeasureResponse:
+        """Start a profile if `for_ms` is set. Otherwise stop it, and return its times."""
         if request.for_ms:
             self._stages.start()
             for_s = min(request.for_ms / 1000, MEASURE_S_MAX)
-            self._measures = asyncio.get_running_loop().call_later(for_s, self._stages.stop)
+            self._measure_timer = asyncio.get_running_loop().call_later(for_s, self._stages.stop)
             return admin_pb2.MeasureResponse()
-        if self._measures is not None:
-            self._measures.cancel()
-        found = admin_pb2.MeasureResponse()
+        if self._measure_timer is not None:
+            self._measure_timer.cancel()
+        response = admin_pb2.MeasureResponse()
         for (verb, name), stage in self._stages.stop().items():
-            found.stages.add(
+            response.stages.add(
                 verb=verb,
                 stage=name,
                 operations=stage.operations,
                 elapsed_ns=stage.elapsed_ns,
                 processor_ns=stage.processor_ns,
             )
-        return found
+        return response
 
     async def _readable(
         self, request: admin_pb2.ExpiriesRequest | admin_pb2.ChangesRequest
@@ -328,23 +343,25 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         """Return the region and its part of the range, once nothing more can commit there at or below `read_ts`."""
         region = self._router.hosted(request.region_id).region
         low = max(request.start_key, region.start_key)
+        # An ordinary get gives that guarantee: it waits for the earlier writes, and makes later ones commit above it.
         group = commands_for(region, self._router.store_id, pack_gets([low]))
         group.read_ts, group.answer_bytes_max = request.read_ts, 1
         await outcome_of(
             lambda done: self._store.admission.submit(group, lambda _request, error, *_: done(error, None))
         )
-        return region, low, min(filter(None, (request.end_key, region.end_key)), default=b"")
+        ends = [end for end in (request.end_key, region.end_key) if end]  # An empty end means no bound.
+        return region, low, min(ends, default=b"")
 
     async def Stats(self, request: diagnostics_pb2.StatsRequest, context: Any) -> diagnostics_pb2.StatsResponse:
         return stats_to_pb(self._stats())
 
     async def HotKeys(self, request: diagnostics_pb2.HotKeysRequest, context: Any) -> diagnostics_pb2.HotKeysResponse:
-        return await hot_keys(self._store, request)
+        return await hot_keys(self._store.activity, self._router, request)
 
     async def SlowRequests(
         self, request: diagnostics_pb2.SlowRequestsRequest, context: Any
     ) -> diagnostics_pb2.SlowRequestsResponse:
-        return slow_requests(self._store)
+        return slow_requests(self._store.activity, self._store.meter)
 
     async def Blockers(
         self, request: diagnostics_pb2.BlockersRequest, context: Any
@@ -391,8 +408,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             )
             for file in manifest.files:
                 data = memoryview(store.storage.files.map_file(os.path.join(directory, file.name)))
-                for at in range(0, file.size, CHUNK_BYTES):
-                    chunk = bytes(data[at : at + CHUNK_BYTES])
+                for offset in range(0, file.size, CHUNK_BYTES):
+                    chunk = bytes(data[offset : offset + CHUNK_BYTES])
                     yield raft_pb2.SnapshotChunk(file=file.name, data=chunk, crc32c=crc32c(chunk))
         finally:
             store.exports.folder.remove(directory)

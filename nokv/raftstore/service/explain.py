@@ -20,9 +20,10 @@ from nokv.errors import NoKVError
 from nokv.mvcc import FAMILY_DEFAULT, FAMILY_PLAIN, FAMILY_WRITE, TS_MAX
 from nokv.pb import admin_pb2
 from nokv.raft import ReadState
+from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.kv.admission import Admission
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.request import KvRequest, Tracer, commands_for
-from nokv.raftstore.store import RegionStore
 
 __all__ = ["explain_get"]
 
@@ -30,18 +31,20 @@ PUT = 1  # the kind of an entry, and of a commit record
 DEADLINE_MS = 5000
 
 
-async def explain_get(store: RegionStore, region_id: int, key: bytes) -> admin_pb2.ExplainGetResponse:
+async def explain_get(
+    router: Router, admission: Admission, tracers: list[Tracer], region_id: int, key: bytes
+) -> admin_pb2.ExplainGetResponse:
     """Get `key` and return the stages of that get. Raises the errors of a get."""
-    peer = store.router.hosted(region_id)
+    peer = router.hosted(region_id)
     get = _Get(peer, key)
-    store.runtime.tracers.append(get)
+    tracers.append(get)
     try:
-        group = commands_for(peer.region, store.storage.store_id, pack_gets([key]))
+        group = commands_for(peer.region, router.store_id, pack_gets([key]))
         group.deadline_ms = DEADLINE_MS
-        store.admission.submit(group, get.reply, get)
+        admission.submit(group, get.reply, get)
         await get.answered.wait()
     finally:
-        store.runtime.tracers.remove(get)
+        tracers.remove(get)
     if get.error is not None:
         raise get.error
     answer = admin_pb2.ExplainGetResponse(found=get.value is not None, value_bytes=len(get.value or b""))
@@ -55,7 +58,8 @@ class _Get(Tracer):
     """The state of one explained get. It is also the `ReplyStream` of its request."""
 
     def __init__(self, peer: StorePeer, key: bytes) -> None:
-        self.full, self.unsent_bytes = True, 0
+        self.full = True  # This makes the replica call `hold` when the get is ready to run.
+        self.unsent_bytes = 0
         self.watching = 0
         self.client = ""
         self.resumes_scans = False

@@ -31,6 +31,7 @@ UNSENT_BYTES_MAX = 8 << 20
 PIECE_BYTES = 256 << 10
 """The size of a piece. It is small so that pieces keep arriving on a slow link, as the client times out on silence."""
 MESSAGE_BYTES = 4 << 20
+"""Approximate limit for the small answers in one message."""
 
 
 class ReplyBuffer:
@@ -44,16 +45,16 @@ class ReplyBuffer:
         self.unanswered = 0
         self.watching = 0
         self.unsent_bytes = 0
-        self.finished = False
+        self.finished = False  # no more requests are read, but those that were read are still answered
         self.is_gone = False  # the stream has ended, so no answer reaches the client
         self.last_read = 0  # the largest request id read from the stream; ids increase
         self._small: list[RegionReply] = []
         self._large: deque[tuple[RegionReply, bytes, int]] = deque()  # (reply header, results, bytes sent)
         self._held: deque[tuple[KvRequest, Callable[[], None]]] = deque()
-        self._dropped: set[int] = set()
-        self._on_the_wire = 0
-        self._waiter: asyncio.Future[None] | None = None
-        self._room: asyncio.Future[None] | None = None
+        self._dropped: set[int] = set()  # the ids of cancelled requests that the store has not answered yet
+        self._on_the_wire = 0  # the bytes of the last message, which count as unsent until the next `take`
+        self._waiter: asyncio.Future[None] | None = None  # set while `take` waits
+        self._room: asyncio.Future[None] | None = None  # set while `room` waits
 
     # -- the store's side ---------------------------------------------------------------------------------------------
     @property
@@ -68,6 +69,7 @@ class ReplyBuffer:
         return self.is_gone or request.request_id in self._dropped
 
     def reply(self, request: KvRequest, error: NoKVError | None, results: bytes, commit_ts: int) -> None:
+        """Queue the answer to a request, unless the client has cancelled it."""
         self.unanswered -= 1
         number = request.request_id
         if self._dropped and number in self._dropped:
@@ -91,6 +93,7 @@ class ReplyBuffer:
                 self.unsent_bytes += len(results)
             if self.unanswered or not self._answer_now():
                 self.wake()
+        # The stream reads again only when it is half empty, so that it does not stop and start for each request.
         if self._room is not None and self.unanswered - self.watching <= UNANSWERED_MAX // 2:
             room, self._room = self._room, None
             if not room.done():
@@ -179,28 +182,29 @@ class ReplyBuffer:
 
     def _run_held(self) -> None:
         while self._held and not self.full:
-            self._held.popleft()[1]()
+            _, resume = self._held.popleft()
+            resume()
 
     def _take_small(self) -> list[RegionReply]:
         """Remove and return as many small answers as fit into a message, whose size gRPC limits."""
         size = 0
-        for at, reply in enumerate(self._small):
+        for taken, reply in enumerate(self._small):
             size += len(reply.results)
-            if at and size > MESSAGE_BYTES:
-                replies = self._small[:at]
-                del self._small[:at]
+            if taken and size > MESSAGE_BYTES:
+                replies = self._small[:taken]
+                del self._small[:taken]
                 return replies
         replies, self._small = self._small, []
         return replies
 
     def _take_piece(self) -> RegionReply:
         """Return the next piece of a large answer. The large answers are served in rotation."""
-        head, results, at = self._large.popleft()
-        end = min(at + PIECE_BYTES, len(results))
+        head, results, sent = self._large.popleft()
+        end = min(sent + PIECE_BYTES, len(results))
         if end < len(results):
             self._large.append((head, results, end))
-            piece = RegionReply(head.request_id, results[at:end])
+            piece = RegionReply(head.request_id, results[sent:end])
             piece.more = True
             return piece
-        head.results = results[at:end]
+        head.results = results[sent:end]
         return head

@@ -40,7 +40,7 @@ class StageClock(Tracer):
         self._reset()
 
     def _reset(self) -> None:
-        self._found = {(operation, name): Passed() for operation, names in STAGES.items() for name in names}
+        self._totals = {(operation, name): Passed() for operation, names in STAGES.items() for name in names}
         self._logged: dict[KvRequest, tuple[Instant, Instant]] = {}  # the start and the end of the save of each put
         self._asked: dict[bytes, Instant] = {}  # by the context of the ReadIndex
         self._saving: Instant = (0, 0)  # the start of the running save
@@ -59,7 +59,7 @@ class StageClock(Tracer):
         """End the measurement, and return its times by operation and stage. Later calls return the same result."""
         if self in self._tracers:
             self._tracers.remove(self)
-        return self._found
+        return self._totals
 
     # -- the points ---------------------------------------------------------------------------------------------------
     def submitted(self, region_id: int, reply: Reply) -> Reply:
@@ -99,7 +99,7 @@ class StageClock(Tracer):
         commit_ts: int,
     ) -> None:
         """Answer a request and count it. A write is answered right after its apply, a read after its confirmation."""
-        answers = self._clock()
+        ready = self._clock()
         inner(request, error, results, commit_ts)
         logged = self._logged.pop(request, None)
         if error is not None or self not in self._tracers:
@@ -109,11 +109,11 @@ class StageClock(Tracer):
         elif isinstance(request, ReadRequest) and request.all_gets:
             asked, confirmed = self._confirmed
             if asked >= began:  # An earlier round cannot have confirmed this read.
-                self._add("get", len(request.reads), began, asked, confirmed, answers, self._clock())
+                self._add("get", len(request.reads), began, asked, confirmed, ready, self._clock())
 
     def _add(self, operation: str, count: int, *instants: Instant) -> None:
         for name, begin, end in zip(STAGES[operation], instants, instants[1:], strict=False):
-            self._found[operation, name].add(count, begin, end)
+            self._totals[operation, name].add(count, begin, end)
 
 
 def _puts_in(entries: list[Entry], writes: WriteQueue) -> Iterator[WriteRequest]:

@@ -160,7 +160,7 @@ class _TxnCall:
         limit = min(request.limit or wire.KEYS_MAX, wire.KEYS_MAX)
         commands = pack_scan(low, high, limit, reverse=request.reverse, keys_only=request.keys_only, families=in_family)
         (result,) = await self._read(request, commands)
-        if not isinstance(result, tuple):
+        if not isinstance(result, tuple):  # The scan has met a lock.
             return pb.KvScanResponse(**wire.result_fields(result))
         pairs, more = result
         stopped_at = pairs[-1][0] if more or len(pairs) == limit else None
@@ -206,6 +206,7 @@ class _TxnCall:
         await self._check_keys(keys + others)
         await self._check_timestamps(request, commit_ts=commit_ts)
 
+        # The request does not say which key is the primary. If it is not the first, the guard names it.
         try:
             answer = await self._commit(request, keys, others)
         except PrimaryNotFirst as misplaced:
@@ -248,15 +249,20 @@ class _TxnCall:
         self, request: Any, step: Step, guard: Callable[[bytes | None, RegionView], None], commit_ts: int
     ) -> Answer:
         """Run a commit, or a rollback if `commit_ts` is 0, unless that contradicts the outcome at the primary key."""
+        # 1. The guard lets the step run if it includes the primary key, and so decides the transaction itself.
         try:
             return await self._step(request, step, partial(guard, None))
         except Undecided as undecided:
             key, lock = undecided.key, undecided.lock
+
+        # 2. Otherwise the primary key must have been decided, and in the same way.
         status = await self._cluster.status(lock, 0)
         if status.outcome is Outcome.ALIVE:
             return Answer(Outcome.ALIVE, key=key, lock=encode_lock(lock))
         if _commit_ts_of(status) != commit_ts:
             return status
+
+        # 3. Run the step again, and tell the guard that this primary key agrees.
         if isinstance(step, CommitLocks):
             step = replace(step, records_outcome=False)  # The primary key has the outcome already.
         answer = await self._step(request, step, partial(guard, lock.primary))
@@ -278,7 +284,7 @@ class _TxnCall:
             lock_expired=request.rollback_if_missing,
         )
         status = await self._step(request, step, partial(guards.guard_primary, step))
-        if status.lock:
+        if status.lock:  # It is a pending outcome: the other keys of a parallel commit decide.
             status = await self._cluster.parallel_status(step, status)
         return pb.KvCheckTxnStatusResponse(status=wire.txn_status(status))
 
@@ -335,7 +341,7 @@ class _TxnCall:
         assert gate is not None
         calls_before = gate.calls
         await outcome_of(lambda done: gate.wait(partial(done, None, None)))
-        if gate.answered <= calls_before:
+        if gate.answered <= calls_before:  # The gate also ends the wait when the coordinator is unreachable.
             raise Busy("no coordinator answers, so this store cannot check the timestamp")
         now_ts = self._store.timestamps.newest
         for field, timestamp in timestamps.items():
@@ -360,6 +366,7 @@ class _TxnCall:
         return unpack_results(await self._submit(group, None))
 
     async def _step(self, request: Any, step: Step, guard: Guard) -> Answer:
+        """Submit a step, and return its answer, or the one with which its guard has refused it."""
         group = wire.group_of(request.context, encode_step(step))
         group.write = True
         try:

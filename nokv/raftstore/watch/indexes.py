@@ -22,6 +22,7 @@ __all__ = ["CommitIndexes"]
 FORGET_NS = 30_000_000_000
 """The interval at which the indexes forget what no watcher needs any more."""
 MARK_NS = 1_000_000_000
+"""The interval between two marks, which let a fill skip the tables that are older than its watcher's position."""
 MARKS_MAX = 128
 """At this number, every second one of the older marks is dropped."""
 
@@ -104,8 +105,9 @@ class CommitIndexes:
         self._marks.clear()
 
     def _old_sequence(self, after_ts: int) -> int:
-        at = bisect_right(self._marks, after_ts, key=attrgetter("max_ts"))
-        return self._marks[at - 1].sequence if at else 0
+        """Return a sequence up to which the engine has no commit after `after_ts`, or 0 if none is known."""
+        older = bisect_right(self._marks, after_ts, key=attrgetter("max_ts"))
+        return self._marks[older - 1].sequence if older else 0
 
     # -- fills --------------------------------------------------------------------------------------------------------
     def fill(self, peer: StorePeer, indexed: IndexedRange, after_ts: int, filled: Filled) -> None:
@@ -126,14 +128,13 @@ class CommitIndexes:
             with snapshot:
                 return index.find_rows(indexed, fill, snapshot.sequence)
 
-        def done(found: tuple[WriteBatch, bytes | None] | None, error: BaseException | None) -> None:
+        def done(found: tuple[WriteBatch, bytes | None], error: BaseException | None) -> None:
             fill.running = False
             if not peer.is_leader or peer.applier.index is not index:
                 return  # the change of the replica has sent its requests away, or has given them another index
             try:
                 if error is not None:
                     raise error
-                assert found is not None
                 index.write_rows(indexed, fill, *found)
             except (Busy, ReadOnly) as refusal:
                 filled(peer, indexed, Busy(f"the store has no room to index the changes: {refusal}"))

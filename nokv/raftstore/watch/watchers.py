@@ -64,6 +64,8 @@ _Locks = Iterable[tuple[bytes, bytes | None]]
 
 @dataclass(slots=True, eq=False)
 class _Waiter:
+    """A request for the changes of [low, high) after `after_ts`, which has been here since `since_ns`."""
+
     request: WatchRequest
     low: bytes
     high: bytes
@@ -98,7 +100,7 @@ class Watchers:
         self._cleanup = cleanup
         self._waiters: dict[StorePeer, list[_Waiter]] = {}
         self._readers = 0
-        self._want_reader: dict[StorePeer, None] = {}
+        self._want_reader: dict[StorePeer, None] = {}  # the replicas whose waiters need a thread, in their order
 
     def submit(self, peer: StorePeer, request: WatchRequest) -> None:
         """Answer a checked request now or later. Raises Busy if too many wait."""
@@ -116,7 +118,8 @@ class Watchers:
     def applied(self, peer: StorePeer) -> None:
         """Serve the waiters whose range the last entries have touched."""
         index = peer.applier.index
-        touched = None if index is None else index.take_touched()
+        touched = None if index is None else index.take_touched()  # sorted keys, or None if any key may be touched
+        # A request with a timestamp also waits for the region's time, which any entry may advance.
         if touched == [] and not any(map(_READ_TS, self._waiters.get(peer, ()))):
             return  # Idle watchers of other keys must not slow a write.
         for waiter in self._waiters.pop(peer, ()):
@@ -131,6 +134,7 @@ class Watchers:
             self._serve_or_keep(peer, waiter)
 
     def tick(self) -> None:
+        """Answer the requests that have waited long enough, and those of replicas that no longer lead."""
         self.indexes.tick()
         now_ns = self._runtime.now_ns()
         for peer in list(self._waiters):
@@ -164,6 +168,8 @@ class Watchers:
         """Answer the request if there is something to tell or it is `hurried`. Return False if it goes on waiting."""
         request, max_ts = waiter.request, peer.applied.max_ts
         self._check(peer, waiter)
+
+        # 1. Wait until the index reaches back to the watcher's position, and the region up to the wanted timestamp.
         index = self.indexes.of(peer)
         indexed = index.range_for(waiter.low, waiter.high, waiter.after_ts, max_ts)
         waiter.needs = indexed if waiter.after_ts < indexed.floor else None
@@ -174,9 +180,14 @@ class Watchers:
             return hurried
         if request.read_ts > max_ts and not hurried:
             return False
-        if (at_once := self._page_at_once(peer, index, waiter)) is None:
+
+        # 2. Read the page here if that is quick, and otherwise on another thread.
+        at_once = self._page_at_once(peer, index, waiter)
+        if at_once is None:
             return self._read_in_thread(peer, index, waiter)
         page, is_full = at_once
+
+        # 3. Send it if it tells the watcher what it has asked for, or if a lock has been in the way for too long.
         if page.lock is not None:
             is_ready = self._runtime.now_ns() - waiter.since_ns >= LOCK_WAIT_NS
         elif request.read_ts:
@@ -186,6 +197,8 @@ class Watchers:
         if is_ready or hurried:
             _answer(waiter, encode_page(page))
             return True
+
+        # 4. Go on waiting. If the lock of a committed transaction holds the range back, have it removed soon.
         if not page.changes:
             waiter.has_nothing_in = index
         if self._cleanup.commits:
@@ -193,6 +206,7 @@ class Watchers:
         return False
 
     def _check(self, peer: StorePeer, waiter: _Waiter) -> None:
+        """Raise the error with which the request must be refused now, if there is one."""
         request, collected_ts = waiter.request, peer.applier.collected_ts
         if not peer.is_leader:
             raise peer.not_leader()
@@ -302,12 +316,14 @@ def _find(view: RegionView, index: CommitIndex, waiter: _Waiter, rows_max: int) 
 
 def _resolved(view: RegionView, waiter: _Waiter, stored: _Locks, max_ts: int) -> tuple[int, KeyLocked | None]:
     """Return the timestamp up to which the range is resolved, and a lock that keeps it below `read_ts`."""
-    request, resolved_ts, blocking = waiter.request, max_ts, None
-    range_locks = [
-        (common[0], record.as_lock())
-        for record in view.ranges.locks.values()
-        if (common := intersection(waiter.low, waiter.high, record.low, record.high))
-    ]
+    request = waiter.request
+    resolved_ts = max_ts
+    blocking = None
+    range_locks = []
+    for range_lock in view.ranges.locks.values():
+        if common := intersection(waiter.low, waiter.high, range_lock.low, range_lock.high):
+            first_key, _ = common
+            range_locks.append((first_key, range_lock.as_lock()))
     key_locks = ((decode_key(key), record) for key, record in stored if record and is_lock(record))
     for key, record in chain(range_locks, key_locks):
         lock = decode_lock(record)
@@ -330,9 +346,10 @@ def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_t
     changes, end, until_ts = found.changes, waiter.high, max_ts
     if found.next_row is not None:
         until_ts, next_key = found.next_row
+        # Rows are ordered by key within a commit. If the next is beyond the range, the page has all of that commit.
         is_whole = bool(waiter.high) and next_key >= waiter.high
         if not is_whole and until_ts == waiter.after_ts + 1 and until_ts <= resolved_ts:
-            end = next_key
+            end = next_key  # The watcher is just before this commit, so the commit is divided by key.
         elif not is_whole:
             until_ts -= 1
             # One later change remains if there is no other, so that the client asks for its timestamp.
@@ -345,5 +362,6 @@ def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_t
 
 
 def _any_in(keys: list[bytes], low: bytes, high: bytes) -> bool:
-    at = bisect_left(keys, low)
-    return at < len(keys) and (not high or keys[at] < high)
+    """Return True if one of the sorted `keys` is in [low, high)."""
+    first = bisect_left(keys, low)
+    return first < len(keys) and (not high or keys[first] < high)

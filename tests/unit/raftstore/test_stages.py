@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -68,7 +69,8 @@ async def test_gets_are_explained_beside_each_other_and_beside_a_profile(sim: Si
     store = sim.stores[1].store
     clock = stage_clock(store)
     clock.start()
-    gets = asyncio.gather(*(explain_get(store, sim.stores[1].peer().region_id, key) for key in (b"k", b"missing")))
+    explain = partial(explain_get, store.router, store.admission, store.runtime.tracers)
+    gets = asyncio.gather(*(explain(sim.stores[1].peer().region_id, key) for key in (b"k", b"missing")))
     await asyncio.sleep(0)
     sim.get([b"k"])  # runs the store until this later get is answered
     answers = await gets
