@@ -3,7 +3,7 @@
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 cdef enum:
-    KEY_GROUP = 8
+    KEY_GROUP = 8                       # the bytes of a key in each group; a marker byte follows them
     TIMESTAMP_BYTES = 8
     LOGICAL_BITS = 18                   # as in nokv/timestamps.py
     RECORD_VERSION = 1
@@ -16,11 +16,19 @@ cdef enum:
     WRITE_EXPIRES = 2
     WRITE_COUNTED = 4
     WRITE_FLAGS_KNOWN = 7
+    # A write record begins with a byte for the version and the kind, a byte of flags, and the start_ts. The expiry time,
+    # the key's version and the value follow if their flags are set.
     WRITE_HEADER_BYTES = 10
     SHORT_VALUE_BYTES_MAX = 1024
 
 cdef inline size_t encoded_size(size_t size) noexcept nogil:
     return (size // KEY_GROUP + 1) * (KEY_GROUP + 1)
+
+cdef inline int write_kind(const uint8_t* record) noexcept nogil:
+    return record[0] & 15
+
+cdef inline bint write_is_inline(const uint8_t* record) noexcept nogil:
+    return record[1] & WRITE_INLINE
 
 cdef inline size_t write_header_size(const uint8_t* record) noexcept nogil:
     """Return the offset of the inline value in a write record."""
@@ -33,10 +41,10 @@ cdef inline bint is_write_record(const uint8_t* record, size_t size) noexcept no
     cdef size_t header
     if size < WRITE_HEADER_BYTES or (record[0] >> 4) != RECORD_VERSION or record[1] > WRITE_FLAGS_KNOWN:
         return False
-    if (record[0] & 15) < WRITE_PUT or (record[0] & 15) > WRITE_LOCK:
+    if not WRITE_PUT <= write_kind(record) <= WRITE_LOCK:
         return False
     header = write_header_size(record)
-    return size == header or (size > header and record[1] & WRITE_INLINE)
+    return size == header or (size > header and write_is_inline(record))
 
 cdef inline uint64_t get_big_endian(const uint8_t* p) noexcept nogil:
     cdef uint64_t value = 0
@@ -44,6 +52,9 @@ cdef inline uint64_t get_big_endian(const uint8_t* p) noexcept nogil:
     for i in range(8):
         value = (value << 8) | p[i]
     return value
+
+cdef inline uint64_t write_start_ts(const uint8_t* record) noexcept nogil:
+    return get_big_endian(record + 2)
 
 cdef inline uint64_t write_expires_ms(const uint8_t* record) noexcept nogil:
     """Return the Unix millisecond at which the record's value expires, or 0 if it never does."""
@@ -56,6 +67,7 @@ cdef bytes write_record(int kind, uint64_t start_ts, bint inline_value, const ui
                         uint64_t expires_ms=*, uint64_t version=*)
 
 cdef inline void put_timestamp(uint8_t* out, uint64_t ts) noexcept nogil:
+    """Write the timestamp of a versioned key. It is inverted, so that the newest version sorts first."""
     cdef int i
     ts = ~ts
     for i in range(TIMESTAMP_BYTES):

@@ -26,6 +26,14 @@ from nokv.errors import BytesRequired, Corruption
 TS_MAX = 0xFFFFFFFFFFFFFFFF
 SHORT_VALUE_MAX = SHORT_VALUE_BYTES_MAX
 
+cdef enum:
+    FULL_GROUP = 255                # the marker of a group without padding; each padding zero lowers it by one
+    LOCK_START_TS_END = 9           # a lock record begins with its version and kind in one byte, and its start_ts
+    # the results of `_seek_committed` that are not the kind of a record
+    NO_COMMIT = 0
+    BAD_RECORD = -1
+    BAD_CURSOR = -2
+
 
 # -- keys -------------------------------------------------------------------------------------------------------------
 cdef size_t put_encoded(uint8_t* out, const uint8_t* key, size_t size) noexcept nogil:
@@ -33,14 +41,14 @@ cdef size_t put_encoded(uint8_t* out, const uint8_t* key, size_t size) noexcept 
     cdef uint8_t* start = out
     while size >= KEY_GROUP:
         memcpy(out, key, KEY_GROUP)
-        out[KEY_GROUP] = 255
+        out[KEY_GROUP] = FULL_GROUP
         out += KEY_GROUP + 1
         key += KEY_GROUP
         size -= KEY_GROUP
     memset(out, 0, KEY_GROUP)
     if size:
         memcpy(out, key, size)
-    out[KEY_GROUP] = <uint8_t>(255 - (KEY_GROUP - size))
+    out[KEY_GROUP] = <uint8_t>(FULL_GROUP - (KEY_GROUP - size))
     return <size_t>(out - start) + KEY_GROUP + 1
 
 
@@ -48,18 +56,18 @@ cdef Py_ssize_t get_decoded(uint8_t* out, const uint8_t* data, size_t size, size
     """Decode the key at the start of `data` into `out`, which has room for `size` bytes. Return its length, or -1 if malformed."""
     cdef Py_ssize_t length = 0
     cdef size_t pos = 0
-    cdef int real, i
+    cdef int key_bytes, i
     while size - pos >= KEY_GROUP + 1:
-        real = <int>data[pos + KEY_GROUP] - (255 - KEY_GROUP)
-        if real < 0:
+        key_bytes = <int>data[pos + KEY_GROUP] - (FULL_GROUP - KEY_GROUP)
+        if key_bytes < 0:
             return -1
-        memcpy(out + length, data + pos, real)
-        length += real
-        for i in range(real, KEY_GROUP):
+        memcpy(out + length, data + pos, key_bytes)
+        length += key_bytes
+        for i in range(key_bytes, KEY_GROUP):
             if data[pos + i] != 0:
                 return -1
         pos += KEY_GROUP + 1
-        if real < KEY_GROUP:
+        if key_bytes < KEY_GROUP:
             used[0] = pos
             return length
     return -1
@@ -91,9 +99,9 @@ def decode_key(bytes encoded not None):
 cdef bytes _decoded_key(const uint8_t* data, size_t size):
     cdef size_t groups = size // (KEY_GROUP + 1), used = 0
     cdef bytes out
-    if groups and size % (KEY_GROUP + 1) == 0 and 255 - KEY_GROUP <= data[size - 1] < 255:
+    if groups and size % (KEY_GROUP + 1) == 0 and FULL_GROUP - KEY_GROUP <= data[size - 1] < FULL_GROUP:
         # The last marker gives the length. If an earlier group has padding too, the decoded key is shorter.
-        out = PyBytes_FromStringAndSize(NULL, groups * KEY_GROUP - (255 - data[size - 1]))
+        out = PyBytes_FromStringAndSize(NULL, groups * KEY_GROUP - (FULL_GROUP - data[size - 1]))
         if get_decoded(<uint8_t*>PyBytes_AS_STRING(out), data, size, &used) >= 0 and used == size:
             return out
     raise Corruption(f"not a memcomparable key: {data[:min(size, <size_t>64)].hex()}")
@@ -172,7 +180,7 @@ cdef inline uint64_t _version_of(const uint8_t* record) noexcept nogil:
 cdef inline object _inline_value(bytes record):
     """Return the inline value, or None if the value is stored in `default`."""
     cdef const uint8_t* p = <const uint8_t*>PyBytes_AS_STRING(record)
-    return record[write_header_size(p):] if p[1] & WRITE_INLINE else None
+    return record[write_header_size(p):] if write_is_inline(p) else None
 
 
 cdef int _check_write(bytes record, uint64_t* start_ts) noexcept:
@@ -183,8 +191,8 @@ cdef int _check_write(bytes record, uint64_t* start_ts) noexcept:
     p = <const uint8_t*>PyBytes_AS_STRING(record)
     if not is_write_record(p, PyBytes_GET_SIZE(record)):
         return -1
-    start_ts[0] = get_big_endian(p + 2)
-    return p[0] & 15
+    start_ts[0] = write_start_ts(p)
+    return write_kind(p)
 
 
 cdef object _bad_record(bytes record):
@@ -196,7 +204,7 @@ cdef object _bad_record(bytes record):
 def lock_start_ts(bytes record not None):
     """Return the start_ts of a lock record. Raises Corruption."""
     cdef const uint8_t* p = <const uint8_t*>PyBytes_AS_STRING(record)
-    if PyBytes_GET_SIZE(record) < 9 or (p[0] >> 4) != RECORD_VERSION:
+    if PyBytes_GET_SIZE(record) < LOCK_START_TS_END or (p[0] >> 4) != RECORD_VERSION:
         raise Corruption(f"malformed lock record: {record[:32].hex()} (docs/internals/formats/mvcc.md)")
     return get_big_endian(p + 1)
 
@@ -214,8 +222,8 @@ cdef class Lifetimes:
         self.now_ms = now_ms
         self.next_ms = 0xFFFFFFFFFFFFFFFF
 
-    cdef bint over(self, const uint8_t* record) noexcept nogil:
-        """Return True if the value of this commit record has expired."""
+    cdef bint has_expired(self, const uint8_t* record) noexcept nogil:
+        """Return True if the value of this commit record has expired. Otherwise note its expiry in `next_ms`."""
         cdef uint64_t expires_ms = write_expires_ms(record)
         if expires_ms == 0:
             return False
@@ -261,7 +269,7 @@ def resolve(bytes key not None, list versions not None, object default_get not N
         if kind == WRITE_DELETE:
             return True, None
         if kind == WRITE_PUT:
-            if lifetimes.over(<const uint8_t*>PyBytes_AS_STRING(record)):
+            if lifetimes.has_expired(<const uint8_t*>PyBytes_AS_STRING(record)):
                 return True, None
             value = _inline_value(record)
             return True, _long_value(default_get, key, start_ts) if value is None else value
@@ -345,7 +353,7 @@ cdef class VisibleKeys:
         """Add the current key, which has a put, with its value."""
         cdef const uint8_t* record = <const uint8_t*>PyBytes_AS_STRING(self.record)
         cdef size_t header = write_header_size(record)
-        if out.keys_only or record[1] & WRITE_INLINE:
+        if out.keys_only or write_is_inline(record):
             return out.add(self.key, record + header, PyBytes_GET_SIZE(self.record) - header)
         out.append(self.key, _long_value(default_get, self.key, self.start_ts))
         return 0
@@ -367,6 +375,7 @@ def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get
     pair = next(plain, None)
     committed.step()
     while pair is not None or committed.key is not None:
+        # 1. Take the next key from the source that is behind, or from both if they have the same one.
         if pair is None:
             from_plain, from_committed = False, True
         else:
@@ -384,12 +393,19 @@ def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get
             if budget.rows < 0:
                 budget.stopped_at = key
                 return True
+
+        # 2. A visible commit record decides about the key. Without one, the plain record shows.
         decided = from_committed and committed.record is not None
-        visible = from_plain if not decided else (
-            committed.kind == WRITE_PUT
-            and committed.commit_ts >= floor
-            and not lifetimes.over(<const uint8_t*>PyBytes_AS_STRING(committed.record))
-        )
+        if decided:
+            visible = (
+                committed.kind == WRITE_PUT
+                and committed.commit_ts >= floor
+                and not lifetimes.has_expired(<const uint8_t*>PyBytes_AS_STRING(committed.record))
+            )
+        else:
+            visible = from_plain
+
+        # 3. The limits are tested only when there is another pair, so that True really means that something is left.
         if visible:
             if 0 < limit <= out.count or 0 < bytes_max <= out.total:
                 return True
@@ -416,12 +432,12 @@ def committed_many(Store core not None, uint64_t sequence, keys not None, uint64
     cdef Walker* walker
     cdef Cursor* c
     cdef uint8_t* target = NULL
-    cdef size_t room = 0, size, prefix, at = 0
+    cdef size_t room = 0, size, prefix
     cdef uint64_t start_ts, total = 0
     cdef list out = [], missing = []
     cdef bytes key
     cdef object value
-    cdef int found
+    cdef int kind
     core.check_open()
     view = core._view
     walker = core.take_walker(view, sequence)
@@ -430,6 +446,8 @@ def committed_many(Store core not None, uint64_t sequence, keys not None, uint64
         for key in keys:
             if key is None:
                 raise BytesRequired("a key must be bytes, not None")
+
+            # 1. Build the engine's internal key for the newest version that the reader may see.
             prefix = 1 + encoded_size(PyBytes_GET_SIZE(key))
             size = prefix + TIMESTAMP_BYTES + TRAILER_SIZE
             if size > room:
@@ -442,18 +460,20 @@ def committed_many(Store core not None, uint64_t sequence, keys not None, uint64
             put_encoded(target + 1, <const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
             put_timestamp(target + prefix, ts)
             put_trailer(target + prefix + TIMESTAMP_BYTES, sequence, 255)
+
+            # 2. Find the record that decides, and take the value from it or from the family `default`.
             value = None
             start_ts = 0
-            found = _seek_committed(c, target, size, prefix, sequence, &start_ts)
-            if found == -2:
+            kind = _seek_committed(c, target, size, prefix, sequence, &start_ts)
+            if kind == BAD_CURSOR:
                 view.version.raise_status(c.status)
                 raise Corruption("a cursor failed without a reason")
-            if found == -1:
+            if kind == BAD_RECORD:
                 raise _bad_record(c.value.data[:c.value.size])
-            if found == 0:
-                missing.append(at)
-            elif found == WRITE_PUT and not lifetimes.over(c.value.data):
-                if c.value.data[1] & WRITE_INLINE:
+            if kind == NO_COMMIT:
+                missing.append(len(out))
+            elif kind == WRITE_PUT and not lifetimes.has_expired(c.value.data):
+                if write_is_inline(c.value.data):
                     value = c.value.data[write_header_size(c.value.data):c.value.size]
                 elif unread is not None:
                     unread.append((default_family, versioned_key(key, start_ts)))
@@ -462,7 +482,6 @@ def committed_many(Store core not None, uint64_t sequence, keys not None, uint64
                     if value is None:
                         raise Corruption(f"the value of {key[:64]!r} at start_ts {start_ts} is missing from default")
             out.append(value)
-            at += 1
             if value is not None:
                 total += <uint64_t>PyBytes_GET_SIZE(value)
                 if bytes_max and total >= bytes_max:
@@ -477,41 +496,37 @@ cdef int _seek_committed(Cursor* c, const uint8_t* target, size_t size, size_t p
                          uint64_t* start_ts) noexcept nogil:
     """Move the cursor to the newest visible put or delete at or after `target`, and return its kind.
 
-    Returns 0 if there is none, -1 for a malformed record, and -2 if the cursor failed.
+    Return NO_COMMIT if there is none, or BAD_RECORD or BAD_CURSOR. The first `prefix` bytes of `target` name the user key.
     """
-    cdef Slice key
-    cdef uint8_t deleted[9]
-    cdef uint64_t packed
-    cdef bint has_deleted = False
+    cdef uint8_t last_timestamp[TIMESTAMP_BYTES]
+    cdef bint has_last = False, is_older_copy
+    cdef uint64_t trailer
     cdef int kind
-    key.data = target
-    key.size = size
-    c.ops.seek(c, key)
+    c.ops.seek(c, Slice(target, size))
     while c.valid:
         if c.key.size != size or memcmp(c.key.data, target, prefix) != 0:
-            return 0
-        packed = read_trailer(c.key.data + size - TRAILER_SIZE)
-        if (packed >> 8) <= sequence and not (
-            has_deleted and memcmp(deleted, c.key.data + prefix, TIMESTAMP_BYTES) == 0
-        ):
-            # Only the newest entry of a versioned key counts. The entries after it are older copies of the same record.
-            memcpy(deleted, c.key.data + prefix, TIMESTAMP_BYTES)
-            has_deleted = True
-            if (packed & 255) == KIND_PUT:
+            return NO_COMMIT
+        trailer = read_trailer(c.key.data + size - TRAILER_SIZE)
+        # Only the newest entry of a versioned key counts. The entries after it are older copies of the same record.
+        is_older_copy = has_last and memcmp(last_timestamp, c.key.data + prefix, TIMESTAMP_BYTES) == 0
+        if (trailer >> 8) <= sequence and not is_older_copy:
+            memcpy(last_timestamp, c.key.data + prefix, TIMESTAMP_BYTES)
+            has_last = True
+            if (trailer & 255) == KIND_PUT:     # Otherwise a sweep has deleted the record.
                 if not is_write_record(c.value.data, c.value.size):
-                    return -1
-                kind = c.value.data[0] & 15
+                    return BAD_RECORD
+                kind = write_kind(c.value.data)
                 if kind == WRITE_PUT or kind == WRITE_DELETE:
-                    start_ts[0] = get_big_endian(c.value.data + 2)
+                    start_ts[0] = write_start_ts(c.value.data)
                     return kind
         c.ops.next(c)
-    return -2 if c.status < 0 else 0
+    return BAD_CURSOR if c.status < 0 else NO_COMMIT
 
 
 # -- apply ------------------------------------------------------------------------------------------------------------
 cdef int _check_batch(const uint8_t* data, size_t size) noexcept nogil:
     """Return 1 if the payload of a Raft entry is a well-formed write batch, else 0. This runs before anything is applied."""
-    cdef Reader r, g
+    cdef Reader r, group
     cdef uint8_t kind = 0, command = 0
     cdef uint64_t number = 0, groups = 0, count = 0, i, j
     cdef const uint8_t* p = NULL
@@ -523,19 +538,19 @@ cdef int _check_batch(const uint8_t* data, size_t size) noexcept nogil:
     for i in range(groups):
         if not read_fixed64(&r, &number) or number == 0 or not read_bytes(&r, &p, &n):
             return 0
-        if not open_packed(p, n, &g, &kind) or kind != GROUP_WRITES:
+        if not open_packed(p, n, &group, &kind) or kind != GROUP_WRITES:
             return 0
-        if not read_varint(&g, &count) or count > COMMANDS_MAX:
+        if not read_varint(&group, &count) or count > COMMANDS_MAX:
             return 0
         for j in range(count):
-            if not read_byte(&g, &command) or not read_bytes(&g, &p, &n) or n > WRITE_KEY_BYTES_MAX:
+            if not read_byte(&group, &command) or not read_bytes(&group, &p, &n) or n > WRITE_KEY_BYTES_MAX:
                 return 0
             if command == COMMAND_PUT:
-                if not read_bytes(&g, &p, &n) or n > VALUE_BYTES_MAX:
+                if not read_bytes(&group, &p, &n) or n > VALUE_BYTES_MAX:
                     return 0
             elif command != COMMAND_DELETE:
                 return 0
-        if left(&g):
+        if left(&group):
             return 0
     return left(&r) == 0
 
@@ -545,7 +560,7 @@ def apply_batch(bytes payload not None, WriteBatch batch not None, int write_fam
 
     Returns None if the payload is not a write batch. Nothing has been added then, on any replica.
     """
-    cdef Reader r, g
+    cdef Reader r, group
     cdef uint8_t kind = 0, command = 0
     cdef uint64_t proposal_id = 0, max_ts = 0, commit_ts = 0, groups = 0, count = 0, i, j
     cdef const uint8_t* key = NULL
@@ -557,6 +572,8 @@ def apply_batch(bytes payload not None, WriteBatch batch not None, int write_fam
     cdef size_t size = PyBytes_GET_SIZE(payload)
     if not _check_batch(data, size):
         return None
+
+    # The payload is well formed, so none of the following reads can fail.
     open_checked(data, size, &r, &kind)
     read_fixed64(&r, &proposal_id)
     read_fixed64(&r, &max_ts)
@@ -564,16 +581,16 @@ def apply_batch(bytes payload not None, WriteBatch batch not None, int write_fam
     for i in range(groups):
         read_fixed64(&r, &commit_ts)
         read_bytes(&r, &value, &value_size)
-        open_checked(value, value_size, &g, &kind)
-        read_varint(&g, &count)
+        open_checked(value, value_size, &group, &kind)
+        read_varint(&group, &count)
         for j in range(count):
-            read_byte(&g, &command)
-            read_bytes(&g, &key, &key_size)
+            read_byte(&group, &command)
+            read_bytes(&group, &key, &key_size)
             versioned = encoded_key(key, key_size, True, commit_ts)
             if command == COMMAND_DELETE:
                 record = write_record(WRITE_DELETE, commit_ts, False, NULL, 0)
             else:
-                read_bytes(&g, &value, &value_size)
+                read_bytes(&group, &value, &value_size)
                 if value_size <= SHORT_VALUE_BYTES_MAX:
                     record = write_record(WRITE_PUT, commit_ts, True, value, value_size)
                 else:

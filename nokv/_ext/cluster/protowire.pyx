@@ -20,6 +20,16 @@ cdef enum:      # wire types
     SIZED = 2
     FIXED32 = 5
 
+cdef enum:      # field numbers, by message
+    REQUEST_GROUPS = 1, REQUEST_DROPPED = 2
+    GROUP_ID = 1, GROUP_CONTEXT = 2, GROUP_WRITE = 3, GROUP_DEADLINE_MS = 4, GROUP_READ_TS = 5, GROUP_COMMANDS = 6
+    GROUP_ANSWER_BYTES_MAX = 7, GROUP_MORE = 8, GROUP_FOLLOWER = 9, GROUP_PASSING = 10, GROUP_TS_REACHED = 11, GROUP_KEY_REGIONS = 12
+    CONTEXT_REGION_ID = 1, CONTEXT_EPOCH = 2, CONTEXT_STORE_ID = 3
+    EPOCH_CONF_VERSION = 1, EPOCH_VERSION = 2
+    RESPONSE_REPLIES = 1, RESPONSE_CLUSTER_V3 = 2
+    REPLY_ID = 1, REPLY_ERROR = 2, REPLY_RESULTS = 3, REPLY_COMMIT_TS = 4, REPLY_MORE = 5, REPLY_READ_TS = 6, REPLY_WAITED_MS = 7
+    RAFT_FROM_NODE = 1, RAFT_PAYLOAD = 2, RAFT_TO_NODE = 3
+
 
 @cython.final
 @cython.no_gc
@@ -102,34 +112,35 @@ cdef inline size_t number_size(uint64_t value) noexcept:
 
 cdef int put_group(Writer* w, RegionCommands group) except -1:
     cdef size_t epoch_size = number_size(group.conf_version) + number_size(group.version)
-    put_number(w, 1, group.request_id)
-    put_head(w, 2, number_size(group.region_id) + 2 + epoch_size + number_size(group.store_id))
-    put_number(w, 1, group.region_id)
-    put_head(w, 2, epoch_size)
-    put_number(w, 1, group.conf_version)
-    put_number(w, 2, group.version)
-    put_number(w, 3, group.store_id)
-    put_number(w, 3, group.write)
-    put_number(w, 4, group.deadline_ms)
-    put_number(w, 5, group.read_ts)
-    put_bytes(w, 6, group.commands)
-    put_number(w, 7, group.answer_bytes_max)
-    put_number(w, 8, group.more)
-    put_number(w, 9, group.follower)
-    put_numbers(w, 10, group.passing)
-    put_number(w, 11, group.ts_reached)
-    put_numbers(w, 12, group.key_regions)
+    put_number(w, GROUP_ID, group.request_id)
+    # The tag and the length of the epoch take two bytes, because it is shorter than 128.
+    put_head(w, GROUP_CONTEXT, number_size(group.region_id) + 2 + epoch_size + number_size(group.store_id))
+    put_number(w, CONTEXT_REGION_ID, group.region_id)
+    put_head(w, CONTEXT_EPOCH, epoch_size)
+    put_number(w, EPOCH_CONF_VERSION, group.conf_version)
+    put_number(w, EPOCH_VERSION, group.version)
+    put_number(w, CONTEXT_STORE_ID, group.store_id)
+    put_number(w, GROUP_WRITE, group.write)
+    put_number(w, GROUP_DEADLINE_MS, group.deadline_ms)
+    put_number(w, GROUP_READ_TS, group.read_ts)
+    put_bytes(w, GROUP_COMMANDS, group.commands)
+    put_number(w, GROUP_ANSWER_BYTES_MAX, group.answer_bytes_max)
+    put_number(w, GROUP_MORE, group.more)
+    put_number(w, GROUP_FOLLOWER, group.follower)
+    put_numbers(w, GROUP_PASSING, group.passing)
+    put_number(w, GROUP_TS_REACHED, group.ts_reached)
+    put_numbers(w, GROUP_KEY_REGIONS, group.key_regions)
     return 0
 
 
 cdef int put_reply(Writer* w, RegionReply reply) except -1:
-    put_number(w, 1, reply.request_id)
-    put_bytes(w, 2, reply.error)
-    put_bytes(w, 3, reply.results)
-    put_number(w, 4, reply.commit_ts)
-    put_number(w, 5, reply.more)
-    put_number(w, 6, reply.read_ts)
-    put_number(w, 7, reply.waited_ms)
+    put_number(w, REPLY_ID, reply.request_id)
+    put_bytes(w, REPLY_ERROR, reply.error)
+    put_bytes(w, REPLY_RESULTS, reply.results)
+    put_number(w, REPLY_COMMIT_TS, reply.commit_ts)
+    put_number(w, REPLY_MORE, reply.more)
+    put_number(w, REPLY_READ_TS, reply.read_ts)
+    put_number(w, REPLY_WAITED_MS, reply.waited_ms)
     return 0
 
 
@@ -138,9 +149,9 @@ cdef int put_request(Writer* w, list groups, tuple dropped) except -1:
     for group in groups:
         measure = Writer(NULL, 0)
         put_group(&measure, <RegionCommands?>group)
-        put_head(w, 1, measure.size)
+        put_head(w, REQUEST_GROUPS, measure.size)
         put_group(w, <RegionCommands>group)
-    return put_numbers(w, 2, dropped)
+    return put_numbers(w, REQUEST_DROPPED, dropped)
 
 
 cdef int put_response(Writer* w, list replies, bint cluster_v3) except -1:
@@ -148,16 +159,16 @@ cdef int put_response(Writer* w, list replies, bint cluster_v3) except -1:
     for reply in replies:
         measure = Writer(NULL, 0)
         put_reply(&measure, <RegionReply?>reply)
-        put_head(w, 1, measure.size)
+        put_head(w, RESPONSE_REPLIES, measure.size)
         put_reply(w, <RegionReply>reply)
-    put_number(w, 2, cluster_v3)
+    put_number(w, RESPONSE_CLUSTER_V3, cluster_v3)
     return 0
 
 
 cdef int put_raft_batch(Writer* w, uint64_t from_node, uint64_t to_node, bytes payload) except -1:
-    put_number(w, 1, from_node)
-    put_bytes(w, 2, payload)
-    put_number(w, 3, to_node)
+    put_number(w, RAFT_FROM_NODE, from_node)
+    put_bytes(w, RAFT_PAYLOAD, payload)
+    put_number(w, RAFT_TO_NODE, to_node)
     return 0
 
 
@@ -214,7 +225,7 @@ cdef int next_field(Reader* r, Field* field) except -1:
     cdef size_t size = 0
     if left(r) == 0:
         return 0
-    if not read_varint(r, &tag) or tag < 8 or tag >> 32:
+    if not read_varint(r, &tag) or tag < 8 or tag >> 32:     # A field number is at least 1, and a tag has 32 bits.
         return malformed()
     field.number, field.kind = <uint32_t>(tag >> 3), <int>(tag & 7)
     if field.kind == VARINT:
@@ -252,15 +263,15 @@ cdef list add_numbers(list numbers, Field* field):
 cdef int read_context(Reader r, RegionCommands group) except -1:
     cdef Field field, inner
     while next_field(&r, &field):
-        if field.kind == VARINT and field.number == 1:
+        if field.kind == VARINT and field.number == CONTEXT_REGION_ID:
             group.region_id = field.value
-        elif field.kind == VARINT and field.number == 3:
+        elif field.kind == VARINT and field.number == CONTEXT_STORE_ID:
             group.store_id = field.value
-        elif field.kind == SIZED and field.number == 2:
+        elif field.kind == SIZED and field.number == CONTEXT_EPOCH:
             while next_field(&field.body, &inner):
-                if inner.kind == VARINT and inner.number == 1:
+                if inner.kind == VARINT and inner.number == EPOCH_CONF_VERSION:
                     group.conf_version = inner.value
-                elif inner.kind == VARINT and inner.number == 2:
+                elif inner.kind == VARINT and inner.number == EPOCH_VERSION:
                     group.version = inner.value
     return 0
 
@@ -270,31 +281,31 @@ cdef RegionCommands read_group(Reader r):
     cdef list passing = None, key_regions = None
     cdef Field field
     while next_field(&r, &field):
-        if field.number == 10:
+        if field.number == GROUP_PASSING:
             passing = add_numbers(passing, &field)
-        elif field.number == 12:
+        elif field.number == GROUP_KEY_REGIONS:
             key_regions = add_numbers(key_regions, &field)
         elif field.kind == SIZED:
-            if field.number == 2:
+            if field.number == GROUP_CONTEXT:
                 read_context(field.body, group)
-            elif field.number == 6:
+            elif field.number == GROUP_COMMANDS:
                 group.commands = bytes_of(&field)
         elif field.kind == VARINT:
-            if field.number == 1:
+            if field.number == GROUP_ID:
                 group.request_id = field.value
-            elif field.number == 3:
+            elif field.number == GROUP_WRITE:
                 group.write = field.value != 0
-            elif field.number == 4:
+            elif field.number == GROUP_DEADLINE_MS:
                 group.deadline_ms = <uint32_t>field.value
-            elif field.number == 5:
+            elif field.number == GROUP_READ_TS:
                 group.read_ts = field.value
-            elif field.number == 7:
+            elif field.number == GROUP_ANSWER_BYTES_MAX:
                 group.answer_bytes_max = <uint32_t>field.value
-            elif field.number == 8:
+            elif field.number == GROUP_MORE:
                 group.more = field.value != 0
-            elif field.number == 9:
+            elif field.number == GROUP_FOLLOWER:
                 group.follower = field.value != 0
-            elif field.number == 11:
+            elif field.number == GROUP_TS_REACHED:
                 group.ts_reached = field.value != 0
     if passing is not None:
         group.passing = tuple(passing)
@@ -308,20 +319,20 @@ cdef RegionReply read_reply(Reader r):
     cdef Field field
     while next_field(&r, &field):
         if field.kind == SIZED:
-            if field.number == 2:
+            if field.number == REPLY_ERROR:
                 reply.error = bytes_of(&field)
-            elif field.number == 3:
+            elif field.number == REPLY_RESULTS:
                 reply.results = bytes_of(&field)
         elif field.kind == VARINT:
-            if field.number == 1:
+            if field.number == REPLY_ID:
                 reply.request_id = field.value
-            elif field.number == 4:
+            elif field.number == REPLY_COMMIT_TS:
                 reply.commit_ts = field.value
-            elif field.number == 5:
+            elif field.number == REPLY_MORE:
                 reply.more = field.value != 0
-            elif field.number == 6:
+            elif field.number == REPLY_READ_TS:
                 reply.read_ts = field.value
-            elif field.number == 7:
+            elif field.number == REPLY_WAITED_MS:
                 reply.waited_ms = field.value
     return reply
 
@@ -332,9 +343,9 @@ def decode_request(bytes data not None):
     cdef list groups = [], dropped = []
     cdef Field field
     while next_field(&r, &field):
-        if field.number == 1 and field.kind == SIZED:
+        if field.number == REQUEST_GROUPS and field.kind == SIZED:
             groups.append(read_group(field.body))
-        elif field.number == 2:
+        elif field.number == REQUEST_DROPPED:
             add_numbers(dropped, &field)
     return groups, dropped
 
@@ -346,9 +357,9 @@ def decode_response(bytes data not None):
     cdef bint cluster_v3 = False
     cdef Field field
     while next_field(&r, &field):
-        if field.number == 1 and field.kind == SIZED:
+        if field.number == RESPONSE_REPLIES and field.kind == SIZED:
             replies.append(read_reply(field.body))
-        elif field.number == 2 and field.kind == VARINT:
+        elif field.number == RESPONSE_CLUSTER_V3 and field.kind == VARINT:
             cluster_v3 = field.value != 0
     return replies, cluster_v3
 
@@ -360,10 +371,10 @@ def decode_raft_batch(bytes data not None):
     cdef bytes payload = b""
     cdef Field field
     while next_field(&r, &field):
-        if field.number == 1 and field.kind == VARINT:
+        if field.number == RAFT_FROM_NODE and field.kind == VARINT:
             from_node = field.value
-        elif field.number == 2 and field.kind == SIZED:
+        elif field.number == RAFT_PAYLOAD and field.kind == SIZED:
             payload = bytes_of(&field)
-        elif field.number == 3 and field.kind == VARINT:
+        elif field.number == RAFT_TO_NODE and field.kind == VARINT:
             to_node = field.value
     return from_node, to_node, payload

@@ -15,8 +15,9 @@ from libc.string cimport memcmp
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, put_trailer, read_trailer
 from nokv._ext.cluster.mvcc cimport (
     LOGICAL_BITS,
-    RECORD_VERSION, SHORT_VALUE_BYTES_MAX, TIMESTAMP_BYTES, WRITE_DELETE, WRITE_INLINE, WRITE_PUT, encoded_key, encoded_size,
-    get_big_endian, get_timestamp, is_write_record, put_encoded, put_timestamp, write_expires_ms, write_header_size, write_record,
+    RECORD_VERSION, SHORT_VALUE_BYTES_MAX, TIMESTAMP_BYTES, WRITE_DELETE, WRITE_PUT, encoded_key, encoded_size,
+    get_big_endian, get_timestamp, is_write_record, put_encoded, put_timestamp, write_expires_ms, write_header_size,
+    write_is_inline, write_kind, write_record, write_start_ts,
 )
 from nokv._ext.read.view cimport Store, View, Walker
 
@@ -37,10 +38,17 @@ cdef enum:
     # records of the family `lock`
     LOCK_LONG = 1
     LOCK_EXPIRES = 2
-    LOCK_HEADER_BYTES = 26
     KIND_OUTCOME = 8
+    OUTCOME_BYTES = 17              # version and kind, start_ts, commit_ts
+    # the offsets in a lock record, after the byte with its version and kind
+    LOCK_START_TS = 1
+    LOCK_FLAGS = 9
+    LOCK_TTL_MS = 10
+    LOCK_MIN_COMMIT_TS = 14
+    LOCK_PRIMARY_SIZE = 22
+    LOCK_HEADER_BYTES = 26
     # states of a key
-    UNUSUAL = 0
+    UNUSUAL = 0                     # the step is left to Python
     FREE = 1
     OVERTAKEN = 2                   # it was committed since the transaction's start_ts
 
@@ -116,7 +124,7 @@ cdef class GroupRun:
         """Add the records of a step, and return the timestamp of its answer. Return TS_MAX if the step is unusual."""
         cdef int kind = step.kind._value_
         cdef uint64_t start_ts = step.start_ts, after_ts = 0, value_ttl_ms = 0, ts
-        cdef bint visible = True
+        cdef bint visible = True    # False for locks whose commit timestamp a later step chooses
         mutations = step.mutations
         if not mutations or start_ts >= TIMESTAMP_LIMIT:
             return TS_MAX
@@ -124,9 +132,13 @@ cdef class GroupRun:
             self.add(LOCK, key_at(mutations[0][0], start_ts), None)
             self.newest_ts = max(self.newest_ts, start_ts)
             return 0
+
+        # 1. The engine does not have the records of the earlier steps yet, so their keys cannot be checked here.
         for key, _ in mutations:
             if key in self.written:
                 return TS_MAX
+
+        # 2. Check the keys, and add the records.
         if kind == COMMIT:
             ts = step.commit_ts
             if ts >= TIMESTAMP_LIMIT or not self.commit(mutations, start_ts, ts, step.records_outcome):
@@ -141,23 +153,26 @@ cdef class GroupRun:
                     return TS_MAX
             ts = max(self.newest_ts, start_ts, after_ts) + 1
             overtaken = self.check(mutations, checks, start_ts, after_ts, ts)
+            # A commit since `start_ts` is a conflict, unless the step is blind (`WriteStep.is_blind`).
             if overtaken is None or (overtaken and checks is None and not step.waits_for_locks):
                 return TS_MAX
             if kind == PREWRITE:
                 visible = self.prewrite(step, start_ts, ts, overtaken)
+                if checks:
+                    self.exclusive.update(checks)
             else:
                 expires_ms = min(max(now_ms, ts >> LOGICAL_BITS) + 1 + value_ttl_ms, EXPIRY_LIMIT) if value_ttl_ms else 0
                 self.commit_at_once(step, start_ts, ts, expires_ms, overtaken)
-            if kind == PREWRITE and checks:
-                self.exclusive.update(checks)
         else:
             return TS_MAX
+
+        # 3. Note what the later steps of the group, and the reads beside it, must respect.
         for key, _ in mutations:
             self.written.add(key)
             if kind != COMMIT_AT_ONCE:
                 self.exclusive.add(key)
         self.newest_ts = max(self.newest_ts, start_ts, ts if visible else 0)
-        if visible and ts and not 0 < self.commit_ts < ts:
+        if visible and ts and (self.commit_ts == 0 or ts < self.commit_ts):
             self.commit_ts = ts
         return ts
 
@@ -168,16 +183,16 @@ cdef class GroupRun:
     cdef list check(self, mutations, dict checks, uint64_t start_ts, uint64_t after_ts, uint64_t commit_ts):
         """Return the written keys that are overtaken, or None if a key is unusual or has another value than in `checks`."""
         cdef list overtaken = []
-        cdef dict left = checks.copy() if checks else None
+        cdef dict unchecked = checks.copy() if checks else None
         cdef int state
         for key, _ in mutations:
-            state = self.state_of(key, left.pop(key, None) if left else None, start_ts, after_ts, commit_ts)
+            state = self.state_of(key, unchecked.pop(key, None) if unchecked else None, start_ts, after_ts, commit_ts)
             if state == UNUSUAL:
                 return None
             if state == OVERTAKEN:
                 overtaken.append(key)
-        if left:
-            for key, digest in left.items():
+        if unchecked:                    # These keys were only read, so only their values matter.
+            for key, digest in unchecked.items():
                 if key in self.written or self.state_of(key, digest, TS_MAX, 0, commit_ts) == UNUSUAL:
                     return None
         return overtaken
@@ -192,10 +207,12 @@ cdef class GroupRun:
         cdef bytes target_bytes = PyBytes_FromStringAndSize(NULL, size)
         cdef uint8_t* target = <uint8_t*>PyBytes_AS_STRING(target_bytes)
         cdef Slice sought
-        cdef uint64_t packed, ts, last_ts = 0, long_at = 0, expires_ms
+        cdef uint64_t trailer, ts, last_ts = 0, long_value_ts = 0, expires_ms
         cdef bint any_entry = False, any_record = False, ended_early = False
         cdef int state = FREE, kind
         value = None
+
+        # 1. Seek to the key's newest record, unless it is locked.
         target[0] = self.write_family
         put_encoded(target + 1, <const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
         if self.locked and target_bytes[1:prefix] in self.locked:
@@ -204,31 +221,33 @@ cdef class GroupRun:
         put_trailer(target + prefix + TIMESTAMP_BYTES, self.sequence, 255)
         sought.data, sought.size = target, size
         c.ops.seek(c, sought)
+
+        # 2. Go through its records, newest first, down to `start_ts`. The first one has the present value.
         while c.valid and c.key.size == size and memcmp(c.key.data, target, prefix) == 0:
-            packed, ts = read_trailer(c.key.data + size - TRAILER_SIZE), get_timestamp(c.key.data + prefix)
+            trailer, ts = read_trailer(c.key.data + size - TRAILER_SIZE), get_timestamp(c.key.data + prefix)
             # Only the newest entry of a versioned key counts. Those after it are older copies of the same record.
-            if (packed >> 8) <= self.sequence and not (any_entry and ts == last_ts):
+            if (trailer >> 8) <= self.sequence and not (any_entry and ts == last_ts):
                 any_entry, last_ts = True, ts
-                if (packed & 255) != KIND_DELETE:
-                    if (packed & 255) != KIND_PUT or not is_write_record(c.value.data, c.value.size):
+                if (trailer & 255) != KIND_DELETE:
+                    if (trailer & 255) != KIND_PUT or not is_write_record(c.value.data, c.value.size):
                         return UNUSUAL
-                    kind = c.value.data[0] & 15
+                    kind = write_kind(c.value.data)
                     if kind != WRITE_PUT and kind != WRITE_DELETE:
                         return UNUSUAL
                     if not any_record and digest is not None and kind == WRITE_PUT:
                         expires_ms = write_expires_ms(c.value.data)
                         if not 0 < expires_ms <= commit_ts >> LOGICAL_BITS:
-                            if c.value.data[1] & WRITE_INLINE:
+                            if write_is_inline(c.value.data):
                                 value = c.value.data[write_header_size(c.value.data):c.value.size]
                             else:
-                                long_at = get_big_endian(c.value.data + 2)
-                                if not long_at:
+                                long_value_ts = write_start_ts(c.value.data)
+                                if not long_value_ts:
                                     return UNUSUAL
                     any_record = True
                     if ts < start_ts:
                         break
-                    if ts == start_ts or get_big_endian(c.value.data + 2) == start_ts:
-                        return UNUSUAL
+                    if ts == start_ts or write_start_ts(c.value.data) == start_ts:
+                        return UNUSUAL      # It is the step's own earlier attempt, or has the key of its rollback record.
                     state = OVERTAKEN
                     if ts <= after_ts:
                         ended_early = True
@@ -236,12 +255,15 @@ cdef class GroupRun:
             c.ops.next(c)
         if c.status < 0:
             return UNUSUAL          # the caller reads the key again, and reports the error
+        # The search has not come as far as `start_ts`, where the transaction's rollback record would be.
         if ended_early and self.read(self.write_family, key_at(key, start_ts)) is not None:
             return UNUSUAL
+
+        # 3. Compare the value. It is in the record, in the family `default`, or among the promoted data.
         if digest is None:
             return state
-        if long_at:
-            value = self.read(self.default_family, key_at(key, long_at))
+        if long_value_ts:
+            value = self.read(self.default_family, key_at(key, long_value_ts))
             if value is None:
                 return UNUSUAL
         elif not any_record:
@@ -285,15 +307,15 @@ cdef class GroupRun:
         cdef uint8_t[8] expiry
         cdef bint apart
         secondaries = step.secondaries
-        put_number(head + 1, start_ts, 8)
-        put_number(head + 10, ttl_ms, 4)
-        put_number(head + 14, min_commit_ts, 8)
-        put_number(head + 22, len(primary), 4)
+        put_number(head + LOCK_START_TS, start_ts, 8)
+        put_number(head + LOCK_TTL_MS, ttl_ms, 4)
+        put_number(head + LOCK_MIN_COMMIT_TS, min_commit_ts, 8)
+        put_number(head + LOCK_PRIMARY_SIZE, len(primary), 4)
         for key, value in step.mutations:
             expires_ms = expiries.get(key, 0) if expiries else 0
             apart = value is not None and self.store_apart(key, value, start_ts, overtaken)
             head[0] = (RECORD_VERSION << 4) | (WRITE_DELETE if value is None else WRITE_PUT)
-            head[9] = (LOCK_LONG if apart else 0) | (LOCK_EXPIRES if expires_ms else 0)
+            head[LOCK_FLAGS] = (LOCK_LONG if apart else 0) | (LOCK_EXPIRES if expires_ms else 0)
             put_number(expiry, expires_ms, 8)
             pieces = (head[:LOCK_HEADER_BYTES], primary, expiry[:8 if expires_ms else 0], b"" if apart or value is None else value)
             self.add(LOCK, lock_key(key), b"".join(pieces))
@@ -326,36 +348,37 @@ cdef bytes committed_lock(bytes lock, uint64_t start_ts, uint64_t commit_ts):
     cdef uint64_t expires_ms = 0
     cdef int kind
     cdef bint is_inline
-    if size < LOCK_HEADER_BYTES or p[0] >> 4 != RECORD_VERSION or p[9] & ~(LOCK_LONG | LOCK_EXPIRES):
+    if size < LOCK_HEADER_BYTES or p[0] >> 4 != RECORD_VERSION or p[LOCK_FLAGS] & ~(LOCK_LONG | LOCK_EXPIRES):
         return None
     kind = p[0] & 15
-    if kind != WRITE_PUT and (kind != WRITE_DELETE or p[9]):
+    if kind != WRITE_PUT and (kind != WRITE_DELETE or p[LOCK_FLAGS]):
         return None
-    if get_big_endian(p + 1) != start_ts or get_big_endian(p + 14) > commit_ts:
+    if get_big_endian(p + LOCK_START_TS) != start_ts or get_big_endian(p + LOCK_MIN_COMMIT_TS) > commit_ts:
         return None
-    at = LOCK_HEADER_BYTES + (get_big_endian(p + 18) & 0xFFFFFFFFu)     # after the primary key
+    # Skip the primary key. Its size is the last four of the header's last eight bytes.
+    at = LOCK_HEADER_BYTES + (get_big_endian(p + LOCK_HEADER_BYTES - 8) & 0xFFFFFFFFu)
     if at > size:
         return None
-    if p[9] & LOCK_EXPIRES:
+    if p[LOCK_FLAGS] & LOCK_EXPIRES:
         if size - at < 8:
             return None
         expires_ms, at = get_big_endian(p + at), at + 8
         if not expires_ms:
             return None
-    is_inline = kind == WRITE_PUT and not p[9] & LOCK_LONG
+    is_inline = kind == WRITE_PUT and not p[LOCK_FLAGS] & LOCK_LONG
     if size > at and not is_inline:
         return None
     return write_record(kind, start_ts, is_inline, p + at, size - at, expires_ms)
 
 
 cdef bytes outcome_record(uint64_t start_ts, uint64_t commit_ts, secondaries):
-    cdef uint8_t[17] head
+    cdef uint8_t[OUTCOME_BYTES] head
     cdef uint8_t[4] length
     cdef bytes key
     head[0] = (RECORD_VERSION << 4) | KIND_OUTCOME
     put_number(head + 1, start_ts, 8)
     put_number(head + 9, commit_ts, 8)
-    cdef list pieces = [head[:17]]
+    cdef list pieces = [head[:OUTCOME_BYTES]]
     for key in secondaries:
         put_number(length, len(key), 4)
         pieces.append(length[:4])

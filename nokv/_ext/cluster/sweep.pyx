@@ -5,6 +5,9 @@ record are hidden from all of them. If the deciding record is a delete, has expi
 removed as well, and so are rollback records. Adjacent garbage is removed with one range delete, which readers skip and compactions
 drop unread.
 
+A sweep walks the family `write` without the GIL. `_examine_key` describes the versions of one key in a `Sweep`, and most keys have
+no garbage, so the GIL is taken only for those that have. Their deletes are gathered in a `Run`.
+
 `sweep` only reads. If it is given a batch, nothing may be written between the call and the write of that batch.
 
 `find_commits` is another pass over stored records, which deletes nothing. `index_batch` does for a batch what
@@ -15,15 +18,15 @@ See docs/internals/formats/mvcc.md.
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint64_t
-from libc.stdlib cimport free, realloc
+from libc.stdlib cimport free
 from libc.string cimport memcmp, memcpy, memmove, memset
 
 from nokv._ext.cluster.mvcc cimport (
-    KEY_GROUP, LOGICAL_BITS,
-    TIMESTAMP_BYTES, WRITE_DELETE, WRITE_INLINE, WRITE_LOCK, WRITE_PUT, WRITE_ROLLBACK, get_big_endian, get_decoded, get_timestamp,
-    is_write_record, put_timestamp, write_expires_ms,
+    KEY_GROUP, LOGICAL_BITS, TIMESTAMP_BYTES, WRITE_DELETE, WRITE_LOCK, WRITE_PUT, WRITE_ROLLBACK, get_decoded, get_timestamp,
+    is_write_record, put_timestamp, write_expires_ms, write_is_inline, write_kind, write_start_ts,
 )
 from nokv._ext.base.batch cimport BATCH_HEADER_SIZE, WriteBatch
+from nokv._ext.base.buffer cimport Buffer, append, reserve
 from nokv._ext.base.codec cimport Reader, read_byte, read_bytes, reader
 from nokv._ext.base.cursor cimport (
     CURSOR_OK, KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, compare_bytes, put_trailer, read_trailer,
@@ -35,9 +38,10 @@ from nokv._ext.read.view cimport Store, View
 from nokv.errors import Corruption
 
 cdef enum:
-    STEPS_MAX = 4                       # after this many versions of a key, seek instead of stepping
+    VERSIONS_MAX = 4                    # after this many versions of a key, seek instead of stepping
     LOOKUP_ENTRIES = 32                 # looking for a promoted record takes as long as reading this many entries
     DROP_ENTRIES = 2                    # and so does deleting the garbage of a key
+    # The functions that run without the GIL return these, or 1 for a record or key, or 0 at the end.
     BAD_RECORD = -1
     BAD_CURSOR = -2
     NO_MEMORY = -3
@@ -49,17 +53,13 @@ _KNOBS = {"POINTS_MAX": <size_t>&POINTS_MAX}
 cdef uint64_t NEVER = 0xFFFFFFFFFFFFFFFF
 cdef uint64_t GOLDEN_RATIO = 0x9E3779B97F4A7C15     # of 2**64; its multiples spread evenly
 
-cdef struct Buffer:
-    uint8_t* data
-    size_t size
-    size_t room
-
-cdef struct Old:                        # a version to delete
+cdef struct OldVersion:                 # a version to delete
     uint64_t commit_ts
     uint64_t start_ts
     bint long_value
 
 cdef struct Sweep:
+    # the arguments
     uint8_t family
     uint64_t sequence
     uint64_t safe
@@ -71,6 +71,7 @@ cdef struct Sweep:
     uint64_t next_ms                    # the earliest expiry among the other values
     const uint8_t* high                 # encoded; size 0: to the end of the family
     size_t high_size
+    # the work so far
     uint64_t seen
     uint64_t lookups                    # of promoted records
     uint64_t dropped_keys
@@ -82,45 +83,43 @@ cdef struct Sweep:
     # what was found out about `key`
     bint stays                          # a record of it stays
     int kind                            # of the record that decides, or 0
-    Old decided
-    uint64_t missed                     # readers below it need the deciding record or those that it hides
-    Old older[STEPS_MAX]
-    int older_count                     # STEPS_MAX + 1 means that there are more than fit
-    uint64_t marks[STEPS_MAX]           # rollback records newer than the one that decides
-    int mark_count
-    bint plain                          # a plain record is hidden
+    OldVersion decided
+    uint64_t needed_below               # readers below it need the deciding record or those that it hides
+    OldVersion older[VERSIONS_MAX]
+    int older_count                     # VERSIONS_MAX + 1 means that there are more than fit
+    uint64_t rollbacks[VERSIONS_MAX]    # rollback records newer than the one that decides
+    int rollback_count
+    bint hides_promoted                 # the deciding record hides a promoted one
 
 
-cdef bint _hold(Buffer* buffer, const uint8_t* data, size_t size, size_t more) noexcept nogil:
-    cdef void* grown
-    if size + more > buffer.room:
-        grown = realloc(buffer.data, 2 * (size + more))
-        if grown == NULL:
-            return False
-        buffer.data = <uint8_t*>grown
-        buffer.room = 2 * (size + more)
-    memcpy(buffer.data, data, size)
-    buffer.size = size
-    return True
+cdef inline bint _assign(Buffer* buffer, const uint8_t* data, size_t size, size_t more) noexcept nogil:
+    """Replace the contents of `buffer`, and leave room for `more` bytes after them. Return False if there is no memory."""
+    buffer.size = 0
+    return reserve(buffer, size + more) and append(buffer, data, size)
 
 
-cdef bint _append(Buffer* buffer, const uint8_t* data, size_t size) noexcept nogil:
-    cdef void* grown
-    if buffer.size + size > buffer.room:
-        grown = realloc(buffer.data, 2 * (buffer.size + size))
-        if grown == NULL:
-            return False
-        buffer.data = <uint8_t*>grown
-        buffer.room = 2 * (buffer.size + size)
-    memcpy(buffer.data + buffer.size, data, size)
-    buffer.size += size
-    return True
+cdef int _check_status(View view, const Cursor* c, const Sweep* s, int status) except -1:
+    """Raise the error for a negative `status`."""
+    if status == BAD_RECORD:
+        raise Corruption(f"malformed write record at {s.last.data[:min(s.last.size, <size_t>64)].hex()} (docs/internals/formats/mvcc.md)")
+    if status == NO_MEMORY:
+        raise MemoryError()
+    if status == BAD_CURSOR:
+        view.version.raise_status(c.status)
+        raise Corruption("a cursor failed without a reason")
+    return 0
 
 
-cdef int _settle(Cursor* c, Sweep* s) noexcept nogil:
+cdef void _free_buffers(Sweep* s) noexcept:
+    free(s.last.data)
+    free(s.key.data)
+    free(s.target.data)
+
+
+cdef int _find_visible(Cursor* c, Sweep* s) noexcept nogil:
     """Advance to the first record that is visible at the sequence, which may be the current one. Return 1, or 0 at the end."""
     cdef size_t n
-    cdef uint64_t packed
+    cdef uint64_t trailer
     while c.valid:
         s.seen += 1
         n = c.key.size - TRAILER_SIZE
@@ -128,23 +127,23 @@ cdef int _settle(Cursor* c, Sweep* s) noexcept nogil:
             return 0
         if s.high_size and compare_bytes(c.key.data + 1, n - 1, s.high, s.high_size) >= 0:
             return 0
-        packed = read_trailer(c.key.data + n)
-        if (packed >> 8) <= s.sequence and not (s.last.size == n and memcmp(s.last.data, c.key.data, n) == 0):
-            if not _hold(&s.last, c.key.data, n, 0):
+        trailer = read_trailer(c.key.data + n)
+        if (trailer >> 8) <= s.sequence and not (s.last.size == n and memcmp(s.last.data, c.key.data, n) == 0):
+            if not _assign(&s.last, c.key.data, n, 0):
                 return NO_MEMORY
-            if (packed & 255) == KIND_PUT:
-                if n < 1 + 9 + TIMESTAMP_BYTES or not is_write_record(c.value.data, c.value.size):
+            if (trailer & 255) == KIND_PUT:
+                if n < 1 + (KEY_GROUP + 1) + TIMESTAMP_BYTES or not is_write_record(c.value.data, c.value.size):
                     return BAD_RECORD
                 return 1
         c.ops.next(c)
     return 0 if c.status == CURSOR_OK else BAD_CURSOR
 
 
-cdef bint _jump(Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
+cdef bint _seek_version(Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
     """Seek to the first version of the current key at or below `ts`, or past all of them if `ts` is 0."""
     cdef Slice target
     cdef size_t n = s.key.size
-    if not _hold(&s.target, s.key.data, n, TIMESTAMP_BYTES + TRAILER_SIZE):
+    if not _assign(&s.target, s.key.data, n, TIMESTAMP_BYTES + TRAILER_SIZE):
         return False
     put_timestamp(s.target.data + n, ts)
     memset(s.target.data + n + TIMESTAMP_BYTES, 255 if ts == 0 else 0, TRAILER_SIZE)
@@ -154,13 +153,13 @@ cdef bint _jump(Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
     return True
 
 
-cdef inline void _note(Old* old, const Cursor* c, uint64_t commit_ts) noexcept nogil:
+cdef inline void _note_version(OldVersion* old, const Cursor* c, uint64_t commit_ts) noexcept nogil:
     old.commit_ts = commit_ts
-    old.start_ts = get_big_endian(c.value.data + 2)
-    old.long_value = (c.value.data[0] & 15) == WRITE_PUT and not (c.value.data[1] & WRITE_INLINE)
+    old.start_ts = write_start_ts(c.value.data)
+    old.long_value = write_kind(c.value.data) == WRITE_PUT and not write_is_inline(c.value.data)
 
 
-cdef bint _is_over(const Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
+cdef bint _has_expired(const Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
     """Return True if the value of this put has expired for every reader."""
     cdef uint64_t expires_ms = write_expires_ms(c.value.data)
     if expires_ms == 0:
@@ -171,71 +170,74 @@ cdef bint _is_over(const Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
     return False
 
 
-cdef int _look(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
+cdef int _examine_key(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
     """Examine all versions of the user key at the cursor, and move past them. Return 1, or 0 if there is no key."""
     cdef uint64_t ts
     cdef size_t n
-    cdef int kind, newer = 0, found = _settle(c, s)
-    if found != 1:
-        return found
+    cdef int kind, newer = 0, status = _find_visible(c, s)
+    if status != 1:
+        return status
     n = s.last.size - TIMESTAMP_BYTES
-    if not _hold(&s.key, s.last.data, n, 0):
+    if not _assign(&s.key, s.last.data, n, 0):
         return NO_MEMORY
-    s.stays = s.plain = False
-    s.kind = s.older_count = s.mark_count = 0
+    s.stays = s.hides_promoted = False
+    s.kind = s.older_count = s.rollback_count = 0
     while True:
         ts = get_timestamp(c.key.data + n)
-        kind = c.value.data[0] & 15
+        kind = write_kind(c.value.data)
         if ts > s.safe:
+            # 1. Versions above the safe point stay. Only their expiry times are noted, unless there are many.
             s.stays = True
             if kind == WRITE_PUT:
-                _is_over(c, s, ts)
+                _has_expired(c, s, ts)
             newer += 1
-            if newer < STEPS_MAX:
+            if newer < VERSIONS_MAX:
                 c.ops.next(c)
-            elif not _jump(c, s, s.safe):
+            elif not _seek_version(c, s, s.safe):
                 return NO_MEMORY
         else:
             if s.kind == 0:
+                # 2. The first put or delete decides. A put counts as a delete if no reader can see it any more.
                 if kind == WRITE_PUT or kind == WRITE_DELETE:
-                    _note(&s.decided, c, ts)
-                    s.missed = ts
+                    _note_version(&s.decided, c, ts)
+                    s.needed_below = ts
                     if ts < s.floor:
                         kind = WRITE_DELETE
-                        s.missed = s.floor
-                    elif kind == WRITE_PUT and _is_over(c, s, ts):
+                        s.needed_below = s.floor
+                    elif kind == WRITE_PUT and _has_expired(c, s, ts):
                         kind = WRITE_DELETE
-                        s.missed = max(ts, write_expires_ms(c.value.data) << LOGICAL_BITS)
+                        s.needed_below = max(ts, write_expires_ms(c.value.data) << LOGICAL_BITS)
                     s.kind = kind
-                if (kind == WRITE_ROLLBACK or kind == WRITE_LOCK) and ts < s.safe and s.mark_count < STEPS_MAX:
-                    s.marks[s.mark_count] = ts
-                    s.mark_count += 1
+                if (kind == WRITE_ROLLBACK or kind == WRITE_LOCK) and ts < s.safe and s.rollback_count < VERSIONS_MAX:
+                    s.rollbacks[s.rollback_count] = ts
+                    s.rollback_count += 1
                 elif kind != WRITE_DELETE:
                     s.stays = True
-            elif s.older_count == STEPS_MAX:
+            elif s.older_count == VERSIONS_MAX:
+                # 3. All older versions are garbage. If they do not fit into `older`, a range delete removes them unread.
                 s.older_count += 1
-                if not _jump(c, s, 0):
+                if not _seek_version(c, s, 0):
                     return NO_MEMORY
                 break
             else:
-                _note(&s.older[s.older_count], c, ts)
+                _note_version(&s.older[s.older_count], c, ts)
                 s.older_count += 1
             c.ops.next(c)
-        found = _settle(c, s)
-        if found < 0:
-            return found
-        if found == 0 or s.last.size != n + TIMESTAMP_BYTES or memcmp(s.last.data, s.key.data, n) != 0:
-            s.seen -= found             # the next call counts the next key's record
+        status = _find_visible(c, s)
+        if status < 0:
+            return status
+        if status == 0 or s.last.size != n + TIMESTAMP_BYTES or memcmp(s.last.data, s.key.data, n) != 0:
+            s.seen -= status            # the next call counts the next key's record
             break
     s.last.size = 0                     # the cursor may be on a record that has not been examined
     # A delete is always checked: once it is removed, a promoted record that was overlooked would be visible again.
     if plain != NULL and (s.kind == WRITE_DELETE or (s.kind == WRITE_PUT and s.decided.commit_ts > s.swept_ts)):
         s.lookups += 1
-        return _look_plain(plain, s)
+        return _find_promoted(plain, s)
     return 1
 
 
-cdef Py_ssize_t _plain_key(Sweep* s, uint8_t* out) noexcept nogil:
+cdef Py_ssize_t _promoted_key(Sweep* s, uint8_t* out) noexcept nogil:
     """Write the key of the current key's promoted record to `out`, and return its length. Return -1 if the key is malformed."""
     cdef size_t used = 0
     cdef Py_ssize_t n = get_decoded(out, s.key.data + 1, s.key.size - 1, &used)
@@ -245,14 +247,14 @@ cdef Py_ssize_t _plain_key(Sweep* s, uint8_t* out) noexcept nogil:
     return n - <Py_ssize_t>(s.skip - s.keep)
 
 
-cdef int _look_plain(Cursor* c, Sweep* s) noexcept nogil:
-    """Set `s.plain` if the current key has a promoted record."""
+cdef int _find_promoted(Cursor* c, Sweep* s) noexcept nogil:
+    """Set `s.hides_promoted` if the current key has a promoted record."""
     cdef Slice target
     cdef Py_ssize_t n
-    cdef uint64_t packed
-    if not _hold(&s.target, s.key.data, s.key.size, TRAILER_SIZE):
+    cdef uint64_t trailer
+    if not _assign(&s.target, s.key.data, s.key.size, TRAILER_SIZE):
         return NO_MEMORY
-    n = _plain_key(s, s.target.data + 1)
+    n = _promoted_key(s, s.target.data + 1)
     if n < 0:
         return BAD_RECORD
     s.target.data[0] = s.plain_family
@@ -261,8 +263,8 @@ cdef int _look_plain(Cursor* c, Sweep* s) noexcept nogil:
     target.size = <size_t>n + 1 + TRAILER_SIZE
     c.ops.seek(c, target)
     if c.valid and c.key.size == target.size and memcmp(c.key.data, target.data, <size_t>n + 1) == 0:
-        packed = read_trailer(c.key.data + n + 1)
-        s.plain = (packed & 255) != KIND_DELETE
+        trailer = read_trailer(c.key.data + n + 1)
+        s.hides_promoted = (trailer & 255) != KIND_DELETE
     return 1 if c.status == CURSOR_OK else BAD_CURSOR
 
 
@@ -272,23 +274,23 @@ cdef inline uint64_t _work(const Sweep* s) noexcept nogil:
 
 
 cdef int _read_ahead(Cursor* c, Cursor* plain, Sweep* s, uint64_t entries) noexcept nogil:
-    """Bring about this many entries into memory. Keep the counts and `next_ms` unchanged, and return the last result of `_look`."""
+    """Bring about this many entries into memory. Keep the counts and `next_ms` unchanged, and return the last status."""
     cdef uint64_t seen = s.seen, next_ms = s.next_ms, lookups = s.lookups, end = _work(s) + entries
-    cdef int found = 1
-    while found == 1 and _work(s) < end:
-        found = _look(c, plain, s)
+    cdef int status = 1
+    while status == 1 and _work(s) < end:
+        status = _examine_key(c, plain, s)
     s.seen, s.next_ms, s.lookups = seen, next_ms, lookups
-    return found
+    return status
 
 
-cdef uint64_t _floor(Sweep* s) noexcept:
+cdef uint64_t _needed_below(Sweep* s) noexcept:
     """Return the timestamp below which readers would miss something once the current key's garbage is gone.
 
     A transaction that began earlier may not take new locks, so it does not need the rollback records.
     """
-    cdef uint64_t floor = s.missed if s.kind else 0
-    if s.mark_count and s.marks[0] >= floor:
-        floor = s.marks[0] + 1
+    cdef uint64_t floor = s.needed_below if s.kind else 0
+    if s.rollback_count and s.rollbacks[0] >= floor:
+        floor = s.rollbacks[0] + 1
     return floor
 
 
@@ -310,9 +312,8 @@ cdef class Run:
 
     cdef int add(self, Sweep* s) except -1:
         """Add the garbage of the current key."""
-        cdef bint whole = not s.stays
         cdef int i
-        if self.start is None or not whole:
+        if self.start is None or s.stays:       # A range delete must not reach across a record that stays.
             self.close()
             self.points = []
             if s.kind == WRITE_DELETE:
@@ -324,7 +325,7 @@ cdef class Run:
         self.end = _versioned(s, 0) + b"\0"
         if self.points is None:
             return 0
-        if s.older_count > STEPS_MAX or len(self.points) > POINTS_MAX:
+        if s.older_count > VERSIONS_MAX or len(self.points) > POINTS_MAX:
             self.points = None
             return 0
         if s.kind == WRITE_DELETE:
@@ -352,7 +353,7 @@ cdef class Run:
 
 cdef int _seek_first(Cursor* c, Sweep* s, bytes low) except -1:
     cdef Slice target
-    if not _hold(&s.target, <const uint8_t*>PyBytes_AS_STRING(low), PyBytes_GET_SIZE(low), 1 + TRAILER_SIZE):
+    if not _assign(&s.target, <const uint8_t*>PyBytes_AS_STRING(low), PyBytes_GET_SIZE(low), 1 + TRAILER_SIZE):
         raise MemoryError()
     s.target.data[0] = s.family
     memcpy(s.target.data + 1, PyBytes_AS_STRING(low), PyBytes_GET_SIZE(low))
@@ -372,12 +373,12 @@ cdef int _drop(Run run, Sweep* s, bint locks) except -1:
         if locks:
             run.close()
         run.add(s)
-    if s.plain:
+    if s.hides_promoted:
         user_key = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>s.key.size)
-        n = _plain_key(s, <uint8_t*>PyBytes_AS_STRING(user_key))
+        n = _promoted_key(s, <uint8_t*>PyBytes_AS_STRING(user_key))
         run.batch.add(KIND_DELETE, s.plain_family, user_key[:n], None)
-    for i in range(s.mark_count):
-        run.batch.add(KIND_DELETE, run.write_family, _versioned(s, s.marks[i]), None)
+    for i in range(s.rollback_count):
+        run.batch.add(KIND_DELETE, run.write_family, _versioned(s, s.rollbacks[i]), None)
     return 0
 
 
@@ -405,9 +406,9 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     cdef Cursor* plain = NULL
     cdef Run run = Run()
     cdef uint64_t floor = 0, dropped = 0
-    cdef int found = 1
-    cdef bint drops = False, broken = False
-    cdef bytes go_on = None
+    cdef int status = 1
+    cdef bint drops = False, passed_clean_key = False
+    cdef bytes next_key = None
     if keep > skip or deleted_below > safe:
         raise ValueError("sweep: keep must not exceed skip, nor deleted_below the safe point")
     core.check_open()
@@ -423,51 +424,48 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
         if promoted:
             plain = core.open_cursor(view, sequence, cached=False)
         _seek_first(c, &s, low)
-        while found == 1:
+        while status == 1:
+            # 1. Pass the keys without garbage.
             with nogil:
                 while True:
-                    found = _look(c, plain, &s)
-                    if found != 1:
+                    status = _examine_key(c, plain, &s)
+                    if status != 1:
                         break
-                    drops = s.older_count > 0 or s.plain or s.kind == WRITE_DELETE or s.mark_count > 0
+                    drops = s.older_count > 0 or s.hides_promoted or s.kind == WRITE_DELETE or s.rollback_count > 0
                     if drops or _work(&s) >= limit:
                         break
-                    broken = True
-            if found != 1:
+                    passed_clean_key = True
+            if status != 1:
                 break
+
+            # 2. A search ends at the first garbage.
             if drops and batch is None:
-                go_on = (<char*>s.key.data)[1:s.key.size]
-                floor = _floor(&s)
+                next_key = (<char*>s.key.data)[1:s.key.size]
+                floor = _needed_below(&s)
                 with nogil:
-                    found = _read_ahead(c, plain, &s, read_ahead)
+                    status = _read_ahead(c, plain, &s, read_ahead)
                 break
-            if broken or s.stays or not drops:
+
+            # 3. Add the garbage to the current run, or begin another if a record that stays lies in between.
+            if passed_clean_key or s.stays or not drops:
                 run.close()
             if drops:
                 _drop(run, &s, locks)
-                floor = max(floor, _floor(&s))
-                dropped += s.older_count + s.mark_count + (s.kind == WRITE_DELETE)
+                floor = max(floor, _needed_below(&s))
+                dropped += s.older_count + s.rollback_count + (s.kind == WRITE_DELETE)
                 s.dropped_keys += 1
-            broken = False
+            passed_clean_key = False
             if _work(&s) >= limit:
-                go_on = _versioned(&s, 0) + b"\0"
+                next_key = _versioned(&s, 0) + b"\0"
                 break
-        if found == BAD_RECORD:
-            raise Corruption(f"malformed write record at {s.last.data[:min(s.last.size, <size_t>64)].hex()} (docs/internals/formats/mvcc.md)")
-        if found == NO_MEMORY:
-            raise MemoryError()
-        if found == BAD_CURSOR:
-            view.version.raise_status(c.status)
-            raise Corruption("a cursor failed without a reason")
+        _check_status(view, c, &s, status)
         run.close()
     finally:
         c.ops.destroy(c)
         if plain != NULL:
             plain.ops.destroy(plain)
-        free(s.last.data)
-        free(s.key.data)
-        free(s.target.data)
-    return go_on, floor, s.seen, 0 if s.next_ms == NEVER else s.next_ms, dropped, s.lookups
+        _free_buffers(&s)
+    return next_key, floor, s.seen, 0 if s.next_ms == NEVER else s.next_ms, dropped, s.lookups
 
 
 def sample_keys(WriteBatch batch not None, int write_family, size_t count, uint64_t seed, size_t key_bytes_max):
@@ -476,7 +474,7 @@ def sample_keys(WriteBatch batch not None, int write_family, size_t count, uint6
     The keys are scattered over the batch, and may repeat. Their choice depends only on `seed`.
     """
     cdef Reader r = reader(batch.data + BATCH_HEADER_SIZE, batch.size - BATCH_HEADER_SIZE)
-    cdef Buffer found = Buffer(NULL, 0, 0)
+    cdef Buffer candidates = Buffer(NULL, 0, 0)
     cdef Slice key, value
     cdef uint8_t kind = 0
     cdef uint64_t i, scattered
@@ -484,15 +482,16 @@ def sample_keys(WriteBatch batch not None, int write_family, size_t count, uint6
     try:
         while read_byte(&r, &kind) and read_bytes(&r, &key.data, &key.size):    # a WriteBatch is well formed
             if kind != KIND_DELETE and read_bytes(&r, &value.data, &value.size) and key.data[0] == write_family:
-                if not _append(&found, <const uint8_t*>&key, sizeof(Slice)):
+                if not append(&candidates, <const uint8_t*>&key, sizeof(Slice)):
                     raise MemoryError()
-        for i in range(count if found.size else 0):
+        for i in range(count if candidates.size else 0):
+            # Fibonacci hashing gives a fraction of 2**32, which is then scaled to the number of candidates.
             scattered = ((seed + i) * GOLDEN_RATIO) >> 32
-            key = (<Slice*>found.data)[(scattered * (found.size // sizeof(Slice))) >> 32]
+            key = (<Slice*>candidates.data)[(scattered * (candidates.size // sizeof(Slice))) >> 32]
             keys.append(key.data[1:min(key.size, 1 + key_bytes_max)])
         return keys
     finally:
-        free(found.data)
+        free(candidates.data)
 
 
 cdef View _newer_than(View view, uint64_t sequence):
@@ -512,15 +511,15 @@ cdef int _collect_commits(Cursor* c, Sweep* s, uint64_t after_ts, uint64_t until
 
     Return 1 if a limit has stopped it after the key in `s.last`, and 0 at the end."""
     cdef uint64_t commit_ts
-    cdef int found, kind
+    cdef int status, kind
     while True:
-        found = _settle(c, s)
-        if found != 1:
-            return found
-        kind = c.value.data[0] & 15
+        status = _find_visible(c, s)
+        if status != 1:
+            return status
+        kind = write_kind(c.value.data)
         commit_ts = get_timestamp(s.last.data + s.last.size - TIMESTAMP_BYTES)
         if (kind == WRITE_PUT or kind == WRITE_DELETE) and after_ts < commit_ts <= until_ts:
-            if not _append(&s.key, s.last.data + 1, s.last.size - 1):
+            if not append(&s.key, s.last.data + 1, s.last.size - 1):
                 return NO_MEMORY
         if s.seen >= entries_max or s.key.size >= bytes_max:
             return 1
@@ -531,7 +530,7 @@ cdef int _add_rows(Sweep* s, WriteBatch batch, int family, bytes prefix) except 
     """Add a row for each of the versioned keys in `s.key`. Return 1 if one of them is malformed, and otherwise 0."""
     cdef size_t at = 0, used = 0, head = PyBytes_GET_SIZE(prefix) + TIMESTAMP_BYTES
     cdef Py_ssize_t key_size
-    if not _hold(&s.target, <const uint8_t*>PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix), TIMESTAMP_BYTES + s.key.size):
+    if not _assign(&s.target, <const uint8_t*>PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix), TIMESTAMP_BYTES + s.key.size):
         raise MemoryError()
     while at < s.key.size:
         key_size = get_decoded(s.target.data + head, s.key.data + at, s.key.size - at, &used)
@@ -554,7 +553,7 @@ def find_commits(Store core not None, uint64_t sequence, bytes low not None, byt
     """
     cdef Sweep s
     cdef Cursor* c
-    cdef int found
+    cdef int status
     core.check_open()
     cdef View view = _newer_than(core._view, old_sequence) if old_sequence else core._view
     memset(&s, 0, sizeof(Sweep))
@@ -564,22 +563,14 @@ def find_commits(Store core not None, uint64_t sequence, bytes low not None, byt
     try:
         _seek_first(c, &s, low)
         with nogil:
-            found = _collect_commits(c, &s, after_ts, until_ts, entries_max, bytes_max)
-        if found >= 0 and _add_rows(&s, batch, row_family, row_prefix):
-            found = BAD_RECORD
-        if found == BAD_RECORD:
-            raise Corruption(f"malformed write record at {s.last.data[:min(s.last.size, <size_t>64)].hex()} (docs/internals/formats/mvcc.md)")
-        if found == NO_MEMORY:
-            raise MemoryError()
-        if found == BAD_CURSOR:
-            view.version.raise_status(c.status)
-            raise Corruption("a cursor failed without a reason")
-        return None if found == 0 else (<char*>s.last.data)[1:s.last.size] + b"\0"
+            status = _collect_commits(c, &s, after_ts, until_ts, entries_max, bytes_max)
+        if status >= 0 and _add_rows(&s, batch, row_family, row_prefix):
+            status = BAD_RECORD
+        _check_status(view, c, &s, status)
+        return None if status == 0 else (<char*>s.last.data)[1:s.last.size] + b"\0"
     finally:
         c.ops.destroy(c)
-        free(s.last.data)
-        free(s.key.data)
-        free(s.target.data)
+        _free_buffers(&s)
 
 
 cdef bint _is_between(list borders, const uint8_t* key, size_t size) except -1:
@@ -619,13 +610,13 @@ def index_batch(WriteBatch batch not None, int write_family, int lock_family, in
             key += 1
             key_size -= 1
             if family == lock_family and key_size % (KEY_GROUP + 1) == RANGE_KEY_REST:
-                touched = None
+                touched = None          # A range record may concern any key.
             if family == write_family and key_size > TIMESTAMP_BYTES and _is_between(borders, key, key_size):
-                if (value[0] & 15) in (WRITE_PUT, WRITE_DELETE) and not _append(&s.key, key, key_size):
+                if write_kind(value) in (WRITE_PUT, WRITE_DELETE) and not append(&s.key, key, key_size):
                     raise MemoryError()
                 key_size -= TIMESTAMP_BYTES
             elif family != lock_family or key_size % (KEY_GROUP + 1) != 0 or not _is_between(borders, key, key_size):
-                continue
+                continue                # It is neither a commit record nor a lock in the ranges.
             if touched is not None and len(touched) < touched_max:
                 touched.append(key[:key_size])
             else:
@@ -633,6 +624,5 @@ def index_batch(WriteBatch batch not None, int write_family, int lock_family, in
         if _add_rows(&s, batch, row_family, row_prefix):
             raise Corruption("a batch has a malformed key in the family write (docs/internals/formats/mvcc.md)")
     finally:
-        free(s.key.data)
-        free(s.target.data)
+        _free_buffers(&s)
     return touched

@@ -25,13 +25,18 @@ cdef enum:
     GROUP_ANSWER = 5
     BATCH_RECORDS = 19
     STEP_LAST = 12                  # the greatest kind of step that this release knows
+    FLAG_OF_KIND = 1                # each kind of step has its own meaning for it (nokv/mvcc/requests.py)
     FLAG_BY_VALUE = 2               # the step has checks
     FLAG_PARALLEL = 4               # the step has a list of secondary keys
     FLAGS_KNOWN = 7
     OUTCOME_DONE = 1
     OUTCOME_LAST = 8
     RECORD_KEY_MAX = 65536          # of the engine
+    KEY_GROUP_BYTES = 9             # the length of an encoded key is a multiple of this
     RANGE_KEY_REST = 1              # the length of a range record's key, modulo that of a group of an encoded key
+    # A record begins with a tag, which has its place in the upper bits, and TAG_DELETE in the lowest.
+    TAG_DELETE = 1
+    PLACE_LOCK = 1
     PLACE_REGION = 4                # not a family: something about the region itself
 
 COUNTS_VERSIONS = b"counts versions"
@@ -75,7 +80,10 @@ def pack_step(int kind, bint flag, uint64_t start_ts, uint64_t ts, uint64_t read
     packer.varint(len(mutations))
     for key, value in mutations:
         expires_ms = expiries.get(key, 0) if value is not None and expiries else 0
-        packer.byte(COMMAND_DELETE if value is None else COMMAND_PUT_EXPIRING if expires_ms else COMMAND_PUT)
+        if value is None:
+            packer.byte(COMMAND_DELETE)
+        else:
+            packer.byte(COMMAND_PUT_EXPIRING if expires_ms else COMMAND_PUT)
         _pack(packer, key)
         if value is not None:
             _pack(packer, value)
@@ -109,6 +117,8 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
     cdef dict expiries = {}
     cdef dict checks = None
     cdef list secondaries = None
+
+    # 1. The fields that every step has.
     if not open_packed(<const uint8_t*>PyBytes_AS_STRING(group), PyBytes_GET_SIZE(group), &r, &packed):
         raise _malformed("step")
     if packed != GROUP_STEP or not (read_byte(&r, &kind) and read_byte(&r, &flags) and read_fixed64(&r, &start_ts)
@@ -120,6 +130,8 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
     if key_size > WRITE_KEY_BYTES_MAX or count > COMMANDS_MAX:
         raise _malformed("step")
     primary = key[:key_size]
+
+    # 2. The mutations.
     for i in range(count):
         if not read_byte(&r, &command) or not read_bytes(&r, &key, &key_size) or key_size > WRITE_KEY_BYTES_MAX:
             raise _malformed("step")
@@ -137,6 +149,8 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
             mutations.append((key[:key_size], None))
         else:
             raise _malformed("step")
+
+    # 3. The optional lists. Secondary keys may belong to other regions.
     if flags & FLAG_BY_VALUE:
         checks = {}
         if not read_varint(&r, &count) or count > COMMANDS_MAX:
@@ -157,7 +171,7 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
             secondaries.append(key[:key_size])
     if left(&r) or (expiries and len({mutation[0] for mutation in mutations}) < len(mutations)):
         raise _malformed("step")        # with a duplicate key it would be unclear which value expires
-    return kind, bool(flags & 1), start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries
+    return kind, bool(flags & FLAG_OF_KIND), start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries
 
 
 def pack_answer(int outcome, uint64_t ts, bytes key not None, bytes lock not None, uint64_t version):
@@ -256,52 +270,60 @@ def apply_records(bytes payload not None, WriteBatch batch not None, int lock_fa
     been added then, on any replica.
     """
     cdef Reader r, start
-    cdef uint8_t kind = 0, place = 0
+    cdef uint8_t kind = 0, tag = 0, place
     cdef uint64_t proposal_id = 0, max_ts = 0, count = 0, i
     cdef const uint8_t* key = NULL
     cdef const uint8_t* value = NULL
     cdef size_t key_size = 0, value_size = 0
     cdef int[4] families
-    cdef bytes record_key
-    cdef uint64_t marks = 0
+    cdef bytes record_key, record_value
+    cdef uint64_t region_records = 0
     if not open_packed(<const uint8_t*>PyBytes_AS_STRING(payload), PyBytes_GET_SIZE(payload), &r, &kind):
         return None
     if kind != BATCH_RECORDS or not (read_fixed64(&r, &proposal_id) and read_fixed64(&r, &max_ts) and read_varint(&r, &count)):
         return None
+
+    # 1. Check all records first, so that a malformed entry changes nothing.
     start = r
     for i in range(count):
-        if not read_byte(&r, &place) or not 1 <= place >> 1 <= PLACE_REGION or not read_bytes(&r, &key, &key_size):
+        if not read_byte(&r, &tag) or not read_bytes(&r, &key, &key_size) or key_size > RECORD_KEY_MAX:
             return None
-        if key_size > RECORD_KEY_MAX or (not place & 1 and not read_bytes(&r, &value, &value_size)):
+        place = tag >> 1
+        if not PLACE_LOCK <= place <= PLACE_REGION:
             return None
-        if place >> 1 == PLACE_REGION and (place & 1 or value_size or key[:key_size] != COUNTS_VERSIONS):
+        if not tag & TAG_DELETE and not read_bytes(&r, &value, &value_size):
+            return None
+        if place == PLACE_REGION and (tag & TAG_DELETE or value_size or key[:key_size] != COUNTS_VERSIONS):
             return None
     if left(&r):
         return None
+
+    # 2. Read them again, and add them.
     families[0], families[1], families[2], families[3] = 0, lock_family, write_family, default_family
     r = start
     for i in range(count):
-        read_byte(&r, &place)
+        read_byte(&r, &tag)
         read_bytes(&r, &key, &key_size)
-        if place >> 1 == PLACE_REGION:
-            read_bytes(&r, &value, &value_size)
-            marks += 1
-            continue
+        place = tag >> 1
         record_key = key[:key_size]
-        if place & 1:
-            batch.add(KIND_DELETE, families[place >> 1], record_key, None)
-            if place >> 1 == 1:
-                locked_keys.discard(record_key)
-                if key_size % 9 == RANGE_KEY_REST and on_range is not None:
-                    on_range(record_key, None)
-        else:
+        record_value = None
+        if not tag & TAG_DELETE:
             read_bytes(&r, &value, &value_size)
-            batch.add(KIND_PUT, families[place >> 1], record_key, value[:value_size])
-            if place >> 1 == 1 and key_size % 9 == 0:   # outcomes and range records have a suffix
-                locked_keys.add(record_key)
-            elif place >> 1 == 1 and key_size % 9 == RANGE_KEY_REST and on_range is not None:
-                on_range(record_key, value[:value_size])
-    return proposal_id, count - marks, max_ts, marks > 0
+            record_value = value[:value_size]
+        if place == PLACE_REGION:
+            region_records += 1
+            continue
+        batch.add(KIND_DELETE if record_value is None else KIND_PUT, families[place], record_key, record_value)
+        if place != PLACE_LOCK:
+            continue
+        # In the family `lock`, the length of a key tells locks from outcomes and range records, which have a suffix.
+        if record_value is None:
+            locked_keys.discard(record_key)
+        elif key_size % KEY_GROUP_BYTES == 0:
+            locked_keys.add(record_key)
+        if key_size % KEY_GROUP_BYTES == RANGE_KEY_REST and on_range is not None:
+            on_range(record_key, record_value)
+    return proposal_id, count - region_records, max_ts, region_records > 0
 
 
 cdef object _malformed(str what):

@@ -1,6 +1,9 @@
 """Passes over all records of a key range: their sizes, their expiry times, their checksum, and the input of a digest.
 
-A pass reads one page, without the GIL and past the block cache. docs/internals/formats/region_digest.md defines the results.
+A pass may cover a whole region, so it must not stall the rest of the process or evict the data that requests use. It therefore
+reads one page at a time, without the GIL and past the block cache. The cursor shows every entry that the engine still has, so
+`Walk._next` skips those that are newer than the snapshot, overwritten, deleted or expired.
+docs/internals/formats/region_digest.md defines the results.
 """
 
 cimport cython
@@ -16,8 +19,8 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.filter cimport key_hash
 from nokv._ext.cluster.mvcc cimport (
-    KEY_GROUP, TIMESTAMP_BYTES, WRITE_DELETE, WRITE_INLINE, WRITE_PUT, get_big_endian, get_timestamp, is_write_record,
-    write_expires_ms, write_header_size,
+    KEY_GROUP, TIMESTAMP_BYTES, WRITE_DELETE, WRITE_PUT, get_timestamp, is_write_record, write_expires_ms, write_header_size,
+    write_is_inline, write_kind, write_start_ts,
 )
 from nokv._ext.read.view cimport Store, View
 from nokv._ext.sst.valuefile cimport FORM_PLAIN, Reference, ValueFile, read_reference
@@ -109,7 +112,8 @@ cdef class Walk:
                         count += 1
                     rows += 1
                     if rows == rows_max or count == found_max:
-                        self.bytes_max = 0
+                        self.bytes_max = 0      # This ends the page at the next key.
+            # The rows were gathered as bytes, because Python objects need the GIL.
             while at < out.size:
                 end = at + sizeof(head) + get_fixed64(out.data + at + 8)
                 found.append((out.data[at + sizeof(head):end], get_fixed64(out.data + at)))
@@ -137,7 +141,7 @@ cdef class Walk:
     def checksums(self, list hidden not None):
         """Return (checksum, keys, bytes) of all records, and the same of those whose keys are not in the sorted list `hidden`."""
         cdef Sum whole = Sum(0, 0, 0), shown = Sum(0, 0, 0)
-        cdef Slice skipped = Slice(NULL, 0)
+        cdef Slice next_hidden = Slice(NULL, 0)
         cdef bytes owner
         cdef uint64_t checksum
         cdef int order
@@ -147,17 +151,18 @@ cdef class Walk:
             while self._next():
                 if kind_is_reference(self.kind):
                     self._load_referenced()
+                # Advance in `hidden` to the first key that is not before this one. `order` is 0 if they are equal.
                 order = -1
                 while has_more:
-                    if skipped.data != NULL:
-                        order = compare_bytes(skipped.data, skipped.size, self.key.data, self.key.size)
+                    if next_hidden.data != NULL:
+                        order = compare_bytes(next_hidden.data, next_hidden.size, self.key.data, self.key.size)
                     if order >= 0:
                         break
                     with gil:
                         owner = next(keys, None)
                         has_more = owner is not None
                         if has_more:
-                            skipped = _slice(owner)
+                            next_hidden = _slice(owner)
                 checksum = _checksum(self.family, self.key, self.value, self.expires_ms)
                 _add(&whole, checksum, self.key.size + self.value.size)
                 if order != 0:
@@ -186,18 +191,19 @@ cdef class Walk:
                 raise Corruption("malformed write record (docs/internals/formats/mvcc.md)")
             size = self.key.size - TIMESTAMP_BYTES
             commit_ts = get_timestamp(self.key.data + size)
-            if commit_ts > ts or (record[0] & 15) not in (WRITE_PUT, WRITE_DELETE) or self.key.data[:size] == encoded:
+            # The versions of a key come newest first, so the first put or delete at or below `ts` decides.
+            if commit_ts > ts or write_kind(record) not in (WRITE_PUT, WRITE_DELETE) or self.key.data[:size] == encoded:
                 continue
             encoded = self.key.data[:size]
             key = decode_key(encoded)
             decided.append(key)
             expires_ms = write_expires_ms(record)
-            if (record[0] & 15) == WRITE_DELETE or commit_ts < floor or 0 < expires_ms <= self.expired_ms:
+            if write_kind(record) == WRITE_DELETE or commit_ts < floor or 0 < expires_ms <= self.expired_ms:
                 continue
-            if record[1] & WRITE_INLINE:
+            if write_is_inline(record):
                 self.value = Slice(record + write_header_size(record), self.value.size - write_header_size(record))
             else:
-                self._load_long(default_family, key, get_big_endian(record + 2))
+                self._load_long(default_family, key, write_start_ts(record))
             checksum = _checksum(self.family, _slice(key), self.value, expires_ms)
             if key == uncounted:
                 total.checksum += checksum
@@ -219,6 +225,7 @@ cdef class Walk:
                 break
             trailer = read_trailer(c.key.data + size)
             if (trailer >> 8) <= self.sequence and not self._repeats(size, 0):
+                # A full page ends before this record, unless it is another version of the last key.
                 if self.read_bytes >= self.bytes_max and size > self.suffix and not self._repeats(size, self.suffix):
                     with gil:
                         self.next_key = c.key.data[1:size - self.suffix]
@@ -227,7 +234,9 @@ cdef class Walk:
                 if not append(&self.last, c.key.data, size):
                     raise MemoryError()
                 self.read_bytes += c.key.size + c.value.size
-                self.key, self.value, self.kind = Slice(c.key.data + 1, size - 1), c.value, trailer & 255
+                self.key = Slice(c.key.data + 1, size - 1)
+                self.value = c.value
+                self.kind = trailer & 255
                 live = live_value(self.kind, &self.value, self.expired_ms)
                 if live < 0:
                     with gil:
