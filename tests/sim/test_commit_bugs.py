@@ -102,7 +102,7 @@ class Script:
         """The store commits the second key, and loses the step for the primary key."""
         cleanup = self.stage.leader().node.store.cleanup
         take = cleanup.take
-        cleanup.take = lambda region_id: [rider for rider in take(region_id) if A not in rider[0].keys]
+        cleanup.take = lambda region_id: [piggyback for piggyback in take(region_id) if A not in piggyback[0].keys]
         await self.write({A: b"new", Z: b"new"})
         cleanup.commits.clear()
         await asyncio.sleep(1)

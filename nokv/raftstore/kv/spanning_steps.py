@@ -53,9 +53,9 @@ class SpanningSteps:
         if groups:  # Otherwise all steps may wait for locks, and the backlog must soon take the request's room back.
             self._request.state = WriteState.DIVIDED
         for region_id, positions in groups.items():
-            riders = cleanup.take(region_id)
-            members: list[Step] = [step for step, _ in riders] + [steps[at] for at in positions]
-            self._submit_part(region_id, StepGroup(members), positions, riders)
+            piggybacks = cleanup.take(region_id)
+            members: list[Step] = [step for step, _ in piggybacks] + [steps[at] for at in positions]
+            self._submit_part(region_id, StepGroup(members), positions, piggybacks)
         self._part_done()
 
     def _note_commit(self, primary: Prewrite, first: int) -> None:
@@ -71,8 +71,8 @@ class SpanningSteps:
             self._commits.append((commit, first, end))
             self._cleanup.begin(commit)
 
-    def _submit_part(self, region_id: int, step: Step, positions: list[int], riders: list[Rider]) -> None:
-        reply = partial(self._replied, positions, riders, isinstance(step, StepGroup))
+    def _submit_part(self, region_id: int, step: Step, positions: list[int], piggybacks: list[Rider]) -> None:
+        reply = partial(self._replied, positions, piggybacks, isinstance(step, StepGroup))
         part = StepRequest(0, b"", reply, self._request.deadline_ns, region_id, step=step)
         part.seen_ts = self._request.seen_ts
         self._left += 1
@@ -84,7 +84,7 @@ class SpanningSteps:
     def _replied(
         self,
         positions: list[int],
-        riders: list[Rider],
+        piggybacks: list[Rider],
         is_group: bool,
         _part: KvRequest,
         error: NoKVError | None,
@@ -94,14 +94,14 @@ class SpanningSteps:
         results: list[Any]
         if error is not None:
             unsure = isinstance(error, (Indeterminate, Corruption))
-            results = [UNSURE if unsure else None] * (len(riders) + len(positions))
+            results = [UNSURE if unsure else None] * (len(piggybacks) + len(positions))
         else:
             results = unpack_results(packed) if is_group else [packed]
             self._commit_ts = max(self._commit_ts, ts)
-        for at, result in zip(positions, results[len(riders) :], strict=True):
+        for at, result in zip(positions, results[len(piggybacks) :], strict=True):
             self._results[at] = result
-        if riders:
-            self._cleanup.answered(riders, results)
+        if piggybacks:
+            self._cleanup.answered(piggybacks, results)
         self._part_done()
 
     def _part_done(self) -> None:

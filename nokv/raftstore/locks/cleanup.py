@@ -1,9 +1,9 @@
 """Removes the locks of the parallel commits whose regions this store leads, so that their clients need not.
 
-Once all its keys are locked, such a transaction is committed. The steps that are left are *riders*: they share the log
-entry of the next steps in their region, or go after a few ticks. Each key is committed with an outcome of its own, so
-the keys need no order, and the outcomes are forgotten when all keys are committed. A request for a key that is still
-locked sends its riders at once, and waits for them.
+Once all its keys are locked, such a transaction is committed. The steps that are left are *piggybacked*: they share the
+log entry of the next steps in their region, or go alone after a few ticks. Each key is committed with an outcome of its
+own, so the keys need no order, and the outcomes are forgotten when all keys are committed. A request for a key that is
+still locked has these steps sent at once, and waits for them.
 
 Nothing here is needed for safety. If the store dies, readers find all locks and finish the commit. One thread.
 """
@@ -29,8 +29,8 @@ logger = logging.getLogger("nokv.raftstore")
 SendStep = Callable[[Step], Awaitable[Answer]]
 """Sends a step to the region of its key, wherever that is led, and repeats it until it is answered."""
 
-RIDE_TICKS = 4
-"""Riders wait this many ticks for another entry to share. Sending them sooner adds entries to rarely written logs."""
+PIGGYBACK_TICKS = 4
+"""A step waits this many ticks for another entry to share. Sending it sooner adds entries to rarely written logs."""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,6 +48,7 @@ class LocalCommit:
 
 
 Rider = tuple[Step, LocalCommit]
+"""A piggybacked step, and the commit that it cleans up."""
 
 
 class CommitCleanup:
@@ -62,12 +63,12 @@ class CommitCleanup:
     ) -> None:
         self.commits: dict[bytes, LocalCommit] = {}
         """Maps a key to the commit that is taking or holding its lock."""
-        self.forward: Callable[[Rider], None] = lambda rider: None
-        """Called with a rider whose region has moved or changed. It must schedule `send_elsewhere`."""
+        self.forward: Callable[[Rider], None] = lambda piggyback: None
+        """Called with a piggyback whose region has moved or changed. It must schedule `send_elsewhere`."""
         self._submit = submit
         self._schedule = schedule
-        self._riders: dict[int, list[Rider]] = {}  # by region id
-        self._waited: dict[int, int] = {}  # by region id: the ticks for which its oldest rider has waited
+        self._piggybacks: dict[int, list[Rider]] = {}  # by region id
+        self._waited: dict[int, int] = {}  # by region id: the ticks for which its oldest piggyback has waited
         self._under_way = 0
 
     # -- the life of a commit -----------------------------------------------------------------------------------------
@@ -87,7 +88,7 @@ class CommitCleanup:
         for key, region_id in commit.regions.items():
             self.commits[key] = commit
             step = CommitLocks(commit.start_ts, ((key, None),), commit_ts=commit_ts, records_outcome=True)
-            self._riders.setdefault(region_id, []).append((step, commit))
+            self._piggybacks.setdefault(region_id, []).append((step, commit))
         if commit.urgent:
             self._hurry(commit)
 
@@ -97,7 +98,7 @@ class CommitCleanup:
         if not commit.locks:
             self._release(commit)
             for key, region_id in commit.regions.items():
-                self._riders.setdefault(region_id, []).append((Forget(commit.start_ts, ((key, None),)), commit))
+                self._piggybacks.setdefault(region_id, []).append((Forget(commit.start_ts, ((key, None),)), commit))
 
     def _release(self, commit: LocalCommit) -> None:
         """Stop holding back the requests for the keys of a commit."""
@@ -159,56 +160,56 @@ class CommitCleanup:
             for region_id in commit.regions.values():
                 self._send(region_id)
 
-    # -- riders -------------------------------------------------------------------------------------------------------
+    # -- piggybacked steps ---------------------------------------------------------------------------------------------
     def take(self, region_id: int) -> list[Rider]:
-        """Remove the riders of a region. The caller submits them, and passes their results to `answered`."""
-        riders = self._riders.pop(region_id, [])
+        """Remove the piggybacks of a region. The caller submits them, and passes their results to `answered`."""
+        piggybacks = self._piggybacks.pop(region_id, [])
         self._waited.pop(region_id, None)
-        self._under_way += len(riders)
-        return riders
+        self._under_way += len(piggybacks)
+        return piggybacks
 
-    def answered(self, riders: Sequence[Rider], results: Sequence[object]) -> None:
-        """Handle the packed answer of each rider, or None if it was not carried out. Extra results are ignored."""
-        self._under_way -= len(riders)
-        for rider, result in zip(riders, results, strict=False):
-            step, commit = rider
+    def answered(self, piggybacks: Sequence[Rider], results: Sequence[object]) -> None:
+        """Handle the packed answer of each piggyback, or None if it was not carried out. Extra results are ignored."""
+        self._under_way -= len(piggybacks)
+        for piggyback, result in zip(piggybacks, results, strict=False):
+            step, commit = piggyback
             if not isinstance(result, bytes):
                 self._release(commit)
-                self.forward(rider)
+                self.forward(piggyback)
             elif isinstance(step, CommitLocks):
                 if done_ts(result) == step.commit_ts:
                     self._committed(commit)
                 else:
-                    self._refused(rider, decode_answer(result))
+                    self._refused(piggyback, decode_answer(result))
 
     def tick(self) -> None:
-        """Send the riders that have waited long enough."""
-        for region_id in list(self._riders):
+        """Send the piggybacks that have waited long enough."""
+        for region_id in list(self._piggybacks):
             waited = self._waited[region_id] = self._waited.get(region_id, 0) + 1
-            if waited >= RIDE_TICKS:
+            if waited >= PIGGYBACK_TICKS:
                 self._send(region_id)
 
     def flush(self) -> bool:
-        """Send all riders now. Return True if there is nothing left to do."""
-        for region_id in list(self._riders):
+        """Send all piggybacks now. Return True if there is nothing left to do."""
+        for region_id in list(self._piggybacks):
             self._send(region_id)
-        return not self._under_way and not self._riders
+        return not self._under_way and not self._piggybacks
 
     def _send(self, region_id: int) -> None:
-        if riders := self.take(region_id):
+        if piggybacks := self.take(region_id):
             try:
-                self._submit(region_id, [step for step, _ in riders], partial(self._replied, riders))
+                self._submit(region_id, [step for step, _ in piggybacks], partial(self._replied, piggybacks))
             except NoKVError:
-                self.answered(riders, [None] * len(riders))
+                self.answered(piggybacks, [None] * len(piggybacks))
 
     def _replied(
-        self, riders: list[Rider], _request: KvRequest, error: NoKVError | None, packed: bytes, _ts: int
+        self, piggybacks: list[Rider], _request: KvRequest, error: NoKVError | None, packed: bytes, _ts: int
     ) -> None:
-        self.answered(riders, unpack_results(packed) if error is None else [None] * len(riders))
+        self.answered(piggybacks, unpack_results(packed) if error is None else [None] * len(piggybacks))
 
-    async def send_elsewhere(self, send: SendStep, rider: Rider) -> None:
-        """Send a rider as a client would."""
-        step, commit = rider
+    async def send_elsewhere(self, send: SendStep, piggyback: Rider) -> None:
+        """Send a piggyback as a client would."""
+        step, commit = piggyback
         self._under_way += 1
         try:
             answer = await send(step)
@@ -221,10 +222,10 @@ class CommitCleanup:
             if answer.outcome is Outcome.DONE and answer.ts == step.commit_ts:
                 self._committed(commit)
             else:
-                self._refused(rider, answer)
+                self._refused(piggyback, answer)
 
-    def _refused(self, rider: Rider, answer: Answer) -> None:
-        step, commit = rider
+    def _refused(self, piggyback: Rider, answer: Answer) -> None:
+        step, commit = piggyback
         assert isinstance(step, CommitLocks)
         logger.error(
             "transaction %d committed at %d, but one of its keys is %s", commit.start_ts, step.commit_ts, answer

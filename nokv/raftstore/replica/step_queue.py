@@ -103,7 +103,7 @@ class StepQueue:
     def __init__(self, applier: Applier) -> None:
         self.waiting: list[StepRequest] = []
         """The steps that the next flush tries to carry out."""
-        self.held: list[WriteRequest] = []
+        self.waiting_plain: list[WriteRequest] = []
         """Plain writes that wait for a step on the same key."""
         self.counts = False
         """True if the log says that the region counts versions, even if that entry is not applied yet."""
@@ -115,17 +115,17 @@ class StepQueue:
 
     @property
     def has_requests(self) -> bool:
-        return bool(self.waiting or self.held or self._parked)
+        return bool(self.waiting or self.waiting_plain or self._parked)
 
     def concerns(self, plain: list[WriteRequest]) -> bool:
         """Return True if steps wait, or if these plain writes may meet a step, a lock or a dropped family."""
         ranges = self._applier.view.ranges
-        if self.waiting or self.held or self._taken or self._locked or ranges.locks:
+        if self.waiting or self.waiting_plain or self._taken or self._locked or ranges.locks:
             return True
         return bool(ranges.records) and ranges.may_name_dropped(request.commands for request in plain)
 
     def requests(self) -> Iterator[WriteRequest]:
-        return chain(self.waiting, self.held, *self._parked.values())
+        return chain(self.waiting, self.waiting_plain, *self._parked.values())
 
     def check(self) -> None:
         """Test that each write is in the queue that its state names."""
@@ -133,7 +133,7 @@ class StepQueue:
             assert not request.answered
         for request in self.waiting:
             assert request.state in (_QUEUED, _EARLIER_WRITE, _DISK), request.state
-        for request in self.held:
+        for request in self.waiting_plain:
             assert request.state in (_QUEUED, _EARLIER_WRITE), request.state
             assert not isinstance(request, StepRequest)
         for parked in self._parked.values():
@@ -158,14 +158,14 @@ class StepQueue:
 
     def release(self) -> list[WriteRequest]:
         """Remove and return the held plain writes, so that they try again."""
-        held, self.held = self.held, []
+        held, self.waiting_plain = self.waiting_plain, []
         for request in held:
             request.state = _QUEUED
         return sorted(held, key=_ARRIVAL) if held else held
 
     def take_all(self) -> list[WriteRequest]:
         requests = list(self.requests())
-        self.waiting, self.held, self._parked = [], [], {}
+        self.waiting, self.waiting_plain, self._parked = [], [], {}
         return requests
 
     # -- waiting for a lock -------------------------------------------------------------------------------------------
@@ -194,7 +194,7 @@ class StepQueue:
                 if isinstance(request, StepRequest):
                     self.waiting.append(request)
                 else:
-                    self.held.append(request)
+                    self.waiting_plain.append(request)
 
     # -- one flush ----------------------------------------------------------------------------------------------------
     def run(self, in_log: Iterable[WriteRequest], plain: list[WriteRequest], decided: Decisions, now_ns: int) -> None:
@@ -408,7 +408,7 @@ class StepQueue:
             behind_step = first_step and any(first_step.get(key, arrival) < arrival for key in (_EVERY_KEY, *keys))
             if behind_step or _overlap(taken, keys):
                 request.state = _EARLIER_WRITE
-                self.held.append(request)
+                self.waiting_plain.append(request)
                 continue
             try:
                 self._applier.view.ranges.check_not_dropped(keys, TS_MAX)

@@ -119,7 +119,7 @@ class WriteQueue:
     def has_work(self) -> bool:
         """True if a flush may find something to propose."""
         steps = self.steps
-        if self._gated or self._plain or steps.waiting or steps.held or self._parts is not None:
+        if self._gated or self._plain or steps.waiting or steps.waiting_plain or self._parts is not None:
             return True
         # Almost every region records its spans and has none, which is the empty tuple.
         return self._applier.state.undated != () and self._wants_close()
@@ -279,7 +279,7 @@ class WriteQueue:
         # 2. Take out the plain writes that must wait for a step or a lock.
         queued = len(self._plain)
         self._plain = steps.sort(self._plain, decided, now_ns)
-        if steps.waiting and len(self._plain) + len(steps.held) < queued:
+        if steps.waiting and len(self._plain) + len(steps.waiting_plain) < queued:
             self._wake()  # a step may have waited for a plain write that has now met a lock
 
         # 3. Pass on the requests that need no entry now.
@@ -448,7 +448,7 @@ class WriteQueue:
         self._gated = replies.expire(self._gated, now_ns, "a coordinator answered")
         self._plain = replies.expire(self._plain, now_ns, UNPROPOSED)
         steps.waiting = replies.expire(steps.waiting, now_ns, UNPROPOSED)
-        steps.held = replies.expire(steps.held, now_ns, UNPROPOSED)
+        steps.waiting_plain = replies.expire(steps.waiting_plain, now_ns, UNPROPOSED)
         for proposal in self._proposed.values():
             proposal.reads = replies.expire(proposal.reads, now_ns, "the read was confirmed")
             for request in proposal.writes:

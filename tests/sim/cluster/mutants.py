@@ -370,7 +370,7 @@ COMMIT_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "committed_key_counts_as_missing": ((steps_module, "check_keys", _committed_key_counts_as_missing),),
     "store_finishes_half_a_commit": (
         (spanning_steps, "_commit_ts", _store_finishes_half),
-        (CommitCleanup, "_refused", lambda original: lambda self, rider, _: self._release(rider[1])),
+        (CommitCleanup, "_refused", lambda original: lambda self, piggyback, _: self._release(piggyback[1])),
     ),
     "locks_undated": ((Step, "is_dated", _locks_undated),),
     "regions_unconfirmed": ((SpanningRead, "_settle", _regions_unconfirmed),),

@@ -191,7 +191,7 @@ STORE: Table = {
     "raftstore.kv.backlog.WAITING_BYTES_MAX": (1,),
     "raftstore.data.changes.BYTES_MAX": (1, 100),
     "raftstore.data.changes.ROWS_MAX": (1, 5),
-    "raftstore.locks.cleanup.RIDE_TICKS": (0, 20),
+    "raftstore.locks.cleanup.PIGGYBACK_TICKS": (0, 20),
     "raftstore.data.commit_index.FILL_BYTES": (1, 100),
     "raftstore.data.commit_index.FILL_ENTRIES": (3, 20),
     "raftstore.data.commit_index.TOUCHED_MAX": (0, 1),

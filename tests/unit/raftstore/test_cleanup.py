@@ -19,7 +19,7 @@ from nokv.mvcc.requests import (
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.mvcc.view import RegionView
 from nokv.raftstore.locks import reaper
-from nokv.raftstore.locks.cleanup import RIDE_TICKS, CommitCleanup, LocalCommit
+from nokv.raftstore.locks.cleanup import PIGGYBACK_TICKS, CommitCleanup, LocalCommit
 from nokv.raftstore.request import ReadRequest, StepRequest
 from nokv.region import Region
 from tests.sim.control.host import VirtualLoop
@@ -74,16 +74,16 @@ def test_keys_are_committed_with_outcomes_that_go_when_all_are_committed():
     assert store.cleanup.flush()
 
 
-def test_riders_wait_a_few_ticks_from_the_oldest_one_of_their_region():
+def test_piggybacks_wait_a_few_ticks_from_the_oldest_one_of_their_region():
     store = CleaningStore()
     store.locked()
-    for _ in range(RIDE_TICKS - 1):
+    for _ in range(PIGGYBACK_TICKS - 1):
         store.cleanup.tick()
     assert store.sent == [] and len(store.cleanup.take(2)) == 1
     store.locked(11, (b"b", b"y"))
     store.cleanup.tick()
     assert store.answer() == [(1, "COMMIT", b"a"), (1, "COMMIT", b"b")]
-    for _ in range(RIDE_TICKS - 1):
+    for _ in range(PIGGYBACK_TICKS - 1):
         assert store.sent == []
         store.cleanup.tick()
     assert store.answer() == [(2, "COMMIT", b"y")]
@@ -137,9 +137,9 @@ def test_a_refused_commit_is_logged_and_keeps_its_outcomes(answer, elsewhere, ca
     store.locked()
     with caplog.at_level(logging.ERROR):
         if elsewhere:
-            for rider in store.cleanup.take(1) + store.cleanup.take(2):
+            for piggyback in store.cleanup.take(1) + store.cleanup.take(2):
                 store.cleanup._under_way -= 1
-                VirtualLoop().run(store.cleanup.send_elsewhere(send, rider), 1)
+                VirtualLoop().run(store.cleanup.send_elsewhere(send, piggyback), 1)
         else:
             store.cleanup.flush()
             store.answer(answer=answer)
@@ -164,9 +164,9 @@ def test_steps_for_a_region_that_has_moved_are_sent_as_a_client_would(failure):
         raise Unavailable("no leader")
 
     store.leads, store.sent = True, []
-    for sender, rider in ((fail, 0), (send, 0), (send, 1)):
+    for sender, piggyback in ((fail, 0), (send, 0), (send, 1)):
         assert store.cleanup.flush()
-        VirtualLoop().run(store.cleanup.send_elsewhere(sender, store.forwarded[rider]), 1)
+        VirtualLoop().run(store.cleanup.send_elsewhere(sender, store.forwarded[piggyback]), 1)
     store.cleanup.flush()
     assert store.answer() == [(1, "FORGET", b"a"), (2, "FORGET", b"z")] and store.cleanup.flush()
 
