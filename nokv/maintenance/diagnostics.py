@@ -211,7 +211,7 @@ def _busiest_clients(entries: list[pb.HotClient], seconds: float) -> list[Client
 
 
 def _busiest(lists: list[pb.HotKeyList], seconds: float, limit: int) -> list[HotRow]:
-    """Add up the stores' counts. Several stores count of_store key if followers serve it, or if its leader has moved."""
+    """Add up the stores' counts. Several stores count one key if followers serve it, or if its leader has moved."""
     total = sum(of_store.total for of_store in lists)
     counts: Counter[bytes] = Counter()
     largest: dict[bytes, pb.HotKey] = {}  # The entry with the largest count names the region and client.

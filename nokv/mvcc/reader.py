@@ -90,8 +90,7 @@ class MvccReader:
         """Return the value that is visible at `ts`, or None. Raises KeyLocked if a lock is in the way."""
         if locked := self._locked([key], ts, (), 0):
             raise locked[0]
-        found, value = self._committed(key, ts, _lifetimes_at(ts))
-        return value if found else self._promoted.get(key)
+        return self._value_of(key, ts, _lifetimes_at(ts))
 
     def rewritten(self, key: bytes, ts: int) -> bool:
         """Return True if a reader at `ts` sees a commit or delete of the key instead of its promoted record."""
@@ -120,29 +119,30 @@ class MvccReader:
         # The compiled loop needs the engine itself, and knows nothing of range tombstones.
         if self._core is not None and not (ranges.tombstones and any(ranges.floor(key, ts) for key in keys)):
             answers = self._get_many_compiled(self._core, keys, ts, lifetimes, bytes_max)
-        elif bytes_max:
-            answers = self._get_some(keys, ts, lifetimes, bytes_max)
         else:
-            answers = self._get_each(keys, ts, lifetimes)
+            answers = self._get_each(keys, ts, lifetimes, bytes_max)
         for position, error in locked.items():
             if position < len(answers):
                 answers[position] = error
         return answers
 
-    def _get_each(self, keys: Sequence[bytes], ts: int, lifetimes: Lifetimes) -> list[bytes | KeyLocked | None]:
-        """Look up the commit records key by key, and then the promoted values of all keys that have none."""
+    def _get_each(
+        self, keys: Sequence[bytes], ts: int, lifetimes: Lifetimes, bytes_max: int
+    ) -> list[bytes | KeyLocked | None]:
+        """Read key by key, and stop at the value that reaches `bytes_max`, unless that is 0."""
         out: list[bytes | KeyLocked | None] = []
-        missing: list[int] = []
+        size = 0
         for key in keys:
-            found, value = self._committed(key, ts, lifetimes)
-            if not found:
-                missing.append(len(out))
+            value = self._value_of(key, ts, lifetimes)
             out.append(value)
-        if missing:
-            promoted = self._promoted.get_many([keys[position] for position in missing])
-            for position, value in zip(missing, promoted, strict=True):
-                out[position] = value
+            size += len(value or b"")
+            if 0 < bytes_max <= size:
+                break
         return out
+
+    def _value_of(self, key: bytes, ts: int, lifetimes: Lifetimes) -> bytes | None:
+        decided, value = self._committed(key, ts, lifetimes)
+        return value if decided else self._promoted.get(key)
 
     def _get_many_compiled(
         self, core: Core, keys: Sequence[bytes], ts: int, lifetimes: Lifetimes, bytes_max: int
@@ -163,20 +163,6 @@ class MvccReader:
                     if left <= 0:
                         del out[position + 1 :]
                         break
-        return out
-
-    def _get_some(
-        self, keys: Sequence[bytes], ts: int, lifetimes: Lifetimes, bytes_max: int
-    ) -> list[bytes | KeyLocked | None]:
-        """Like `_get_each`, but stop at the value that reaches `bytes_max`."""
-        out: list[bytes | KeyLocked | None] = []
-        size = 0
-        for key in keys:
-            (value,) = self._get_each([key], ts, lifetimes)
-            out.append(value)
-            size += len(value) if isinstance(value, bytes) else 0
-            if size >= bytes_max:
-                break
         return out
 
     def scan(self, start: bytes = b"", end: bytes = b"", ts: int = TS_MAX, **options: Any) -> tuple[list[Pair], bool]:
@@ -236,9 +222,7 @@ class MvccReader:
             if budget is not None and not pairs and (stop := budget.stopped_at) is not None:
                 # The budget ended within a key, before any pair. The next scan would begin at the same key, so decide
                 # it now. This seeks, however many versions the key has.
-                decided, value = self._committed(stop, ts, lifetimes)
-                if not decided:
-                    value = self._promoted.get(stop)
+                value = self._value_of(stop, ts, lifetimes)
                 if value is not None:
                     pairs.append(stop, value)
             if more:
