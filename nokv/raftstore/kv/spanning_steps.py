@@ -40,21 +40,22 @@ class SpanningSteps:
         self._commit_ts = 0
 
     def submit(self) -> None:
+        """Queue the steps of each region as one group, together with the steps of the clean-up that wait there."""
         steps, cleanup = self._steps, self._cleanup
         groups: dict[int, list[int]] = {}
-        for at, step in enumerate(steps):
+        for position, step in enumerate(steps):
             if isinstance(step, Prewrite):
                 if step.is_parallel and step.first_key(b"") == step.primary:
-                    self._note_commit(step, at)
+                    self._note_commit(step, position)
                 if step.waits_for_locks:  # it must keep its place behind a lock, which a group cannot
-                    self._submit_part(self._regions[at], step, [at], [])
+                    self._submit_part(self._regions[position], step, [position], [])
                     continue
-            groups.setdefault(self._regions[at], []).append(at)
+            groups.setdefault(self._regions[position], []).append(position)
         if groups:  # Otherwise all steps may wait for locks, and the backlog must soon take the request's room back.
             self._request.state = WriteState.DIVIDED
         for region_id, positions in groups.items():
             piggybacks = cleanup.take(region_id)
-            members: list[Step] = [step for step, _ in piggybacks] + [steps[at] for at in positions]
+            members: list[Step] = [step for step, _ in piggybacks] + [steps[position] for position in positions]
             self._submit_part(region_id, StepGroup(members), positions, piggybacks)
         self._part_done()
 
@@ -91,6 +92,7 @@ class SpanningSteps:
         packed: bytes,
         ts: int,
     ) -> None:
+        """Take the answer of one region. The results of the piggybacked steps come first."""
         results: list[Any]
         if error is not None:
             unsure = isinstance(error, (Indeterminate, Corruption))
@@ -98,8 +100,8 @@ class SpanningSteps:
         else:
             results = unpack_results(packed) if is_group else [packed]
             self._commit_ts = max(self._commit_ts, ts)
-        for at, result in zip(positions, results[len(piggybacks) :], strict=True):
-            self._results[at] = result
+        for position, result in zip(positions, results[len(piggybacks) :], strict=True):
+            self._results[position] = result
         if piggybacks:
             self._cleanup.answered(piggybacks, results)
         self._part_done()

@@ -92,6 +92,8 @@ class RequestQueue:
 
     def check(self) -> None:
         """Test the invariants of the queues. The simulators call this after every step."""
+        if not (self.outstanding or self.writes.has_requests or self.reads.queued):
+            return  # Most replicas are idle at most steps.
         self.writes.check()
         self.reads.check()
         requests = [*self.writes.requests(), *self.reads.requests(), *self._uncounted]
