@@ -29,7 +29,7 @@ cdef class Space:
 cdef class Entry:
     cdef public bytes key, value, rows
     cdef public int kind
-    cdef public uint32_t stamp
+    cdef public uint32_t version_token
     cdef public int64_t size, expires_ms, stored_expiry, field_expiry_ms, stored_field_expiry
     cdef uint64_t[6] numbers
     cdef bytes lowest, highest          # see Keyspace.load_bounds
@@ -49,7 +49,7 @@ cdef class UseTable:
 cdef class SharedState:
     cdef readonly bint has_peers
     cdef uint64_t id_high, id_low
-    cdef uint32_t stamp
+    cdef uint32_t version_token
     cdef public tuple spaces
     cdef public str events, refusal
     cdef public bint throttled
@@ -76,7 +76,7 @@ cdef class Keyspace:
     cdef Entry lookup_key(self, bytes key, int kind)
     cdef Entry open_key(self, bytes key, int kind)
     cdef Entry replace_key(self, bytes key, int kind, Entry old)
-    cdef int save_key(self, Entry entry, bytes event, bint restamp) except -1
+    cdef int save_key(self, Entry entry, bytes event, bint new_version) except -1
     cdef int remove_key(self, Entry entry) except -1
     cdef int drop_head(self, Entry entry) except -1
     cdef int free_rows(self, Entry entry) except -1

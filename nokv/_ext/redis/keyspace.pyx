@@ -22,14 +22,14 @@ from nokv.errors import Corruption
 
 cdef enum:                              # the layout of a head, whose first byte is its kind
     EXPIRY_AT = 1
-    STAMP_AT = 9
+    VERSION_TOKEN_AT = 9
     HEAD_BYTES = 13                     # A short string's value follows. Other kinds continue with the id of their rows.
     ID_BYTES = 12
     SIZE_AT = 25
     FIELDS_AT = 33
     FIELDS_MAX = 6
 
-cdef enum:                              # the layout of a sorted set's row of bounds, which begins with a stamp
+cdef enum:                              # the layout of a sorted set's row of bounds, which begins with a version token
     LOWEST_SIZE_AT = 4
     LOWEST_AT = 5                       # the highest bound follows the lowest
 
@@ -103,7 +103,7 @@ cdef class Entry:
     """The head of one Redis key.
 
     A short string has its `value` here. Everything else has rows under the prefix `rows`. `size` counts the bytes of a
-    string or the members of a collection. `stamp` changes with every write. `expires_ms` is 0 if the key never expires,
+    string or the members of a collection. `version_token` changes with every write. `expires_ms` is 0 if the key never expires,
     and no field of a hash expires before `field_expiry_ms` (0: none does). The `stored_` attributes are what the stored
     head says; `stored_expiry` is -1 if there is no stored head."""
 
@@ -151,7 +151,7 @@ cpdef bytes encode_head(Entry entry):
     cdef int at
     head[0] = kind
     store_number(&head[EXPIRY_AT], entry.expires_ms, 8)
-    store_number(&head[STAMP_AT], entry.stamp, 4)
+    store_number(&head[VERSION_TOKEN_AT], entry.version_token, 4)
     if kind == SHORT_STRING:
         return joined(b"", head, HEAD_BYTES, entry.value)
     cdef Py_ssize_t id_at = len(entry.rows) - ID_BYTES
@@ -174,7 +174,7 @@ cpdef Entry decode_head(Space space, bytes key, bytes head):
     cdef const char* data = PyBytes_AS_STRING(head)
     cdef Entry entry = Entry.__new__(Entry)
     entry.key = key
-    entry.stamp = load_number(data + STAMP_AT, 4)
+    entry.version_token = load_number(data + VERSION_TOKEN_AT, 4)
     entry.expires_ms = load_number(data + EXPIRY_AT, 8)
     if entry.expires_ms < 0:
         damaged_head(key)
@@ -222,14 +222,14 @@ cdef inline bytes bounds_row(Entry entry):
 
 cdef bytes encode_bounds(Entry entry):
     cdef char[LOWEST_AT] header
-    store_number(header, entry.stamp, 4)
+    store_number(header, entry.version_token, 4)
     header[LOWEST_SIZE_AT] = <char>len(entry.lowest)
     return joined(b"", header, LOWEST_AT, entry.lowest + entry.highest)
 
 
 cdef int decode_bounds(Entry entry, bytes bounds) except -1:
     """Set the entry's bounds, unless they were written for another version of its head."""
-    if len(bounds) <= LOWEST_AT or load_number(bounds, 4) != entry.stamp:
+    if len(bounds) <= LOWEST_AT or load_number(bounds, 4) != entry.version_token:
         return 0
     cdef const uint8_t* header = bounds
     cdef Py_ssize_t highest_at = LOWEST_AT + header[LOWEST_SIZE_AT]
@@ -416,7 +416,7 @@ cdef class SharedState:
     def __init__(self, first_id, *, bint has_peers):
         self.id_high = first_id >> 64
         self.id_low = first_id & 0xFFFFFFFFFFFFFFFF
-        self.stamp = first_id & 0xFFFFFFFF
+        self.version_token = first_id & 0xFFFFFFFF
         self.has_peers = has_peers
         self.events = ""
         self.stats = Stats()
@@ -523,7 +523,7 @@ cdef class Keyspace:
         """Load the prefixes of the lowest and the highest item of a sorted set. They are empty if unknown.
 
         A cluster keeps deleted rows for a while, and a scan has to step over them. The bounds let the scan of a queue
-        skip its finished jobs. They count only if their row has the stamp of the head, because a directory and a gateway
+        skip its finished jobs. They count only if their row has the version token of the head, because a directory and a gateway
         of release 0.2.0 change the set without updating them."""
         if entry.lowest is not None:
             return 0
@@ -554,19 +554,19 @@ cdef class Keyspace:
         """Return an unused prefix for the rows of a key."""
         return new_prefix(self)
 
-    def save(self, Entry entry not None, bytes event not None=b"", *, bint restamp=True):
+    def save(self, Entry entry not None, bytes event not None=b"", *, bint new_version=True):
         """Write the head and send the event. A hash, set, sorted set or list that has become empty is removed."""
-        self.save_key(entry, event, restamp)
+        self.save_key(entry, event, new_version)
 
-    cdef int save_key(self, Entry entry, bytes event, bint restamp) except -1:
+    cdef int save_key(self, Entry entry, bytes event, bint new_version) except -1:
         cdef bint emptied = not entry.size and STRING < entry.kind < STREAM
         cdef bint bounded = entry.kind == ZSET and self.state.has_peers
         if bounded:
             self.load_bounds(entry)
         if not emptied:
-            if restamp:
-                self.state.stamp += 1
-                entry.stamp = self.state.stamp
+            if new_version:
+                self.state.version_token += 1
+                entry.version_token = self.state.version_token
             write_head(self, entry)
             if bounded and entry.highest:
                 self.step.put(bounds_row(entry), encode_bounds(entry))

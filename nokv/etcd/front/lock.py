@@ -21,8 +21,8 @@ async def _lock(session: Session, request: pb.LockRequest) -> AsyncGenerator[pb.
     first = await session.become_first(request.name, request.lease, b"")
     if first is None:
         raise RpcError(StatusCode.UNKNOWN, "mutex: session is expired")
-    header, holder = first
-    yield pb.LockResponse(header=header, key=holder.key)
+    header, owner = first
+    yield pb.LockResponse(header=header, key=owner.key)
 
 
 async def _unlock(session: Session, request: pb.UnlockRequest) -> AsyncGenerator[pb.UnlockResponse, None]:

@@ -128,7 +128,7 @@ def bitfield(call: Call, key: bytes, *words: bytes) -> Reply:
         changed |= _flip(call, entry, field.at, field.width, 0 if new is None else (old ^ new) % (1 << field.width))
         replies.append(old if new is not None and field.operation == b"SET" else new)
     if changed:  # the string grows even for a write that fails
-        call.save(entry, b"setbit" if succeeded else b"", restamp=succeeded)
+        call.save(entry, b"setbit" if succeeded else b"", new_version=succeeded)
     return replies
 
 

@@ -1,8 +1,8 @@
 """MULTI, EXEC and WATCH. The queued commands run in one step, so they are one record or one transaction. Pure.
 
-WATCH remembers the stamp of each key, which shows a change by any gateway. A key that is created and deleted again has
-no stamp. In a directory its watchers are told of each commit. On a cluster WATCH leaves a marker row for an absent key,
-and the transaction that creates the key deletes the marker.
+WATCH remembers the version token of each key, which shows a change by any gateway. A key that is created and deleted
+again has no version token. In a directory its watchers are told of each commit. On a cluster WATCH leaves a marker row
+for an absent key, and the transaction that creates the key deletes the marker.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _version(call: Call, key: bytes, *, marks: bool) -> KeyVersion:
     step, row = call.step, WATCH_MARKERS + bytes([call.db]) + key
     entry, swap = call.find(key), step.get(SWAPS + bytes([call.db]))
     if entry is not None or not call.state.has_peers:
-        return KeyVersion(None if entry is None else entry.stamp, None, swap)
+        return KeyVersion(None if entry is None else entry.version_token, None, swap)
     marker = step.get(row) or b""
     until_ms = int.from_bytes(marker[ID_BYTES:])
     marker_id = marker[:ID_BYTES] if until_ms >= call.now_ms else None

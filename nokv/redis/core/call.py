@@ -155,7 +155,7 @@ class Call(Executor):
             self._fields_left -= removed
         elif 0 < entry.field_expiry_ms < self.now_ms:
             raise ExpiryBacklog(self.db, entry.key)
-        self.save(entry, b"hexpired" if removed else b"", restamp=removed > 0)
+        self.save(entry, b"hexpired" if removed else b"", new_version=removed > 0)
 
     def persist_field(self, entry: Entry, field: bytes) -> None:
         field_expiry.set_expiry(self, entry, field, 0)

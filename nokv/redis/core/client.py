@@ -23,7 +23,7 @@ DbKey = tuple[int, bytes]
 class KeyVersion:
     """The state of a key at WATCH. EXEC fails if it has changed."""
 
-    stamp: int | None
+    version_token: int | None
     """None if the key is absent."""
     marker: bytes | None
     """On a cluster: the id in the row that is deleted when the absent key is created."""

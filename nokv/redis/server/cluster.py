@@ -49,7 +49,7 @@ PRIORITY_AFTER_CONFLICTS = 2
 PRIORITY_MS_MAX = 10_000
 PRIORITY_ROWS_MAX = 50_000
 STALL_S = 0.1
-"""When a round has taken this long on a thread or has yielded for this long, the spare lane takes over its queue."""
+"""When a round has taken this long on a thread or has yielded for this long, the spare worker takes over its queue."""
 DROPPED_ONE_BY_ONE_MAX = 256
 """Fewer rows of a prefix are deleted in a batch with others, because a range delete takes its own transaction."""
 DROPPED_TOGETHER_MAX = 2048
@@ -61,21 +61,21 @@ _MOVED = object()  # the result of a job that moves to the queue of writes
 
 
 class _LongRead(Exception):
-    """A round of reads needs a thread, and must leave the lane that all clients share."""
+    """A round of reads needs a thread, and must leave the worker that all clients share."""
 
 
 @dataclass(slots=True, eq=False)
-class _Lane:
+class _Worker:
     """Runs the rounds of one queue, one at a time."""
 
     queue: deque[Job]
     writes: bool
     slot: bytes = b"\0"
-    """Lanes count keys in different rows, so that they rarely conflict over a count."""
+    """Workers count keys in different rows, so that they rarely conflict over a count."""
     task: asyncio.Task[None] | None = None
     stall_timer: asyncio.TimerHandle | None = None
     honoured: bytes | None = None
-    """The last priority request that this lane has made or waited for."""
+    """The last priority request that this worker has made or waited for."""
     results: list[tuple[Any, int]] = field(default_factory=list)
 
 
@@ -170,17 +170,17 @@ class ClusterDatabase(Database):
         self._deleting = asyncio.Lock()
         *slots, self._deleting_slot = self.state.random.sample(range(256), 3)
         writes = deque[Job]()
-        self._reader = _Lane(deque(), False)
-        self._writer, self._spare = (_Lane(writes, True, bytes([slot])) for slot in slots)
-        self._long_readers: set[_Lane] = set()
+        self._reader = _Worker(deque(), False)
+        self._writer, self._spare = (_Worker(writes, True, bytes([slot])) for slot in slots)
+        self._long_readers: set[_Worker] = set()
         self._stalled = False  # the writer's round is slow
         self._dropped = asyncio.Event()
         self._has_watch_markers = False  # as the last round has seen it
 
     def submit(self, job: Job) -> None:
-        lane = self._writer if job.writes else self._reader
-        lane.queue.append(job)
-        self._start(self._spare if job.writes and self._stalled else lane)
+        worker = self._writer if job.writes else self._reader
+        worker.queue.append(job)
+        self._start(self._spare if job.writes and self._stalled else worker)
 
     async def run_alone(self, function: Callable[[Call], _T]) -> _T:
         """Run a function that touches no Redis key in its own transaction, so that it waits for no round."""
@@ -283,36 +283,36 @@ class ClusterDatabase(Database):
 
     async def close(self) -> None:
         while tasks := [
-            lane.task for lane in (self._reader, self._writer, self._spare, *self._long_readers) if lane.task
+            worker.task for worker in (self._reader, self._writer, self._spare, *self._long_readers) if worker.task
         ]:
             await asyncio.gather(*tasks)
         await self.client.close()
 
-    # -- lanes --------------------------------------------------------------------------------------------------------
-    def _start(self, lane: _Lane) -> None:
-        if lane.task is None and lane.queue:
-            lane.task = asyncio.create_task(self._run_rounds(lane))
+    # -- workers ------------------------------------------------------------------------------------------------------
+    def _start(self, worker: _Worker) -> None:
+        if worker.task is None and worker.queue:
+            worker.task = asyncio.create_task(self._run_rounds(worker))
 
     def _read_apart(self, job: Job) -> None:
-        self._long_readers.add(lane := _Lane(deque([job]), False))
-        self._start(lane)
+        self._long_readers.add(worker := _Worker(deque([job]), False))
+        self._start(worker)
 
-    def _expect_stall(self, lane: _Lane) -> None:
+    def _expect_stall(self, worker: _Worker) -> None:
         def open_spare() -> None:
             self._stalled = True
             self._start(self._spare)
 
-        if lane is self._reader:
+        if worker is self._reader:
             raise _LongRead
-        if lane is self._writer and lane.stall_timer is None:
-            lane.stall_timer = asyncio.get_running_loop().call_later(STALL_S, open_spare)
+        if worker is self._writer and worker.stall_timer is None:
+            worker.stall_timer = asyncio.get_running_loop().call_later(STALL_S, open_spare)
 
-    async def _run_rounds(self, lane: _Lane) -> None:
-        queue, keys_max = lane.queue, ROUND_KEYS_MAX
+    async def _run_rounds(self, worker: _Worker) -> None:
+        queue, keys_max = worker.queue, ROUND_KEYS_MAX
         try:
-            while queue and (lane is not self._spare or self._stalled):
+            while queue and (worker is not self._spare or self._stalled):
                 jobs, keys, wanted = [], 0, keys_max
-                if lane is self._writer and self.cleaning_lags:
+                if worker is self._writer and self.cleaning_lags:
                     wanted = min(keys_max, PACED_ROUND_KEYS_MAX)
                     with suppress(TimeoutError):
                         await asyncio.wait_for(self._dropped.wait(), PACED_ROUND_S_MAX)
@@ -321,7 +321,7 @@ class ClusterDatabase(Database):
                     jobs.append(queue.popleft())
                     keys += len(jobs[-1].keys) or 1
                 try:
-                    call = await self._commit(lane, jobs)
+                    call = await self._commit(worker, jobs)
                 except _LongRead:
                     for job in jobs:
                         self._read_apart(job)
@@ -335,16 +335,16 @@ class ClusterDatabase(Database):
                             job.done(error, job.db)
                     continue
                 keys_max = min(keys_max + 1, ROUND_KEYS_MAX)
-                self._finish(lane, jobs, call)
+                self._finish(worker, jobs, call)
         finally:
-            lane.task = None
-            self._long_readers.discard(lane)
-            if lane is self._spare:
+            worker.task = None
+            self._long_readers.discard(worker)
+            if worker is self._spare:
                 self._start(self._writer)
 
-    def _finish(self, lane: _Lane, jobs: list[Job], call: Call) -> None:
-        results, lane.results = lane.results, []
-        lane.queue.extendleft(reversed(jobs[len(results) :]))
+    def _finish(self, worker: _Worker, jobs: list[Job], call: Call) -> None:
+        results, worker.results = worker.results, []
+        worker.queue.extendleft(reversed(jobs[len(results) :]))
         self.state.spaces = call.spaces
         self._has_limit = call.quota.bytes_max > 0
         self.state.stats.add(call.stats)
@@ -360,8 +360,8 @@ class ClusterDatabase(Database):
         self.answered(call)
 
     # -- one round ----------------------------------------------------------------------------------------------------
-    async def _commit(self, lane: _Lane, jobs: list[Job]) -> Call:
-        keys, scans = self._wanted(lane, jobs), list[Scan]()
+    async def _commit(self, worker: _Worker, jobs: list[Job]) -> Call:
+        keys, scans = self._wanted(worker, jobs), list[Scan]()
         clock = asyncio.get_running_loop().time
         deadline, conflicts, requested = clock() + CONFLICTS_S_MAX, 0, False
         try:
@@ -371,9 +371,9 @@ class ClusterDatabase(Database):
                     snapshot, call = _Snapshot(transaction), None
                     try:
                         await snapshot.fetch(keys, scans)
-                        run = partial(self._round, lane, jobs, snapshot)
-                        call = await snapshot.run(run, partial(self._expect_stall, lane))
-                        if clock() > deadline or not await self._yield_to_priority(lane, call):
+                        run = partial(self._round, worker, jobs, snapshot)
+                        call = await snapshot.run(run, partial(self._expect_stall, worker))
+                        if clock() > deadline or not await self._yield_to_priority(worker, call):
                             await self._commit_with_sizes(snapshot, call)
                             return call
                     except Conflict:  # a read can raise it, too
@@ -383,41 +383,41 @@ class ClusterDatabase(Database):
                             raise
                         if call is not None and conflicts >= PRIORITY_AFTER_CONFLICTS:
                             requested = True
-                            await self._request_priority(lane, call, (clock() - began_s) * min(conflicts, 4))
+                            await self._request_priority(worker, call, (clock() - began_s) * min(conflicts, 4))
                 keys = list({*keys, *snapshot.rows.fetched_keys})  # the next attempt will need much the same rows
                 scans = snapshot.rows.fetched_scans
         finally:
-            if lane.stall_timer is not None:
-                lane.stall_timer.cancel()
-                lane.stall_timer, self._stalled = None, False
+            if worker.stall_timer is not None:
+                worker.stall_timer.cancel()
+                worker.stall_timer, self._stalled = None, False
             if requested:  # the next round withdraws the request
-                self.submit(Job(partial(_withdraw, lane.honoured), 0, True, (), lambda _result, _db: None))
+                self.submit(Job(partial(_withdraw, worker.honoured), 0, True, (), lambda _result, _db: None))
 
-    def _wanted(self, lane: _Lane, jobs: list[Job]) -> list[bytes]:
+    def _wanted(self, worker: _Worker, jobs: list[Job]) -> list[bytes]:
         wanted = {layout.CATALOG, layout.EVENTS, layout.QUOTA}
-        if lane.writes:
+        if worker.writes:
             wanted.update((PRIORITY, layout.WATCHED_UNTIL, layout.SCRIPT_GENERATION))
         for job in jobs:
             space = self.state.spaces[job.db]
             keys = [key for key in job.keys if len(key) <= PREFETCHED_KEY_BYTES_MAX]
             wanted.update(space.heads + key for key in keys)
-            if lane.writes:
-                wanted.add(space.counters + lane.slot)
-            if lane.writes and self._has_limit:
-                wanted.add(sizes.size_row(space.prefix, lane.slot))
-            if lane.writes and self._has_watch_markers:
+            if worker.writes:
+                wanted.add(space.counters + worker.slot)
+            if worker.writes and self._has_limit:
+                wanted.add(sizes.size_row(space.prefix, worker.slot))
+            if worker.writes and self._has_watch_markers:
                 wanted.update(WATCH_MARKERS + bytes([job.db]) + key for key in keys)
         return list(wanted)
 
-    def _round(self, lane: _Lane, jobs: list[Job], snapshot: _Snapshot, on_thread: bool) -> Call:
-        """Run the first jobs and set `lane.results`. The others wait for the next round if these move many bytes."""
+    def _round(self, worker: _Worker, jobs: list[Job], snapshot: _Snapshot, on_thread: bool) -> Call:
+        """Run the first jobs and set `worker.results`. The others wait for the next round if these move many bytes."""
         call = Call(self.state, step := snapshot.new_step())
         call.spaces = layout.decode_catalog(step.get(layout.CATALOG))
         call.events = (step.get(layout.EVENTS) or b"").decode("latin-1")
         call.load_quota()
         call.may_put_off = True
-        call.stats, call.slot, call.on_thread, lane.results = Stats(), lane.slot, on_thread, []
-        if lane.writes:
+        call.stats, call.slot, call.on_thread, worker.results = Stats(), worker.slot, on_thread, []
+        if worker.writes:
             call.heads_read = {}
             call.has_watch_markers = int.from_bytes(step.get(layout.WATCHED_UNTIL) or b"") >= call.now_ms
             self._has_watch_markers = call.has_watch_markers
@@ -432,10 +432,10 @@ class ClusterDatabase(Database):
             except Exception as error:  # the submitter of this job gets it, and the other jobs go on
                 call.roll_back(before)
                 result = error
-            if call.needs_write and not lane.writes:
+            if call.needs_write and not worker.writes:
                 call.roll_back(before)
                 result, call.needs_write = _MOVED, False
-            lane.results.append((result, call.db))
+            worker.results.append((result, call.db))
             if step.moved_bytes > ROUND_BYTES_MAX:
                 break
         if call.heads_read and (step.writes or call.needs_write):
@@ -445,26 +445,26 @@ class ClusterDatabase(Database):
         return call
 
     # -- priority -----------------------------------------------------------------------------------------------------
-    async def _request_priority(self, lane: _Lane, call: Call, duration_s: float) -> None:
-        """Ask other lanes to leave this round's rows alone. A lane that keeps a key busy would otherwise always win."""
+    async def _request_priority(self, worker: _Worker, call: Call, duration_s: float) -> None:
+        """Ask other workers to leave this round's rows alone, because one that keeps a key busy would always win."""
         duration_ms = min(int(duration_s * 1000) + 1, PRIORITY_MS_MAX)
         until_ms = call.step.clock_us() // 1000 + duration_ms
         digests = _digests(call.step.writes) if len(call.step.writes) <= PRIORITY_ROWS_MAX else ()
-        lane.honoured = u64(duration_ms) + self.state.new_id() + u64(until_ms) + b"".join(digests)
-        await self.client.put(PRIORITY, lane.honoured)
+        worker.honoured = u64(duration_ms) + self.state.new_id() + u64(until_ms) + b"".join(digests)
+        await self.client.put(PRIORITY, worker.honoured)
 
-    async def _yield_to_priority(self, lane: _Lane, call: Call) -> bool:
-        """If another lane has asked for priority on a row of this round, wait for it and return True."""
-        request = call.step.source.fetched(PRIORITY) if lane.writes and call.step.writes else None
-        if not request or request == lane.honoured or PRIORITY in call.step.writes:
+    async def _yield_to_priority(self, worker: _Worker, call: Call) -> bool:
+        """If another worker has asked for priority on a row of this round, wait for it and return True."""
+        request = call.step.source.fetched(PRIORITY) if worker.writes and call.step.writes else None
+        if not request or request == worker.honoured or PRIORITY in call.step.writes:
             return False
         duration_ms = int.from_bytes(request[:8])
         until_ms = int.from_bytes(request[20:28])
         wait_ms = min(duration_ms, until_ms - call.now_ms, PRIORITY_MS_MAX)
         if wait_ms <= 0 or (len(request) > 28 and not any(each in request for each in _digests(call.step.writes))):
             return False
-        lane.honoured = request
-        self._expect_stall(lane)
+        worker.honoured = request
+        self._expect_stall(worker)
         clock = asyncio.get_running_loop().time
         until_s = clock() + wait_ms / 1000
         while (left_s := until_s - clock()) > 0:

@@ -108,7 +108,7 @@ class Connection(Session, asyncio.Protocol):
         self.server.loop.call_soon(self._serve)
 
     def flush(self) -> None:
-        if self._unannounced or (self.server.syncs_first and self.server.hold(self)):
+        if self._unannounced or (self.server.syncs_first and self.server.defer_until_synced(self)):
             return
         data = self.output.take()
         if not self.transport.is_closing():
@@ -328,7 +328,7 @@ class Connection(Session, asyncio.Protocol):
         self.busy = True
         job = Job(partial(self._run, requests), self.db, writes, keys, partial(self._done, requests), may_refuse=True)
         job.likely_keys = partial(self._likely_keys, requests)
-        job.is_plain = self.tracking is None and not requests[0][0].name.startswith(("eval", "fcall"))
+        job.may_run_beside = self.tracking is None and not requests[0][0].name.startswith(("eval", "fcall"))
         self.server.database.submit(job)
 
     def _likely_keys(self, requests: Sequence[Request]) -> list[bytes]:
@@ -457,13 +457,13 @@ class Connection(Session, asyncio.Protocol):
 
     def watch(self, versions: dict[bytes, KeyVersion]) -> None:
         for key, version in versions.items():
-            if self.watched.setdefault((self.db, key), version).stamp is None:
+            if self.watched.setdefault((self.db, key), version).version_token is None:
                 self.server.watchers.setdefault(key, set()).add((self.db, self))
 
     def end_transaction(self) -> None:
         watchers = self.server.watchers
         for (db, key), version in self.watched.items():
-            if version.stamp is None:
+            if version.version_token is None:
                 watchers[key].remove((db, self))
                 if not watchers[key]:
                     del watchers[key]

@@ -59,7 +59,7 @@ class Job:
     """The job is a single request. It fails with BUSY rather than wait for a slow script, and may be a long command."""
     loads_left: int = LOADS_MAX
     """How often a directory may still put the job off to read from the disk. After that, it runs on a thread."""
-    is_plain: bool = False
+    may_run_beside: bool = False
     """The job is one command and no script, so it can run beside other jobs while it holds its keys."""
     likely_keys: Callable[[], list[bytes]] = list
     """Returns keys that a directory should load together with the first row that the job misses."""
@@ -225,7 +225,7 @@ class DirectoryDatabase(Database):
             if job.loads_left and (job.is_background or call.step.missed_rows or call.step.missed_scan):
                 self._load(job, call)
             else:
-                self._leave_loop(job, LongCommand() if job.is_plain else NeedsThread())
+                self._leave_loop(job, LongCommand() if job.may_run_beside else NeedsThread())
         except (KeyHeld, LongCommand, NeedsThread) as reason:
             self._leave_loop(job, reason)
         except ExpiryBacklog as backlog:

@@ -152,7 +152,7 @@ class Eviction:
         if is_flushed_or_swapped or (head := call.step.get(victim.row)) is None:
             return False
         entry = decode_head(call.space, victim.entry.key, head)
-        if spares_written and entry.stamp != victim.entry.stamp:
+        if spares_written and entry.version_token != victim.entry.version_token:
             return False
         if not entry.expires_ms and self.policy.startswith("volatile"):
             return False

@@ -73,8 +73,8 @@ class Gateway:
         self.users: dict[bytes, User] = {}
         self.refused_logins = RefusedLogins()
         self.is_discovered = False
-        self._held: dict[Client, None] = {}
-        self._synced = 0
+        self._awaiting_sync: dict[Client, None] = {}
+        self._synced_sequence = 0
         self.configure(settings)
         self.reset_stats()
         database.committed, database.answered = self.committed, self.answered
@@ -183,19 +183,19 @@ class Gateway:
         if self.directory is not None:
             self.directory.db.sync()
 
-    def hold(self, client: Client) -> bool:
+    def defer_until_synced(self, client: Client) -> bool:
         """Return True if the client's replies must wait for a sync. One sync serves all clients of a loop iteration."""
         assert self.directory is not None
-        if self.directory.db.sequence == self._synced:
+        if self.directory.db.sequence == self._synced_sequence:
             return False
-        if not self._held:
+        if not self._awaiting_sync:
             self.loop.call_soon(self._sync)
-        self._held[client] = None
+        self._awaiting_sync[client] = None
         return True
 
     def _sync(self) -> None:
         assert self.directory is not None
-        held, self._held, self._synced = self._held, {}, self.directory.db.sequence
+        held, self._awaiting_sync, self._synced_sequence = self._awaiting_sync, {}, self.directory.db.sequence
         try:
             self.sync()
         except (NoKVError, OSError) as error:

@@ -6,7 +6,7 @@ writes have changed it by a hundredth of the limit. When the total nears the lim
 evicts. Writes wait while the total exceeds the limit, and are refused once that has lasted too long.
 
 Only data that was written without its size has to be counted: before there was a limit, or by an earlier release. The
-holder of the lease does that on a snapshot, beside the writers.
+leaseholder does that on a snapshot, beside the writers.
 """
 
 from __future__ import annotations

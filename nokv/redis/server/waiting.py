@@ -85,7 +85,7 @@ class Wait:
             keys = [key for _, key in self.places]
             # No other client may come first, so this job holds its keys while it waits for the disk.
             job = Job(self._run, self._client.db, self._command.writes, keys, self._done, loads_left=0)
-            job.is_plain = self._client.tracking is None  # An invalidation must not overtake the reply.
+            job.may_run_beside = self._client.tracking is None  # An invalidation must not overtake the reply.
             self._waiting.database.submit(job)
 
     def end(self, reply: Reply = None) -> None:

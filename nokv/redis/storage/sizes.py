@@ -1,7 +1,7 @@
 """How many bytes keys take before compression, and the rows that record and limit that on a cluster. Pure.
 
-While a cluster has `maxmemory`, each transaction adds its growth to a *size row* of the database. Each lane has its own
-slot, as for the count of keys. The row without a slot holds the size of what was written before.
+While a cluster has `maxmemory`, each transaction adds its growth to a *size row* of the database. Each worker has its
+own slot, as for the count of keys. The row without a slot holds the size of what was written before.
 """
 
 from __future__ import annotations

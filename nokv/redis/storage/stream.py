@@ -102,7 +102,7 @@ class Stream:
         """Save the head. As in Redis, a change of the groups is saved `quietly`, so that WATCH ignores it."""
         ids = *divmod(self.last, 1 << 64), *divmod(self.last_deleted, 1 << 64)
         self.entry.fields = [*ids, self.added, self._numbers]
-        self.keyspace.save(self.entry, event, restamp=not quietly)
+        self.keyspace.save(self.entry, event, new_version=not quietly)
 
     def new_number(self) -> int:
         self._numbers += 1

@@ -300,7 +300,7 @@ def test_a_cluster_drops_the_rows_of_deleted_keys_and_expired_fields(cluster, po
         wire("HSET h", *(word for field in fields for word in (field, "x")))
         assert wire("HPEXPIRE h 1 FIELDS 1500", *fields) == [1] * 1500 and wire("DEL s", *range(100)) == 101
         until(lambda: not wire("HLEN h"))
-        until(lambda: rows() <= before + 2)  # the counts of two lanes
+        until(lambda: rows() <= before + 2)  # the counts of two workers
 
 
 def test_each_command_of_redis_has_its_arity_and_keys_or_is_refused_by_name(ports):

@@ -298,7 +298,7 @@ async def test_the_uses_for_another_gateway_are_ranked_on_a_thread():
 
 def test_a_cluster_slows_its_writers_down_while_cleaning_lags():
     async def scenario():
-        async def commit(_lane, jobs):
+        async def commit(_worker, jobs):
             rounds.append(len(jobs))
             raise ValueError
 

@@ -24,7 +24,7 @@ class Threaded(DirectoryDatabase):
     """Takes every command for a long one."""
 
     def submit(self, job):
-        if job.is_plain and self.slow_job is None:
+        if job.may_run_beside and self.slow_job is None:
             self._leave_loop(job, LongCommand())
         else:
             super().submit(job)
