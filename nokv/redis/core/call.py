@@ -20,7 +20,7 @@ from nokv.redis.core.relay import Message, Relay
 from nokv.redis.core.state import GatewayState
 from nokv.redis.core.table import Command, resolve
 from nokv.redis.storage import field_expiry, layout
-from nokv.redis.storage.layout import COUNTS, span, u64
+from nokv.redis.storage.layout import COUNTS, TIME_BYTES, span, u64
 from nokv.redis.storage.sizes import NO_QUOTA, OUT_OF_MEMORY, Quota, decode_quota
 
 Reply = Any
@@ -68,6 +68,8 @@ class Deferred:
 
 
 class Call(Executor):
+    """The first argument of every command that works on data. One call may run several commands in its step."""
+
     state: GatewayState
     command: Command
     on_thread = False
@@ -92,6 +94,7 @@ class Call(Executor):
         return isinstance(source := self.step.source, SnapshotRows) and source.lacks_rows
 
     def block(self, keys: Sequence[bytes], kind: int, timeout_ms: int, last_words: Sequence[bytes] = ()) -> Reply:
+        """Return the result of a blocking command that has found nothing. In MULTI or a script it does not wait."""
         return Blocked(keys, kind, timeout_ms, last_words) if self.may_block else NULL_ARRAY
 
     def pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[Any]:
@@ -149,6 +152,10 @@ class Call(Executor):
         return True
 
     def expire_fields(self, entry: Entry) -> None:
+        """Remove a hash's expired fields. The keyspace calls this before it returns the hash to a command.
+
+        The sweeper stops at its budget. A command must not see any expired field, so it raises ExpiryBacklog if some
+        are left, or removes them all if its owner cannot put it off."""
         limit = self._fields_left or (EXPIRED_FIELDS_MAX if self.may_put_off else entry.size + 1)
         removed = field_expiry.remove_expired(self, entry, limit)
         if self._fields_left is not None:
@@ -166,6 +173,8 @@ class Call(Executor):
         has_expired = 0 < entry.expires_ms < self.now_ms
         if not has_expired and not 0 < entry.field_expiry_ms < self.now_ms:
             return True
+        # Beyond OVERDUE_MAX, an expired key is only left out. A hash with expired fields needs `find` to tell whether
+        # any field is left.
         return (not has_expired or len(self.expired) < OVERDUE_MAX) and self.find(entry.key) is not None
 
     def keys(self, prefix: bytes = b"") -> Iterator[bytes]:
@@ -177,14 +186,16 @@ class Call(Executor):
 
     def overdue(self, index: bytes, limit: int) -> list[bytes]:
         """Return the keys whose time in this expiry index has passed."""
-        return [row[len(index) + 8 :] for row, _ in self.step.scan(index, index + u64(self.now_ms), limit=limit)]
+        rows = self.step.scan(index, index + u64(self.now_ms), limit=limit)
+        return [row[len(index) + TIME_BYTES :] for row, _ in rows]
 
     def remove_overdue(self, keys: Sequence[bytes], collections_max: int | None = None) -> bool:
         """Remove those of these keys that have expired, and some expired fields. Return True if more may be left.
 
         A cluster needs a scan for each collection, and stops after `collections_max` of them."""
         self.step.prefetch([self.space.heads + key for key in keys])
-        self._fields_left, collections = max(EXPIRED_FIELDS_MAX, len(keys)), 0
+        self._fields_left = max(EXPIRED_FIELDS_MAX, len(keys))
+        collections = 0
         try:
             for key in keys:
                 if self.state.has_peers and (head := self.step.get(self.space.heads + key)):
@@ -200,7 +211,7 @@ class Call(Executor):
     def stored_counts(self, space: Space) -> tuple[int, int]:
         """Like `counts`, but include the keys that have expired and are not removed yet."""
         slots = [COUNTS.unpack(value) for _, value in self.step.scan(*span(space.counters))]
-        return sum(slot[0] for slot in slots), sum(slot[1] for slot in slots)
+        return sum(keys for keys, _ in slots), sum(expiring for _, expiring in slots)
 
     def counts(self, space: Space) -> tuple[int, int]:
         """Return the number of keys, and how many of them have an expiry time."""
@@ -209,6 +220,8 @@ class Call(Executor):
         return keys - overdue, expiring - overdue
 
     def flush(self, db: int) -> None:
+        """Empty a database by giving it a new space. One without a counter row has never had a key, and keeps its
+        own."""
         if self.step.scan(*span(self.spaces[db].counters), limit=1):
             self.discard(self.spaces[db].prefix, LATE_COMMIT_MS if self.state.has_peers else 0)
             self.assign({db: max(space.number for space in self.spaces) + 1})
@@ -247,6 +260,7 @@ class Call(Executor):
         """Store `maxmemory` and its policy for all gateways."""
         old = self.quota
         if (bytes_max, policy) != (old.bytes_max, old.policy):
+            # A higher limit or another policy may make room, so it ends the refusal.
             is_full = old.is_full and 0 < bytes_max <= old.bytes_max and policy == old.policy
             self.store_quota(
                 replace(old, bytes_max=bytes_max, policy=policy, requests=old.requests + 1, is_full=is_full)

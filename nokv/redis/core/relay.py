@@ -25,7 +25,13 @@ LEASE_MS = 15_000
 FORGOTTEN_AFTER_MS = 300_000
 """A gateway whose lease has ended still gets its messages for this long, because it may only be slow."""
 INBOX_MS = 30_000
-RECEIVED_AT_ONCE_MAX = 500
+"""An older letter is ignored, because its sender has stopped waiting."""
+LETTERS_AT_ONCE_MAX = 32
+RECEIVED_AT_ONCE_MAX, RECEIVED_BYTES_MAX = 500, 8 << 20
+
+# The tags that follow MAIL and a gateway's name in its rows.
+_ADDRESS_TAG, _CLIENT_ADDRESS_TAG, _RECORDS_SIZES_TAG = b"a", b"c", b"b"
+_TOPIC_TAG, _MESSAGE_TAG, _LAST_MESSAGE_TAG, _INBOX_TAG = b"t", b"m", b"n", b"i"
 
 
 class Message(NamedTuple):
@@ -52,14 +58,16 @@ _LETTER = msgpack.Decoder(Letter)
 
 
 def last_message_row(gateway: bytes) -> bytes:
-    return MAIL + gateway + b"n"
+    return MAIL + gateway + _LAST_MESSAGE_TAG
 
 
 def message_row(gateway: bytes, number: int) -> bytes:
-    return MAIL + gateway + b"m" + u64(number)
+    return MAIL + gateway + _MESSAGE_TAG + u64(number)
 
 
 class Relay:
+    """Reads and writes these rows within one step, for the gateway that has this `state`."""
+
     def __init__(self, keyspace: Keyspace, state: GatewayState) -> None:
         self._keyspace = keyspace
         self._step = keyspace.step
@@ -67,6 +75,7 @@ class Relay:
 
     # -- gateways -----------------------------------------------------------------------------------------------------
     def _leases(self) -> dict[bytes, int]:
+        """Return when the lease of each registered gateway ends or has ended, by its name."""
         rows = ((row[len(GATEWAYS) :], until) for row, until in self._step.scan(*span(GATEWAYS)))
         # A row of another shape is a key of the program that shares the store.
         return {name: int.from_bytes(until) for name, until in rows if (len(name), len(until)) == (ID_BYTES, 8)}
@@ -78,11 +87,11 @@ class Relay:
 
     def addresses(self) -> dict[bytes, tuple[str, int]]:
         """Return where the other gateways receive wake-up datagrams."""
-        return self._addresses(b"a")
+        return self._addresses(_ADDRESS_TAG)
 
     def client_addresses(self) -> dict[bytes, tuple[str, int]]:
         """Return where the other gateways serve clients."""
-        return self._addresses(b"c")
+        return self._addresses(_CLIENT_ADDRESS_TAG)
 
     def has_earlier_peer(self) -> bool:
         """Return True if a gateway of a release before 0.4.0 holds a lease. It has registered no client address."""
@@ -95,7 +104,7 @@ class Relay:
 
     def do_all_record_sizes(self) -> bool:
         """Return False if a gateway of a release before 0.6.0 is running, or may only be slow."""
-        return None not in self._step.get_many([MAIL + name + b"b" for name in self._leases()])
+        return None not in self._step.get_many([MAIL + name + _RECORDS_SIZES_TAG for name in self._leases()])
 
     def started_gateways(self) -> int:
         return int.from_bytes(self._step.get(GATEWAY_COUNT) or b"")
@@ -104,6 +113,7 @@ class Relay:
         number = self.started_gateways() + 1
         self._step.put(GATEWAY_COUNT, u64(number))
         quota = decode_quota(self._step.get(QUOTA))
+        # This gateway records sizes too, so a count that was complete stays complete.
         if quota.counted_ms and quota.recording_gateways == number - 1:
             self._step.put(QUOTA, pack(replace(quota, recording_gateways=number)))
         return number
@@ -112,9 +122,9 @@ class Relay:
         return self._step.get(GATEWAYS + self._state.name) is not None
 
     def register(self, address: tuple[str, int], client_address: tuple[str, int]) -> None:
-        self._step.put(MAIL + self._state.name + b"c", pack(client_address))
-        self._step.put(MAIL + self._state.name + b"a", pack(address))
-        self._step.put(MAIL + self._state.name + b"b", b"")
+        self._step.put(MAIL + self._state.name + _CLIENT_ADDRESS_TAG, pack(client_address))
+        self._step.put(MAIL + self._state.name + _ADDRESS_TAG, pack(address))
+        self._step.put(MAIL + self._state.name + _RECORDS_SIZES_TAG, b"")
         self.renew(())
 
     def renew(self, topics: Iterable[bytes]) -> None:
@@ -122,9 +132,10 @@ class Relay:
         self._step.put(GATEWAYS + self._state.name, u64(self._step.now_ms + LEASE_MS))
         for topic in topics:
             count = self._state.subscriptions.count(topic)
-            self._step.put(MAIL + self._state.name + b"t" + topic, u64(count) if count else None)
+            self._step.put(MAIL + self._state.name + _TOPIC_TAG + topic, u64(count) if count else None)
 
     def forget(self, gateway: bytes) -> None:
+        """Remove a gateway. Its rows go only after a lease's time, because other gateways may still add to them."""
         self._step.delete(GATEWAYS + gateway)
         self._keyspace.discard(MAIL + gateway, LEASE_MS)
 
@@ -135,11 +146,11 @@ class Relay:
 
     # -- messages -----------------------------------------------------------------------------------------------------
     def topics(self, gateway: bytes, kind: bytes) -> list[bytes]:
-        prefix = MAIL + gateway + b"t"
+        prefix = MAIL + gateway + _TOPIC_TAG
         return [row[len(prefix) :] for row, _ in self._step.scan(*span(prefix + kind))]
 
     def count(self, gateway: bytes, topic: bytes) -> int:
-        return int.from_bytes(self._step.get(MAIL + gateway + b"t" + topic) or b"")
+        return int.from_bytes(self._step.get(MAIL + gateway + _TOPIC_TAG + topic) or b"")
 
     def send(self, topic: bytes, payload: bytes) -> int:
         """Append a message to the logs of its receivers, and return the number of receivers that are alive."""
@@ -151,7 +162,8 @@ class Relay:
                 receivers += sum(self.count(peer, each) for each in matching(self.topics(peer, PATTERN), topic))
                 if receivers:
                     self._append(peer, topic, payload)
-                    total += receivers * (until_ms > self._step.now_ms)
+                    if until_ms > self._step.now_ms:
+                        total += receivers
         return total
 
     def _append(self, gateway: bytes, topic: bytes, payload: bytes) -> None:
@@ -166,18 +178,19 @@ class Relay:
         messages, size = [], 0
         for row, message in self._step.walk(start, end):
             messages.append(Message(*unpack(_MESSAGE, message), gateway, int.from_bytes(row[-8:])))
-            if (size := size + len(message)) > 8 << 20:
+            size += len(message)
+            if size > RECEIVED_BYTES_MAX:
                 break
         return messages
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def post(self, gateway: bytes, letter: Letter) -> None:
-        self._step.put(MAIL + gateway + b"i" + u64(self._step.now_ms) + self._state.new_id(), pack(letter))
+        self._step.put(MAIL + gateway + _INBOX_TAG + u64(self._step.now_ms) + self._state.new_id(), pack(letter))
 
     def take_letters(self) -> list[Letter]:
-        """Remove and return the letters in this gateway's inbox. The senders of older ones have stopped waiting."""
-        start, end = span(MAIL + self._state.name + b"i")
-        rows = self._step.scan(start + u64(self._step.now_ms - INBOX_MS), end, limit=32)
+        """Remove and return the letters in this gateway's inbox."""
+        start, end = span(MAIL + self._state.name + _INBOX_TAG)
+        rows = self._step.scan(start + u64(self._step.now_ms - INBOX_MS), end, limit=LETTERS_AT_ONCE_MAX)
         for row, _ in rows:
             self._step.delete(row)
         return [unpack(_LETTER, letter) for _, letter in rows]

@@ -10,7 +10,7 @@ import itertools
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from nokv._ext.redis import dispatch
 from nokv._ext.redis.dispatch import CommandCore, find_command
@@ -26,6 +26,8 @@ UNSUPPORTED = frozenset(
 )
 """The commands of Redis 7.0 that are refused."""
 _UNSUPPORTED_SUBCOMMANDS = frozenset(f"client|{name}" for name in ["pause", "reply", "unpause"])
+_QUOTED_CHARACTERS_MAX = 128
+"""As in Redis, an error repeats this much of an unknown command's name, and of its arguments."""
 _NEED_NO_SPACE = """
     blmpop blpop brpop bzmpop bzpopmax bzpopmin del expire expireat flushall flushdb getdel getex hdel hexpire hexpireat
     hgetdel hgetex hpersist hpexpire hpexpireat lmpop lpop lrem ltrim persist pexpire pexpireat rename renamenx rpop
@@ -36,7 +38,17 @@ _NEED_NO_SPACE = """
 _SCRIPTS_MAY_CALL = "blmpop", "bzmpop", "xread", "xreadgroup"
 """The blocking commands that Redis 7.0 allows in a script, where they do not wait."""
 _STORE_OPTIONS = {b"BY": 1, b"GET": 1, b"LIMIT": 2, b"STORE": 1, b"STOREDIST": 1}
+"""The options of SORT and GEORADIUS whose values could be mistaken for STORE, and how many values each takes."""
 _indexes = itertools.count()
+
+
+class KeyPlaces(NamedTuple):
+    """The positions of the keys in a request, as COMMAND INFO reports them. All are 0 if no key has a fixed one."""
+
+    first: int
+    last: int
+    """The position of the last key. If it is negative, it counts from the end of the request."""
+    step: int
 
 
 class Command(CommandCore):
@@ -53,18 +65,23 @@ class Command(CommandCore):
     subcommands: dict[bytes, Command]
 
     def __init__(self, usage: str, group: str, flags: frozenset[str], *, on_connection: bool = False) -> None:
-        name, *required = _required(usage)
-        words = [*name.split("|"), *required]
-        self.name, self.name_words = name.lower(), len(words) - len(required)
-        self.usage = usage.replace("|", " ", self.name_words - 1).removesuffix(" []")
-        self.group, self.flags, self.subcommands, self.index = group, flags, {}, next(_indexes)
+        name, *arguments = _required_words(usage)
+        name_words = name.split("|")
+        words = name_words + arguments
+        self.name = name.lower()
+        self.name_words = len(name_words)
+        self.usage = usage.replace(name, " ".join(name_words), 1).removesuffix(" []")
+        self.group, self.flags = group, flags
+        self.subcommands = {}
+        self.index = next(_indexes)
         self.on_connection = on_connection
         """The function takes the client instead of a `Call`, and touches no data."""
         self.arity = -len(words) if "[" in usage else len(words)
         self.key_places = _key_places(usage, words)
-        """The positions of the first and the last key, and the step."""
         self.numkeys_at = words.index("numkeys") if "numkeys" in words else 0
-        self.reads, self.writes = "readonly" in flags, bool(flags & {"write", "may_replicate"})
+        """The position of the word that says how many keys follow it, or 0."""
+        self.reads = "readonly" in flags
+        self.writes = bool(flags & {"write", "may_replicate"})
         self.grows = "write" in flags and self.name not in _NEED_NO_SPACE.split()
         self.direct = not on_connection and not flags & {"blocking", "later"}
         self.scriptable = "noscript" not in flags and ("blocking" not in flags or self.name in _SCRIPTS_MAY_CALL)
@@ -75,20 +92,18 @@ class Command(CommandCore):
         return self.function(subject, *words[self.name_words :])
 
     def keys(self, words: Sequence[bytes]) -> list[bytes]:
+        """Return the keys of a request. Its arity must be right, but its other arguments may be invalid."""
         first, last, step = self.key_places
-        keys = list(words[first : last + 1 or None : step]) if first else []
-        if at := self.numkeys_at:
-            keys += words[at + 1 : at + 1 + max(to_integer(words[at]) or 0, 0)]
+        stop = None if last == -1 else last + 1
+        keys = list(words[first:stop:step]) if first else []
+        if self.numkeys_at:
+            count = max(to_integer(words[self.numkeys_at]) or 0, 0)
+            keys += words[self.numkeys_at + 1 : self.numkeys_at + 1 + count]
         elif " STREAMS " in self.usage:
-            places = range(-self.arity - 3, len(words))  # a group or a consumer may be named "streams"
-            rest = next((words[at + 1 :] for at in places if words[at].upper() == b"STREAMS"), ())
-            keys += rest[: len(rest) // 2]
+            # The shortest request ends with `STREAMS key id`. An earlier "streams" is the name of a group or consumer.
+            keys += _stream_keys(words, abs(self.arity) - 3)
         elif "[STORE " in self.usage:
-            at, stored = -self.arity, list[bytes]()
-            while at < len(words) - 1:
-                stored = [words[at + 1]] if words[at].upper() in (b"STORE", b"STOREDIST") else stored
-                at += 1 + _STORE_OPTIONS.get(words[at].upper(), 0)
-            keys += stored
+            keys += _store_key(words, abs(self.arity))
         return keys
 
 
@@ -109,9 +124,12 @@ class Family:
         self, usage: str, flags: str = "", *, access: str = "", shortcut: Any = None, **bound: Any
     ) -> Callable[[_F], _F]:
         def register(function: _F) -> _F:
-            all_flags = frozenset([*flags.split(), *access.replace("connection", "noscript").split()])
-            command = Command(usage, self._group, all_flags, on_connection=access == "connection")
-            command.function, command.shortcut = partial(function, **bound) if bound else function, shortcut
+            # A script has no connection, so it cannot call a command that needs one.
+            on_connection = access == "connection"
+            all_flags = frozenset(f"{flags} {'noscript' if on_connection else access}".split())
+            command = Command(usage, self._group, all_flags, on_connection=on_connection)
+            command.function = partial(function, **bound) if bound else function
+            command.shortcut = shortcut
             self._commands.append(command)
             return function
 
@@ -126,31 +144,57 @@ class Family:
                 continue
             if (container := COMMANDS.get(parent.encode())) is None:
                 container = COMMANDS[parent.encode()] = Command(parent.upper(), self._group, frozenset())
-                container.arity = -2
+                container.arity = -2  # its name, and at least that of a subcommand
             container.subcommands[child.encode()] = command
             if b"help" not in container.subcommands:
                 help_ = Command(f"{parent.upper()}|HELP", self._group, frozenset(["noscript"]), on_connection=True)
-                help_.function, container.subcommands[b"help"] = partial(_help, parent=container), help_
+                help_.function = partial(_help, parent=container)
+                container.subcommands[b"help"] = help_
 
 
 def _help(_client: object, *, parent: Command) -> list[str]:
     return sorted(command.usage for command in parent.subcommands.values())
 
 
-def _required(usage: str) -> list[str]:
+def _required_words(usage: str) -> list[str]:
+    """Return the words of a usage that are not in brackets."""
     while "[" in usage:
-        usage = re.sub(r"\[[^][]*\]", "", usage)
+        usage = re.sub(r"\[[^][]*\]", "", usage)  # This removes the innermost brackets.
     return usage.split()
 
 
-def _key_places(usage: str, words: list[str]) -> tuple[int, int, int]:
-    fixed = next((words[:at] for at, word in enumerate(words) if word in ("numkeys", "STREAMS")), words)
+def _key_places(usage: str, words: list[str]) -> KeyPlaces:
+    """Return the positions of those keys that need no parsing of the request. `words` are the required ones."""
+    # The keys after `numkeys` or STREAMS have no fixed positions, so `Command.keys` finds them.
+    fixed = list(itertools.takewhile(lambda word: word not in ("numkeys", "STREAMS"), words))
     places = [at for at, word in enumerate(fixed) if word in KEY_WORDS]
     if not places:
-        return 0, 0, 0
+        return KeyPlaces(0, 0, 0)
     if "[key value ...]" in usage:
-        return places[0], -1, 2
-    return places[0], places[-1] - len(words) if "[key ...]" in usage and fixed is words else places[-1], 1
+        return KeyPlaces(places[0], -1, 2)
+    if "[key ...]" in usage and fixed == words:  # Any number of keys precede the last words, such as a timeout.
+        return KeyPlaces(places[0], places[-1] - len(words), 1)
+    return KeyPlaces(places[0], places[-1], 1)
+
+
+def _stream_keys(words: Sequence[bytes], start: int) -> Sequence[bytes]:
+    """Return the keys that follow the first STREAMS from position `start` on. As many ids follow them."""
+    for at in range(start, len(words)):
+        if words[at].upper() == b"STREAMS":
+            keys_and_ids = words[at + 1 :]
+            return keys_and_ids[: len(keys_and_ids) // 2]
+    return ()
+
+
+def _store_key(words: Sequence[bytes], at: int) -> list[bytes]:
+    """Return the destination of the last STORE or STOREDIST among the options from position `at` on, if any."""
+    destination = []
+    while at < len(words) - 1:
+        option = words[at].upper()
+        if option in (b"STORE", b"STOREDIST"):
+            destination = [words[at + 1]]
+        at += 1 + _STORE_OPTIONS.get(option, 0)
+    return destination
 
 
 def every_command() -> list[Command]:
@@ -171,19 +215,23 @@ def resolve(words: Sequence[bytes]) -> Command:
     """Return the command of a request. Raise CommandError if it is unknown or has the wrong number of arguments."""
     if (found := find_command(list(words))) is not None:
         return cast(Command, found)
+
+    # The request is refused. The errors have the texts of Redis, except where they name NoKV.
     command = COMMANDS.get(words[0].lower())
     if command is None:
         if words[0].lower() in UNSUPPORTED:
             raise CommandError(f"ERR unknown command '{quoted(words[0])}': NoKV does not support it")
-        shown = ""
-        for word in words[1:64]:
-            if len(shown) < 128:
-                shown += f"'{quoted(word, 128 - len(shown))}' "
-        raise CommandError(f"ERR unknown command '{quoted(words[0], 128)}', with args beginning with: {shown}")
+        name, shown = quoted(words[0], _QUOTED_CHARACTERS_MAX), ""
+        for word in words[1:]:
+            if len(shown) >= _QUOTED_CHARACTERS_MAX:
+                break
+            shown += f"'{quoted(word, _QUOTED_CHARACTERS_MAX - len(shown))}' "
+        raise CommandError(f"ERR unknown command '{name}', with args beginning with: {shown}")
     if command.subcommands and len(words) > 1:
         if words[1].lower() not in command.subcommands:
-            is_refused = f"{command.name}|{quoted(words[1].lower(), 128)}" in _UNSUPPORTED_SUBCOMMANDS
+            name = quoted(words[1], _QUOTED_CHARACTERS_MAX)
+            is_refused = f"{command.name}|{name.lower()}" in _UNSUPPORTED_SUBCOMMANDS
             advice = ": NoKV does not support it" if is_refused else f". Try {command.name.upper()} HELP."
-            raise CommandError(f"ERR unknown subcommand '{quoted(words[1], 128)}'{advice}")
+            raise CommandError(f"ERR unknown subcommand '{name}'{advice}")
         command = command.subcommands[words[1].lower()]
     raise wrong_arity(command.name)

@@ -62,7 +62,9 @@ class Tracking:
 
 
 class Tracker:
-    """`needs_changes(wanted)` is told whether the owner must call `invalidate` after every commit."""
+    """Remembers which clients have read which keys, and sends them invalidations.
+
+    `needs_changes(wanted)` is told whether the owner must call `invalidate` after every commit."""
 
     def __init__(self, needs_changes: Callable[[bool], None]) -> None:
         self.sessions: dict[Receiver, Tracking] = {}
@@ -73,7 +75,8 @@ class Tracker:
 
     def start(self, tracking: Tracking) -> None:
         self.sessions[tracking.client] = tracking.client.tracking = tracking
-        self._broadcasts.update([tracking] * bool(tracking.prefixes))
+        if tracking.prefixes:
+            self._broadcasts.add(tracking)
         self._needs_changes(True)
 
     def stop(self, client: Receiver) -> None:
@@ -95,6 +98,7 @@ class Tracker:
                 readers = self._readers[key] = set()
                 self._size_bytes += KEY_OVERHEAD_BYTES + len(key)
             if tracking not in readers:
+                # This is where the entries that `stop` has left are removed.
                 readers.difference_update([each for each in readers if each.client.tracking is not each])
                 readers.add(tracking)
 

@@ -81,19 +81,22 @@ def password_hash(password: bytes) -> bytes:
 
 def with_rule(user: User, rule: bytes) -> User:
     """Return the user after one rule of ACL SETUSER. Raise CommandError for a rule that cannot be enforced."""
-    sign, rest, text = rule[:1], rule[1:], quoted(rule.lower())
+    sign, argument, text = rule[:1], rule[1:], quoted(rule.lower())
     if rule.lower() in _SWITCHES:
         return replace(user, **_SWITCHES[rule.lower()])
     if rule.lower() == b"reset":
         return User(user.name)
-    if sign in (b">", b"<") or (sign in (b"#", b"!") and re.fullmatch(b"[0-9a-f]{64}", rest)):
-        digest = password_hash(rest) if sign in b"><" else rest
+
+    # > and < add and remove a password. # and ! do the same with its digest.
+    if sign in (b">", b"<") or (sign in (b"#", b"!") and re.fullmatch(b"[0-9a-f]{64}", argument)):
+        digest = password_hash(argument) if sign in b"><" else argument
         others = tuple(each for each in user.passwords if each != digest)
         if sign in b">#":
             return replace(user, needs_password=True, passwords=(*others, digest))
         if digest in user.passwords:
             return replace(user, passwords=others)
-        text, problem = text[0], "The password you are trying to remove from the user does not exist"
+        text = text[0]  # The error must not repeat the password.
+        problem = "The password you are trying to remove from the user does not exist"
     elif sign in (b"+", b"-"):
         if any(_covers(text[1:], command) for command in every_command()):
             return replace(user, commands=(*(each for each in user.commands if each[1:] != text[1:]), text))
@@ -115,7 +118,7 @@ def denied_commands(user: User) -> dict[str, str]:
             continue
         if last[0] == "-":
             denied[command.name] = f"NOPERM this user has no permissions to run the '{command.name}' command"
-        elif not user.has_keys and (command.key_places[0] or command.numkeys_at or " STREAMS " in command.usage):
+        elif not user.has_keys and (command.key_places.first or command.numkeys_at or " STREAMS " in command.usage):
             denied[command.name] = "NOPERM this user has no permissions to access one of the keys used as arguments"
         elif not user.has_channels and command.name in (*SUBSCRIBING, "publish", "spublish"):
             denied[command.name] = "NOPERM this user has no permissions to access one of the channels used as arguments"
@@ -123,6 +126,7 @@ def denied_commands(user: User) -> dict[str, str]:
 
 
 def _covers(name: str, command: Command) -> bool:
+    """Return True if a rule's name, which is a category, a command or a subcommand, applies to `command`."""
     if name.startswith("@"):
         return name == "@all" or (name[1:] in CATEGORIES and CATEGORIES[name[1:]](command))
     return name in (command.name, command.name.partition("|")[0])

@@ -9,11 +9,19 @@ therefore also writes back every head that it has read, which makes the rounds o
 
 A read that finds a key expired is moved to the queue of writes, where it removes the key. Otherwise a transaction that
 began earlier could still extend the key's life after a client has seen it gone.
+
+A *worker* runs the rounds of one queue, one at a time. The reader and the writer are always there. A spare worker takes
+jobs from the writer's queue while the writer's round is slow, so that one long script does not stop all writes.
+
+A round that loses a conflict runs again. A long round could lose forever against short ones, so after a few conflicts
+it stores a *priority request*, and other workers keep away from its rows for a while. That is only a hint: the commits
+are correct whether or not a worker honours it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -30,7 +38,7 @@ from nokv.errors import Conflict, NotSupported, RetryError, Unavailable, UsageEr
 from nokv.redis.core.call import Call, ExpiryBacklog
 from nokv.redis.server.database import Database, Job, SnapshotReader, read_each
 from nokv.redis.storage import layout, sizes
-from nokv.redis.storage.layout import PRIORITY, Pair, u64
+from nokv.redis.storage.layout import PRIORITY, Pair
 
 if TYPE_CHECKING:
     from nokv.client.aio import AsyncClient
@@ -40,20 +48,32 @@ _T = TypeVar("_T")
 
 ROUND_KEYS_MAX = 1024
 ROUND_BYTES_MAX = 4 << 20
+"""A round takes no further job once it has this many keys, or has read and written this many bytes."""
 PREFETCHED_KEY_BYTES_MAX = 4096
+"""The head of a longer key is left to the step, which knows how very long keys are stored."""
 SCAN_BYTES_MAX = 16 << 20
 SCANS_AT_ONCE_MAX = 128
 DRY_RUNS_MAX = 8
+"""A round that still lacks rows after this many runs on the event loop moves to a thread."""
+ATTEMPTS_ALONE_MAX = 64
 CONFLICTS_S_MAX = 20.0
+"""A round that has met conflicts for this long stops yielding to others, and soon fails."""
 PRIORITY_AFTER_CONFLICTS = 2
+PRIORITY_ATTEMPTS_MAX = 4
+"""A priority request lasts as long as one attempt for each conflict so far, but at most this many attempts."""
 PRIORITY_MS_MAX = 10_000
 PRIORITY_ROWS_MAX = 50_000
+"""The priority request of a round that writes more rows names none, and then applies to all."""
+PRIORITY_POLL_S = 0.02
+_PRIORITY_HEADER = struct.Struct(f">Q{layout.ID_BYTES}sQ")
+"""A priority request begins with its duration in ms, an id, and its end in Unix ms. The CRC-32 of each row follows."""
 STALL_S = 0.1
 """When a round has taken this long on a thread or has yielded for this long, the spare worker takes over its queue."""
 DROPPED_ONE_BY_ONE_MAX = 256
 """Fewer rows of a prefix are deleted in a batch with others, because a range delete takes its own transaction."""
 DROPPED_TOGETHER_MAX = 2048
 DROPPED_PER_KEY_MIN = 64
+"""A transaction that deletes the rows of several keys gives each of them room for at least this many."""
 PACED_ROUND_KEYS_MAX = 32
 PACED_ROUND_S_MAX = 0.25
 """While cleaning lags, each round of writes is small, and waits this long at most for a batch of the sweeper."""
@@ -77,6 +97,7 @@ class _Worker:
     honoured: bytes | None = None
     """The last priority request that this worker has made or waited for."""
     results: list[tuple[Any, int]] = field(default_factory=list)
+    """For each job that the current round has run: its result, and the database that was selected afterwards."""
 
 
 class _Snapshot:
@@ -90,6 +111,7 @@ class _Snapshot:
         return Step(self.rows, self.transaction.snapshot_ms() * 1000)
 
     async def fetch(self, keys: Sequence[bytes], scans: Sequence[Scan]) -> None:
+        """Read these rows and ranges from the cluster, concurrently, and add them to `rows`."""
         if not scans:
             self.rows.add_values(keys, await self.transaction.get_many(keys))
         elif not keys and len(scans) == 1:
@@ -102,14 +124,18 @@ class _Snapshot:
 
     async def _scan(self, scan: Scan) -> None:
         rows, size = [], 0
-        async for pair in self.transaction.scan(scan.start, scan.end, reverse=scan.reverse, limit=scan.limit):
-            rows.append(pair)
-            if (size := size + len(pair[1])) > SCAN_BYTES_MAX:
+        async for key, value in self.transaction.scan(scan.start, scan.end, reverse=scan.reverse, limit=scan.limit):
+            rows.append((key, value))
+            size += len(value)
+            if size > SCAN_BYTES_MAX:
                 break
         self.rows.add_range(scan, rows, complete=len(rows) < scan.limit and size <= SCAN_BYTES_MAX)
 
-    async def run(self, function: Callable[[bool], _T], on_stall: Callable[[], None]) -> _T:
-        """Run `function(on_thread)` until it has had all the rows that it needs."""
+    async def run(self, function: Callable[[bool], _T], on_stall: Callable[[], None] = lambda: None) -> _T:
+        """Run `function(on_thread)` until it has had all the rows that it needs, and return its last result.
+
+        It first runs as a dry run on the event loop (see `snapshot.pyx`). If that does not suffice, `on_stall` is
+        called, and it runs on a thread."""
         rows = self.rows
         for _ in range(DRY_RUNS_MAX):
             try:
@@ -128,6 +154,7 @@ class _Snapshot:
         return await self.run_on_thread(function)
 
     async def run_on_thread(self, function: Callable[[bool], _T]) -> _T:
+        """Run `function(True)` once on a thread, which waits for the event loop to fetch each missing row."""
         loop, rows = asyncio.get_running_loop(), self.rows
         rows.take_missing()
         rows.fetch = lambda keys, scans: asyncio.run_coroutine_threadsafe(self.fetch(keys, scans), loop).result()
@@ -139,11 +166,12 @@ class _Snapshot:
         def compare(_on_thread: bool) -> tuple[int, list[Pair]]:
             return sizes.record_growth(self.new_step(), call.step.writes, call.slot)
 
+        # Once a round has moved to a thread, its reads block, so they must not return to the event loop.
         if self.rows.fetch is not None or len(call.step.writes) > sizes.COMPARED_AT_ONCE_MAX:
             growth, size_rows = await self.run_on_thread(compare)
         else:
-            growth, size_rows = await self.run(compare, lambda: None)
-        call.step.moved_bytes = 0
+            growth, size_rows = await self.run(compare)
+        call.step.moved_bytes = 0  # The size rows must not push a step that has succeeded over its limit.
         for row, value in size_rows:
             call.step.put(row, value)
         return growth
@@ -158,6 +186,8 @@ class _Snapshot:
 
 
 class ClusterDatabase(Database):
+    """Runs the jobs of one gateway in the transactions of a cluster, which other gateways may use at the same time."""
+
     def __init__(self, client: AsyncClient) -> None:
         super().__init__(has_peers=True)
         self.client = client
@@ -168,13 +198,15 @@ class ClusterDatabase(Database):
         """When this gateway has last committed a change of keys without a limit, and so without its size."""
         self._has_limit = False  # as the last round has seen it
         self._deleting = asyncio.Lock()
-        *slots, self._deleting_slot = self.state.random.sample(range(256), 3)
-        writes = deque[Job]()
-        self._reader = _Worker(deque(), False)
-        self._writer, self._spare = (_Worker(writes, True, bytes([slot])) for slot in slots)
+
+        # Random slots for the rows of counts and sizes make it unlikely that two gateways write the same ones.
+        writer_slot, spare_slot, self._deleting_slot = self.state.random.sample(range(256), 3)
+        self._reader = _Worker(deque(), writes=False)
+        self._writer = _Worker(deque(), writes=True, slot=bytes([writer_slot]))
+        self._spare = _Worker(self._writer.queue, writes=True, slot=bytes([spare_slot]))
         self._long_readers: set[_Worker] = set()
         self._stalled = False  # the writer's round is slow
-        self._dropped = asyncio.Event()
+        self._dropped = asyncio.Event()  # the sweeper has dropped a batch of rows since the last paced round
         self._has_watch_markers = False  # as the last round has seen it
 
     def submit(self, job: Job) -> None:
@@ -192,11 +224,11 @@ class ClusterDatabase(Database):
                 call.spaces = layout.decode_catalog(call.step.get(layout.CATALOG))
             return call, result
 
-        for attempts_left in reversed(range(64)):
+        for attempts_left in reversed(range(ATTEMPTS_ALONE_MAX)):
             try:
                 async with self.client.transaction(isolation="snapshot") as transaction:
                     snapshot = _Snapshot(transaction)
-                    call, result = await snapshot.run(partial(run, snapshot), lambda: None)
+                    call, result = await snapshot.run(partial(run, snapshot))
                     await self._commit_with_sizes(snapshot, call)
                 break
             except Conflict:
@@ -205,6 +237,7 @@ class ClusterDatabase(Database):
         return result
 
     async def _commit_with_sizes(self, snapshot: _Snapshot, call: Call) -> None:
+        """Commit a call. Under `maxmemory`, the same transaction records how much its keys have grown."""
         growth = await snapshot.record_growth(call) if call.quota.bytes_max and call.step.writes else 0
         await snapshot.commit(call)
         if growth:
@@ -222,7 +255,7 @@ class ClusterDatabase(Database):
     async def snapshot(self) -> AsyncIterator[SnapshotReader]:
         async def read(function: Callable[[Call], _T]) -> _T:
             snapshot = _Snapshot(transaction)
-            return await snapshot.run(lambda _: function(Call(self.state, snapshot.new_step())), lambda: None)
+            return await snapshot.run(lambda _: function(Call(self.state, snapshot.new_step())))
 
         async with self.client.transaction(isolation="snapshot") as transaction:
             yield read
@@ -232,6 +265,7 @@ class ClusterDatabase(Database):
 
     async def drop_all(self, prefixes: Sequence[bytes], rows: Sequence[bytes]) -> None:
         async def few_rows(prefix: bytes) -> list[bytes]:
+            """Return the rows of a prefix if they are few. Otherwise delete them as a range, and return none."""
             found = [row async for row in self.client.scan(prefix=prefix, values=False, limit=DROPPED_ONE_BY_ONE_MAX)]
             if len(found) < DROPPED_ONE_BY_ONE_MAX:
                 return found
@@ -242,15 +276,16 @@ class ClusterDatabase(Database):
             await self._delete_with_sizes(list(filter(sizes.belongs_to_key, prefixes)))
             prefixes = [prefix for prefix in prefixes if not sizes.belongs_to_key(prefix)]
         doomed = [row for found in await asyncio.gather(*map(few_rows, prefixes)) for row in found] + list(rows)
-        size = DROPPED_TOGETHER_MAX
+        rows_max = DROPPED_TOGETHER_MAX
         while doomed:
             try:
                 async with self.client.write_batch() as batch:
-                    for row in doomed[:size]:
+                    for row in doomed[:rows_max]:
                         batch.delete(row)
-                del doomed[:size]
+                del doomed[:rows_max]
             except (UsageError, NotSupported):  # etcd takes only small transactions
-                if not (size := min(size, len(doomed)) // 2):
+                rows_max = min(rows_max, len(doomed)) // 2
+                if not rows_max:
                     raise
         self._dropped.set()
 
@@ -258,16 +293,17 @@ class ClusterDatabase(Database):
         """Delete the rows of removed keys in transactions, so that each row's size is subtracted exactly once."""
 
         def delete_some(ranges: list[Pair], rows_max: int, call: Call) -> list[Pair]:
+            """Delete the first rows of each range, and return what is left of the ranges."""
             call.load_quota()
             call.slot = bytes([self._deleting_slot])
             reads = [partial(sizes.read_piece, start, end, rows_max // len(ranges)) for start, end in ranges]
-            rest = []
+            unfinished = []
             for (_, end), (rows, next_row) in zip(ranges, read_each(reads, call), strict=False):
                 for row, _ in rows:
                     call.step.delete(row)
                 if next_row is not None:
-                    rest.append((next_row, end))
-            return rest
+                    unfinished.append((next_row, end))
+            return unfinished
 
         left = list(map(layout.span, prefixes))
         rows_max = DROPPED_TOGETHER_MAX
@@ -282,6 +318,7 @@ class ClusterDatabase(Database):
                     raise
 
     async def close(self) -> None:
+        # A worker may pass jobs to another one before it ends, so the workers are looked at again.
         while tasks := [
             worker.task for worker in (self._reader, self._writer, self._spare, *self._long_readers) if worker.task
         ]:
@@ -294,10 +331,14 @@ class ClusterDatabase(Database):
             worker.task = asyncio.create_task(self._run_rounds(worker))
 
     def _read_apart(self, job: Job) -> None:
-        self._long_readers.add(worker := _Worker(deque([job]), False))
+        """Give a read a worker of its own, so that it delays no other client."""
+        worker = _Worker(deque([job]), writes=False)
+        self._long_readers.add(worker)
         self._start(worker)
 
     def _expect_stall(self, worker: _Worker) -> None:
+        """Keep a round that is about to become slow from delaying the jobs behind it."""
+
         def open_spare() -> None:
             self._stalled = True
             self._start(self._spare)
@@ -308,18 +349,25 @@ class ClusterDatabase(Database):
             worker.stall_timer = asyncio.get_running_loop().call_later(STALL_S, open_spare)
 
     async def _run_rounds(self, worker: _Worker) -> None:
+        """Run rounds until the worker's queue is empty. The spare worker also stops when the writer is back.
+
+        The size of a round is halved when the store refuses it as too large, and grows by one key with each commit."""
         queue, keys_max = worker.queue, ROUND_KEYS_MAX
         try:
             while queue and (worker is not self._spare or self._stalled):
-                jobs, keys, wanted = [], 0, keys_max
+                # 1. Take the jobs of this round.
+                keys_wanted = keys_max
                 if worker is self._writer and self.cleaning_lags:
-                    wanted = min(keys_max, PACED_ROUND_KEYS_MAX)
+                    keys_wanted = min(keys_max, PACED_ROUND_KEYS_MAX)
                     with suppress(TimeoutError):
                         await asyncio.wait_for(self._dropped.wait(), PACED_ROUND_S_MAX)
                     self._dropped.clear()
-                while queue and keys < wanted:
+                jobs, key_count = [], 0
+                while queue and key_count < keys_wanted:
                     jobs.append(queue.popleft())
-                    keys += len(jobs[-1].keys) or 1
+                    key_count += len(jobs[-1].keys) or 1
+
+                # 2. Run and commit them.
                 try:
                     call = await self._commit(worker, jobs)
                 except _LongRead:
@@ -328,12 +376,14 @@ class ClusterDatabase(Database):
                     continue
                 except Exception as error:  # the submitters of the jobs get it
                     if len(jobs) > 1 and isinstance(error, UsageError | NotSupported):  # too large for etcd
-                        keys_max = max(min(keys, keys_max) // 2, 1)
+                        keys_max = max(min(key_count, keys_max) // 2, 1)
                         queue.extendleft(reversed(jobs))
                     else:
                         for job in jobs:
                             job.done(error, job.db)
                     continue
+
+                # 3. Hand out the results.
                 keys_max = min(keys_max + 1, ROUND_KEYS_MAX)
                 self._finish(worker, jobs, call)
         finally:
@@ -343,6 +393,7 @@ class ClusterDatabase(Database):
                 self._start(self._writer)
 
     def _finish(self, worker: _Worker, jobs: list[Job], call: Call) -> None:
+        """Give the jobs of a committed round their results. Those that it did not reach return to the queue."""
         results, worker.results = worker.results, []
         worker.queue.extendleft(reversed(jobs[len(results) :]))
         self.state.spaces = call.spaces
@@ -361,9 +412,12 @@ class ClusterDatabase(Database):
 
     # -- one round ----------------------------------------------------------------------------------------------------
     async def _commit(self, worker: _Worker, jobs: list[Job]) -> Call:
-        keys, scans = self._wanted(worker, jobs), list[Scan]()
+        """Run the jobs as one round, again after each conflict, and return the call that was committed."""
+        keys, scans = self._predicted_rows(worker, jobs), list[Scan]()
         clock = asyncio.get_running_loop().time
-        deadline, conflicts, requested = clock() + CONFLICTS_S_MAX, 0, False
+        deadline = clock() + CONFLICTS_S_MAX
+        conflicts = 0
+        requested = False  # this round has stored a priority request
         try:
             while True:
                 began_s = clock()
@@ -373,17 +427,20 @@ class ClusterDatabase(Database):
                         await snapshot.fetch(keys, scans)
                         run = partial(self._round, worker, jobs, snapshot)
                         call = await snapshot.run(run, partial(self._expect_stall, worker))
+                        # After yielding, the snapshot is old, so the round begins again without a commit.
                         if clock() > deadline or not await self._yield_to_priority(worker, call):
                             await self._commit_with_sizes(snapshot, call)
                             return call
                     except Conflict:  # a read can raise it, too
                         self.conflicts += 1
                         conflicts += 1
+                        # Even a round whose few attempts have used up the time gets some attempts with priority.
                         if clock() > deadline and conflicts > 2 * PRIORITY_AFTER_CONFLICTS:
                             raise
                         if call is not None and conflicts >= PRIORITY_AFTER_CONFLICTS:
                             requested = True
-                            await self._request_priority(worker, call, (clock() - began_s) * min(conflicts, 4))
+                            duration_s = (clock() - began_s) * min(conflicts, PRIORITY_ATTEMPTS_MAX)
+                            await self._request_priority(worker, call, duration_s)
                 keys = list({*keys, *snapshot.rows.fetched_keys})  # the next attempt will need much the same rows
                 scans = snapshot.rows.fetched_scans
         finally:
@@ -393,7 +450,8 @@ class ClusterDatabase(Database):
             if requested:  # the next round withdraws the request
                 self.submit(Job(partial(_withdraw, worker.honoured), 0, True, (), lambda _result, _db: None))
 
-    def _wanted(self, worker: _Worker, jobs: list[Job]) -> list[bytes]:
+    def _predicted_rows(self, worker: _Worker, jobs: list[Job]) -> list[bytes]:
+        """Return the rows that a round is likely to read. Fetching them first usually saves it a dry run."""
         wanted = {layout.CATALOG, layout.EVENTS, layout.QUOTA}
         if worker.writes:
             wanted.update((PRIORITY, layout.WATCHED_UNTIL, layout.SCRIPT_GENERATION))
@@ -411,19 +469,26 @@ class ClusterDatabase(Database):
 
     def _round(self, worker: _Worker, jobs: list[Job], snapshot: _Snapshot, on_thread: bool) -> Call:
         """Run the first jobs and set `worker.results`. The others wait for the next round if these move many bytes."""
-        call = Call(self.state, step := snapshot.new_step())
+        # 1. Load the settings that all gateways share.
+        step = snapshot.new_step()
+        call = Call(self.state, step)
         call.spaces = layout.decode_catalog(step.get(layout.CATALOG))
         call.events = (step.get(layout.EVENTS) or b"").decode("latin-1")
         call.load_quota()
         call.may_put_off = True
-        call.stats, call.slot, call.on_thread, worker.results = Stats(), worker.slot, on_thread, []
+        call.stats = Stats()  # They are added to the gateway's only if this run is the one that commits.
+        call.slot, call.on_thread = worker.slot, on_thread
         if worker.writes:
             call.heads_read = {}
             call.has_watch_markers = int.from_bytes(step.get(layout.WATCHED_UNTIL) or b"") >= call.now_ms
             self._has_watch_markers = call.has_watch_markers
+
+        # 2. Run the jobs. None of them may inherit the client of the one before.
+        worker.results = []
         for job in jobs:
             call.select(job.db)
-            call.protocol, call.may_block, call.was_blocked, call.client = 2, False, False, None
+            call.client, call.protocol = None, 2
+            call.may_block = call.was_blocked = False
             before = call.savepoint()
             try:
                 result = job.function(call)
@@ -438,6 +503,8 @@ class ClusterDatabase(Database):
             worker.results.append((result, call.db))
             if step.moved_bytes > ROUND_BYTES_MAX:
                 break
+
+        # 3. Write back the heads that were only read, so that a concurrent change of one of them is a conflict.
         if call.heads_read and (step.writes or call.needs_write):
             step.moved_bytes = 0
             for row in call.heads_read.keys() - step.writes.keys():
@@ -450,7 +517,7 @@ class ClusterDatabase(Database):
         duration_ms = min(int(duration_s * 1000) + 1, PRIORITY_MS_MAX)
         until_ms = call.step.clock_us() // 1000 + duration_ms
         digests = _digests(call.step.writes) if len(call.step.writes) <= PRIORITY_ROWS_MAX else ()
-        worker.honoured = u64(duration_ms) + self.state.new_id() + u64(until_ms) + b"".join(digests)
+        worker.honoured = _PRIORITY_HEADER.pack(duration_ms, self.state.new_id(), until_ms) + b"".join(digests)
         await self.client.put(PRIORITY, worker.honoured)
 
     async def _yield_to_priority(self, worker: _Worker, call: Call) -> bool:
@@ -458,18 +525,25 @@ class ClusterDatabase(Database):
         request = call.step.source.fetched(PRIORITY) if worker.writes and call.step.writes else None
         if not request or request == worker.honoured or PRIORITY in call.step.writes:
             return False
-        duration_ms = int.from_bytes(request[:8])
-        until_ms = int.from_bytes(request[20:28])
+
+        # A short row counts as padded with zeros, which make it a request that has ended.
+        duration_ms, _, until_ms = _PRIORITY_HEADER.unpack_from(request.ljust(_PRIORITY_HEADER.size, b"\0"))
         wait_ms = min(duration_ms, until_ms - call.now_ms, PRIORITY_MS_MAX)
-        if wait_ms <= 0 or (len(request) > 28 and not any(each in request for each in _digests(call.step.writes))):
+        if wait_ms <= 0:
             return False
+        # A digest may also match by chance, which only costs a needless wait.
+        names_rows = len(request) > _PRIORITY_HEADER.size
+        if names_rows and not any(digest in request for digest in _digests(call.step.writes)):
+            return False
+
+        # Wait until the request ends or is withdrawn. A worker yields to each request only once.
         worker.honoured = request
         self._expect_stall(worker)
         clock = asyncio.get_running_loop().time
         until_s = clock() + wait_ms / 1000
         while (left_s := until_s - clock()) > 0:
-            await asyncio.sleep(min(left_s, 0.02))
-            if left_s > 0.02 and await self.client.get(PRIORITY) != request:
+            await asyncio.sleep(min(left_s, PRIORITY_POLL_S))
+            if left_s > PRIORITY_POLL_S and await self.client.get(PRIORITY) != request:
                 break
         return True
 
@@ -479,5 +553,6 @@ def _digests(rows: Iterable[bytes]) -> Iterable[bytes]:
 
 
 def _withdraw(request: bytes | None, call: Call) -> None:
+    """Delete a priority request, unless another worker has replaced it with its own."""
     if call.step.get(PRIORITY) == request:
         call.step.delete(PRIORITY)

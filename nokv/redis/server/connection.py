@@ -1,4 +1,17 @@
-"""One client. Its requests run in order, and no faster than it reads the replies."""
+"""One client. Its requests run in order, and no faster than it reads the replies.
+
+This is the *general path*, which can run every request. In a directory, the compiled fast path (`dispatch.pyx`) answers
+the common ones itself, and returns the first request that it cannot run.
+
+`_serve` takes requests until the input ends or the client becomes `busy`. A client is busy while a job or a task
+computes its reply, while it is blocked, while it waits for room or for other gateways, and between two turns of a long
+pipeline. Whatever made it busy later clears the flag and calls `_serve` again. A request that was taken but cannot run
+yet goes back to the front of `ahead`, so the order is always kept.
+
+A connection closes in three stages, which may begin in any order. `ended` means that the client sends nothing more,
+`closing` that no further request runs, and `_lost` that the socket is gone. `_wind_up` removes the client from the
+gateway once all three hold and it is not busy.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +42,13 @@ logger = logging.getLogger("nokv.redis")
 PIPELINE_MAX = 256
 """Maximum number of requests of one client that run before other clients are served."""
 READ_AHEAD_BYTES_MAX = 1 << 20
+"""The socket of a busy client is read until this much input waits."""
 UNSENT_MESSAGES_BYTES_MAX = 32 << 20
+"""A subscriber that is this far behind is disconnected."""
 QUEUED_BYTES_MAX = 256 << 20
+"""Maximum size of the requests between MULTI and EXEC."""
 WORD_OVERHEAD_BYTES = 64
+"""The memory that a queued word or request is assumed to take beside its bytes."""
 
 ERROR_CODES: tuple[tuple[type[Exception], str], ...] = (
     (Indeterminate, "INDETERMINATE the command may or may not have happened:"),
@@ -41,14 +58,16 @@ ERROR_CODES: tuple[tuple[type[Exception], str], ...] = (
     (OSError, "MISCONF"),
     (NoKVError, "ERR"),
 )
+"""How the reply to each class of errors begins. The first match counts, so a subclass precedes its base."""
 
 
 class Connection(Session, asyncio.Protocol):
-    """`nokv.redis.core.client.Client` describes the public attributes."""
+    """The connection of one client. `nokv.redis.core.client.Client` and `Session` describe the public attributes."""
 
     def __init__(self, server: Gateway) -> None:
         self.server, self.fast_path = server, server.fast_path
-        self.id = server.last_client_id = server.last_client_id + 1
+        server.last_client_id += 1
+        self.id = server.last_client_id
         self.parser.logged_in = not server.settings.password
         self.user = DEFAULT_USER
         self.denied_by_role: dict[str, str] = {}
@@ -60,13 +79,13 @@ class Connection(Session, asyncio.Protocol):
         self.queue_failed = self.watch_failed = False
         self._task: asyncio.Task[None] | None = None  # computes an awaited reply
         self._writable: asyncio.Event | None = None  # `send_raw` waits for it
-        self._queued_bytes = 0
+        self._queued_bytes = 0  # the size of `queued`
         self._unsent_bytes = 0  # at the last call of `idle_s`
-        self._pipeline_max = PIPELINE_MAX
+        self._pipeline_max = PIPELINE_MAX  # on a cluster: how many requests may share one job
         self._serving = False  # `_serve` is on the stack
         # On a cluster: for each change of topics that other gateways cannot see yet, the output up to its confirmation.
         self._unannounced: deque[bytes] = deque()
-        self._awaits_announcement = False
+        self._awaits_announcement = False  # its next request is waiting for one of these confirmations
         self._is_throttled = False  # its next request is waiting for room
         self._lost = False
 
@@ -87,10 +106,12 @@ class Connection(Session, asyncio.Protocol):
     def eof_received(self) -> bool:
         self.ended = True
         self._serve()
+        # True keeps the socket open for the remaining replies. The TLS transport does not support that.
         return self.transport.get_extra_info("ssl_object") is None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Requests that have arrived whole still run: the client may have left without waiting for the replies."""
+        # `writing` is set because replies are now discarded, so they cannot hold the remaining requests back.
         self.ended = self._lost = self.writing = True
         if self._writable is not None:
             self._writable.set()
@@ -98,6 +119,7 @@ class Connection(Session, asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self.writing = False
+        # A client without a login must not make the gateway buffer its replies.
         if not self.parser.logged_in:
             self.drop()
 
@@ -108,6 +130,7 @@ class Connection(Session, asyncio.Protocol):
         self.server.loop.call_soon(self._serve)
 
     def flush(self) -> None:
+        """Send the replies, unless they must wait for other gateways or for a sync. Either of these flushes again."""
         if self._unannounced or (self.server.syncs_first and self.server.defer_until_synced(self)):
             return
         data = self.output.take()
@@ -127,12 +150,14 @@ class Connection(Session, asyncio.Protocol):
             await self._writable.wait()
 
     def drop(self) -> None:
+        """Close the connection at once, without sending the remaining replies."""
         self.closing = True
         self.transport.abort()
         if self.wait is not None:
             self.wait.end()
 
     def push(self, message: Push) -> None:
+        """Send a message that is not a reply. The messages of one loop iteration share a write."""
         if self.closing:
             return
         if self.unsent_bytes() > UNSENT_MESSAGES_BYTES_MAX:
@@ -150,7 +175,7 @@ class Connection(Session, asyncio.Protocol):
         return held + len(self.output) + int(self.transport.get_write_buffer_size())
 
     def idle_s(self) -> float:
-        """A client is not idle while its command runs, or while it reads a long reply."""
+        """Return how long the client has been idle. It is not idle while its command runs or it reads a long reply."""
         before, self._unsent_bytes = self._unsent_bytes, self.unsent_bytes()
         if self.busy or before != self._unsent_bytes:
             self.heard_s = self.server.now_s
@@ -160,12 +185,16 @@ class Connection(Session, asyncio.Protocol):
         return -1 if self.transport.is_closing() else int(self.transport.get_extra_info("socket").fileno())
 
     def address(self, side: str) -> str:
-        host, port, *_ = (not self._lost and self.transport.get_extra_info(side)) or ("", 0)
+        """Return the address of one end of the socket. `side` is "peername" or "sockname"."""
+        address = None if self._lost else self.transport.get_extra_info(side)
+        host, port, *_ = address or ("", 0)
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def _serve(self) -> None:
-        self._serving, turns = True, PIPELINE_MAX
+        """Run requests until the client has to wait or its turn is over, and then send the replies."""
+        self._serving = True
+        requests_left = PIPELINE_MAX
         while self.writing and not self.busy and not self.closing:
             words = self._next()
             if words is None:
@@ -176,10 +205,12 @@ class Connection(Session, asyncio.Protocol):
                 self.closing = True
                 break
             self._dispatch(words)
-            turns -= 1
-            if not self.busy and (words is PAUSE or not turns or len(self.output) > OUTPUT_BYTES_LIMIT):
+            requests_left -= 1
+            # The turn is over. Other clients are served before this one goes on in the next loop iteration.
+            if not self.busy and (words is PAUSE or not requests_left or len(self.output) > OUTPUT_BYTES_LIMIT):
                 self.busy = True
                 self.server.loop.call_soon(self.resume)
+
         self._serving = False
         self.flush()
         if self.ended:
@@ -188,12 +219,17 @@ class Connection(Session, asyncio.Protocol):
             self._pace_reading()
 
     def _next(self) -> list[bytes] | ProtocolError | None:
+        """Return the next request for the general path, or None if no complete one is left.
+
+        The fast path may answer any number of requests meanwhile. An empty list means that there is nothing to run now,
+        although input may be left."""
         if self.ahead:
             return self.ahead.popleft()
         fast_path, directory = self.fast_path, self.server.directory
         try:
             if fast_path is None or self.queued is not None or self.topics or not self.parser.logged_in:
                 return self.parser.take()
+            # The fast path would write beside a slow job, for which all others must wait.
             return self.parser.take() if directory and directory.slow_job else fast_path.serve(self)
         except ProtocolError as error:
             return error
@@ -202,21 +238,29 @@ class Connection(Session, asyncio.Protocol):
             return []
 
     def abandon(self, error: Exception) -> None:
-        address, trace = self.address("peername"), None if isinstance(error, NoKVError | OSError) else error
-        logger.error("closing client %s, whose writes may have happened: %s", address, error, exc_info=trace)
+        """Close the connection after an error that has left it unknown which of its requests were stored."""
+        is_expected = isinstance(error, NoKVError | OSError)
+        message = "closing client %s, whose writes may have happened: %s"
+        logger.error(message, self.address("peername"), error, exc_info=None if is_expected else error)
         self.closing = True
 
     def _pace_reading(self) -> None:
-        """Pause or resume reading. Clients often send a whole pipeline first, so one that does not read may go on."""
+        """Pause or resume reading from the socket, so that the input which waits stays bounded."""
+        # Clients often send a whole pipeline before they read a reply, so a pause could be a deadlock. And only reading
+        # shows that a blocked client has left. Both therefore get the largest limit.
         if not self.writing or self.wait is not None:
             reading = len(self.parser) < REQUEST_BYTES_LIMIT
         else:
             reading = not self.busy or (self.parser.logged_in and len(self.parser) < READ_AHEAD_BYTES_MAX)
         if reading != self.reading and not self.transport.is_closing():
             self.reading = reading
-            (self.transport.resume_reading if reading else self.transport.pause_reading)()
+            if reading:
+                self.transport.resume_reading()
+            else:
+                self.transport.pause_reading()
 
     def _wind_up(self) -> None:
+        """Take the next step in closing a connection whose client sends nothing more."""
         if self.wait is not None:
             self.closing = True
             self.wait.end(NO_REPLY)
@@ -225,6 +269,7 @@ class Connection(Session, asyncio.Protocol):
             self.reset()
 
     def resume(self) -> None:
+        """Go on with the next request. If `_serve` is on the stack, its loop does that."""
         self.busy = False
         if not self._serving:
             self._serve()
@@ -238,12 +283,15 @@ class Connection(Session, asyncio.Protocol):
             self.drop()
 
     def _dispatch(self, words: list[bytes]) -> None:
+        """Run one request, or queue it, refuse it, or put it back until it may run."""
         if not words:
             return
         if self._unannounced and not self._may_pass_announcement(words):
             self.ahead.appendleft(words)
             self.busy = self._awaits_announcement = True
             return
+
+        # A throttled client that is resumed may run one command, even if the gateway is still short of room.
         server = self.server
         has_waited, self._is_throttled = self._is_throttled, False
         try:
@@ -254,6 +302,7 @@ class Connection(Session, asyncio.Protocol):
                 server.state.stats.record(known.index, rejected=True)
             self._refuse(words[0].lower(), error)
             return
+
         if self.queued is not None and "unqueued" not in command.flags:
             self.queued.append((command, words))
             self.output.add("QUEUED")
@@ -262,15 +311,19 @@ class Connection(Session, asyncio.Protocol):
             self.busy = self._is_throttled = True
             server.throttled_clients.append(self)
         elif command.on_connection:
-            began_ns = time.monotonic_ns()
-            reply = self.settled(Later(partial(command.apply, words=words)))
-            elapsed_ns = time.monotonic_ns() - began_ns
-            server.state.stats.record(command.index, ns=elapsed_ns, failed=isinstance(reply, CommandError))
-            if 0 <= server.state.slow_ns <= elapsed_ns and command.name != "exec":
-                server.log_slow(words, elapsed_ns // 1000, self)
-            self._send(reply)
+            self._run_on_connection(command, words)
         else:
             self._submit([(command, words)])
+
+    def _run_on_connection(self, command: Command, words: list[bytes]) -> None:
+        """Run a command that receives the client instead of a `Call`. No executor sees it, so it is counted here."""
+        state, began_ns = self.server.state, time.monotonic_ns()
+        reply = self.settled(Later(partial(command.apply, words=words)))
+        elapsed_ns = time.monotonic_ns() - began_ns
+        state.stats.record(command.index, ns=elapsed_ns, failed=isinstance(reply, CommandError))
+        if 0 <= state.slow_ns <= elapsed_ns and command.name != "exec":
+            self.server.log_slow(words, elapsed_ns // 1000, self)
+        self._send(reply)
 
     def _may_pass_announcement(self, words: list[bytes]) -> bool:
         """Return True for a further subscription, which must not miss the messages that are published meanwhile.
@@ -286,6 +339,7 @@ class Connection(Session, asyncio.Protocol):
         return self.server.state.throttled and (command.grows or command.name in ("exec", "eval", "evalsha"))
 
     def _check(self, command: Command, words: list[bytes]) -> None:
+        """Raise the CommandError with which the request is refused. A request for `queued` is added to its size."""
         if not self.parser.logged_in and "no_auth" not in command.flags:
             raise CommandError("NOAUTH Authentication required.")
         if command.name in self.denied:
@@ -297,6 +351,8 @@ class Connection(Session, asyncio.Protocol):
                 f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
                 "are allowed in this context"
             )
+
+        # The remaining checks depend on whether the command runs now, or is queued for EXEC.
         if self.queued is None or "unqueued" in command.flags:
             if (quota := self.server.quota) is not None and quota.is_overdue and self._must_wait(command):
                 raise CommandError(NO_SPACE_YET)
@@ -310,6 +366,7 @@ class Connection(Session, asyncio.Protocol):
                 raise CommandError(f"ERR the commands of a transaction may take at most {QUEUED_BYTES_MAX >> 20} MiB")
 
     def _refuse(self, name: bytes, error: CommandError) -> None:
+        """Answer a request that may not run. As in Redis, that makes the open transaction fail."""
         if name in (b"post", b"host:"):  # a web page has made a browser send this, and commands may follow
             self.drop()
             return
@@ -328,14 +385,17 @@ class Connection(Session, asyncio.Protocol):
         self.busy = True
         job = Job(partial(self._run, requests), self.db, writes, keys, partial(self._done, requests), may_refuse=True)
         job.likely_keys = partial(self._likely_keys, requests)
+        # A script may use keys that it has not named, and an invalidation must not overtake a tracking client's reply.
         job.may_run_beside = self.tracking is None and not requests[0][0].name.startswith(("eval", "fcall"))
         self.server.database.submit(job)
 
     def _likely_keys(self, requests: Sequence[Request]) -> list[bytes]:
         """Return the keys of these requests, and the second word of each request that follows them."""
-        return _needs(requests)[1] + [words[1] for words in self.parser.peek(PIPELINE_MAX) if len(words) > 1]
+        _, keys = _needs(requests)
+        return keys + [words[1] for words in self.parser.peek(PIPELINE_MAX) if len(words) > 1]
 
     def _next_on_data(self) -> Request | None:
+        """Take the next request if it can join the job that is being built. Otherwise leave it for `_dispatch`."""
         if (words := self._next()) is None:
             return None
         try:
@@ -351,6 +411,7 @@ class Connection(Session, asyncio.Protocol):
         return None
 
     def _run(self, requests: list[Request], call: Call) -> list[Reply]:
+        """Run the requests of a job. Stop early after one that blocks, or when the round has become large."""
         call.client, call.protocol, call.may_block = self, self.output.protocol, True
         replies = []
         for command, words in requests:
@@ -360,22 +421,31 @@ class Connection(Session, asyncio.Protocol):
         return replies
 
     def _done(self, requests: list[Request], replies: list[Reply] | Exception, db: int) -> None:
+        """Send the replies of a job, and go on with the next request."""
         self.db = db
         if not isinstance(replies, Exception):
-            self._pipeline_max += self._pipeline_max < PIPELINE_MAX
-        elif len(requests) > 1 and isinstance(replies, UsageError | NotSupported):  # find the one that is too large
-            self._pipeline_max, replies = len(requests) // 2, []
+            if self._pipeline_max < PIPELINE_MAX:
+                self._pipeline_max += 1
+        elif len(requests) > 1 and isinstance(replies, UsageError | NotSupported):
+            # The job was too large. Its requests run again in halves, until one that is too large fails alone.
+            self._pipeline_max = len(requests) // 2
+            replies = []
         else:
             replies = [replies] * len(requests)
+
+        # The requests without a reply have not run, and come next.
         while len(requests) > len(replies):
-            self.ahead.appendleft(requests.pop()[1])
+            _, words = requests.pop()
+            self.ahead.appendleft(words)
+
         for request, reply in zip(requests, replies, strict=True):
-            self.last_command = request[0]
+            command, _ = request
+            self.last_command = command
             if type(reply) is Blocked:
                 self.wait = Wait(self.server.waiting, self, request, reply)
                 if self.server.peers is not None:
                     self.server.peers.watch_blocked()
-                elif not self._serving and not request[0].writes:
+                elif not self._serving and not command.writes:
                     # It may have read a snapshot on a thread, and a change since then has found no waiter to wake.
                     self.server.loop.call_soon(self.wait.retry)
             else:
@@ -385,6 +455,8 @@ class Connection(Session, asyncio.Protocol):
             self._serve()
 
     def _defer(self, deferred: Deferred) -> None:
+        """Submit the job that a command of the connection has asked for, as EXEC does."""
+
         def run(call: Call) -> Reply:
             call.client, call.protocol = self, self.output.protocol
             return deferred.function(call)
@@ -395,7 +467,8 @@ class Connection(Session, asyncio.Protocol):
 
         self.busy = True
         likely_keys = partial(self._likely_keys, deferred.requests)
-        self.server.database.submit(Job(run, self.db, *_needs(deferred.requests), done, likely_keys=likely_keys))
+        writes, keys = _needs(deferred.requests)
+        self.server.database.submit(Job(run, self.db, writes, keys, done, likely_keys=likely_keys))
 
     # -- replies ------------------------------------------------------------------------------------------------------
     def _reply(self, reply: Reply) -> None:
@@ -405,7 +478,8 @@ class Connection(Session, asyncio.Protocol):
         if type(reply) is Deferred:
             self._defer(reply)
         elif type(reply) is Awaited:
-            self.busy, self._task = True, self.server.loop.create_task(self._await(reply))
+            self.busy = True
+            self._task = self.server.loop.create_task(self._await(reply))
         elif reply is not NO_REPLY:
             self.output.add(reply)
 
@@ -417,7 +491,9 @@ class Connection(Session, asyncio.Protocol):
         self._finish(reply)
 
     def _finish(self, reply: Reply) -> None:
-        self._send(reply := self.settled(reply))
+        """Send a reply that a job or a task has computed, and go on unless it needs yet another task."""
+        reply = self.settled(reply)
+        self._send(reply)
         if type(reply) is not Awaited:
             self.resume()
 
@@ -430,10 +506,12 @@ class Connection(Session, asyncio.Protocol):
                 reply = error
         if not isinstance(reply, Exception):
             return reply
-        self.server.count_error(error_reply := _error_reply(reply))
+        error_reply = _error_reply(reply)
+        self.server.count_error(error_reply)
         return error_reply
 
     def unblock(self, reply: Reply) -> None:
+        """Answer the blocked command. Later requests run in the next loop iteration, after other woken clients."""
         self.wait, self.heard_s = None, self.server.now_s
         self._reply(reply)
         self.server.loop.call_soon(self.resume)
@@ -456,7 +534,9 @@ class Connection(Session, asyncio.Protocol):
             self.flush()
 
     def watch(self, versions: dict[bytes, KeyVersion]) -> None:
+        """Remember the versions of keys for EXEC. If a key is watched already, its first version counts."""
         for key, version in versions.items():
+            # An absent key has no version token that could show a change, so the gateway reports its writes.
             if self.watched.setdefault((self.db, key), version).version_token is None:
                 self.server.watchers.setdefault(key, set()).add((self.db, self))
 
@@ -467,17 +547,21 @@ class Connection(Session, asyncio.Protocol):
                 watchers[key].remove((db, self))
                 if not watchers[key]:
                     del watchers[key]
-        self.queued, self.watched, self._queued_bytes = None, {}, 0
+        self.queued, self._queued_bytes = None, 0
+        self.watched = {}
         self.queue_failed = self.watch_failed = False
 
     def reset(self) -> None:
+        """Return to the state of a new connection, as RESET does."""
         self.end_transaction()
         topics = [kind + name for kind, names in self.topics.items() for name in names]
         for topic in topics:
             self.server.state.subscriptions.remove(topic, self)
         self.announce(topics)
         self.server.tracker.forget(self)
-        self.topics, self.labels, self.db, self.output.protocol = {}, {}, 0, 2
+        self.topics, self.labels = {}, {}
+        self.db = 0
+        self.output.protocol = 2
         self.user, self.denied = DEFAULT_USER, self.denied_by_role
         self.parser.logged_in = not self.server.settings.password
 
@@ -487,6 +571,7 @@ def _error_reply(error: Exception) -> CommandError:
         return error
     for kind, code in ERROR_CODES:
         if isinstance(error, kind):
+            # An error reply is sent as Latin-1, so this makes the client receive UTF-8.
             return CommandError(f"{code} {error}".encode(errors="replace").decode("latin-1"))
     logger.error("a command has failed", exc_info=error)
     return CommandError(f"ERR {type(error).__name__} in the gateway: this is a bug in nokv, see its log")

@@ -18,13 +18,17 @@ from nokv.redis.server.sampling import Candidate, Index, Sampler
 from nokv.redis.storage.layout import STRING
 
 # These are shares of `maxmemory`.
-RECLAIM_FROM = 0.95
-EVICT_TO = 0.85
+RECLAIM_FROM = 0.95  # From this size on, a gateway tries to make room,
+EVICT_TO = 0.85  # and an eviction goes on until the data has fallen to this one.
 
 KEYS_PER_STEP_MAX = 256
 MEMBERS_PER_STEP_MAX = 4096
 STRING_BYTES_PER_MEMBER = 2048
+"""Removing this much of a string counts as much work as removing one member of a collection."""
 MEASURED_AT_ONCE_MAX = 32
+KEY_BYTES_MIN = 64
+"""The table of uses has about one slot for each key of this size that fits into `maxmemory`."""
+USE_TABLE_BITS_MIN, USE_TABLE_BITS_MAX = 16, 23
 
 
 def track_uses(state: GatewayState, bytes_max: int, policy: str) -> None:
@@ -32,8 +36,8 @@ def track_uses(state: GatewayState, bytes_max: int, policy: str) -> None:
     if not bytes_max or not policy.endswith(("lru", "lfu")):
         state.uses = None
         return
-    keys_max = bytes_max // 64
-    bits = min(max(keys_max.bit_length(), 16), 23)
+    keys_max = bytes_max // KEY_BYTES_MIN
+    bits = min(max(keys_max.bit_length(), USE_TABLE_BITS_MIN), USE_TABLE_BITS_MAX)
     # A new table knows no uses, so an existing one is replaced only if it is far too small.
     if state.uses is None or 16 * len(state.uses) < 1 << bits:
         state.uses = UseTable(bits)
@@ -96,6 +100,7 @@ class Eviction:
         return victims
 
     async def _read_victims(self) -> None:
+        """Turn the next candidates into victims by reading their heads. Ask the sampler for more if there are none."""
         if not self._candidates and self.policy == "volatile-ttl":
             self._candidates = await self.sampler.expiring_soon(self.read, self.indexes)
         elif not self._candidates:
@@ -146,6 +151,7 @@ class Eviction:
         return removed
 
     def _remove_key(self, call: Call, victim: Victim, spares_written: bool) -> bool:
+        """Remove a victim from the present data, and return True, unless it has changed in a way that protects it."""
         call.select(victim.db)
         call.step.moved_bytes = 0  # The limit for one command does not apply to all keys of a step together.
         is_flushed_or_swapped = not victim.row.startswith(call.space.heads)

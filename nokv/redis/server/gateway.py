@@ -1,4 +1,12 @@
-"""The state that all connections share: the database, the settings, the clients and the statistics."""
+"""The state that all connections share: the database, the settings, the clients and the statistics.
+
+A gateway serves either a directory or a cluster. Over a directory it has `directory`, `fast_path` and `space`. Over a
+cluster it has `peers` and `quota`. The others are None.
+
+A job may be discarded, so its commands must not tell other clients of their effects. They record them in their `Call`,
+and the database hands that to `committed` and `answered`. These two methods deliver the messages, fail the
+transactions that watch a changed key, and wake the blocked clients.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +17,7 @@ import tempfile
 import time
 from collections import Counter, deque
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv._ext.redis.dispatch import FastPath
 from nokv._ext.redis.keyspace import Stats
@@ -38,7 +46,27 @@ if TYPE_CHECKING:
 logger = logging.getLogger("nokv.redis")
 
 ERROR_CODES_MAX = 128
+"""Maximum number of error codes that are counted separately. A script can invent any number of them."""
 RESUMPTIONS_PER_TURN = 8
+"""The first throttled client moves to the end of the queue after this many resumptions."""
+SLOW_US_MAX = 1 << 50
+"""A higher `slowlog-log-slower-than` is cut to this, so that it fits into 64 bits as nanoseconds."""
+
+
+class CommandStats(NamedTuple):
+    calls: int
+    ns: int
+    rejected: int
+    failed: int
+
+
+class Sample(NamedTuple):
+    """The totals at one moment. INFO computes rates from two samples."""
+
+    time_s: float
+    commands: int
+    input_bytes: int
+    output_bytes: int
 
 
 class Gateway:
@@ -51,6 +79,7 @@ class Gateway:
         self.run_id = self.state.random.randbytes(20).hex()
         self.began_s = self.now_s = time.monotonic()
         self.saved_s = int(time.time())
+
         self.last_client_id = 0
         self.clients: dict[int, Client] = {}
         self.watchers: dict[bytes, set[tuple[int, Client]]] = {}  # the watchers of absent keys, with their databases
@@ -58,6 +87,7 @@ class Gateway:
         self.throttled_clients: list[Client] = []
         self._resumptions = 0
         self.shutdown = asyncio.Event()
+
         self.directory = database if isinstance(database, DirectoryDatabase) else None
         self.peers: Peers | None = None
         self.fast_path: FastPath | None = None
@@ -69,20 +99,23 @@ class Gateway:
         elif isinstance(database, DirectoryDatabase):
             self.fast_path = FastPath(database.new_call(), database.db, self, self.watchers, self.waiting.queues)
             self.space = DiskSpace(database, self._resume_throttled)
+
         self.tracker = Tracker(self._report_changes)
         self.users: dict[bytes, User] = {}
         self.refused_logins = RefusedLogins()
         self.is_discovered = False
-        self._awaiting_sync: dict[Client, None] = {}
-        self._synced_sequence = 0
+        self._awaiting_sync: dict[Client, None] = {}  # the clients whose replies the next sync releases
+        self._synced_sequence = 0  # the engine's sequence number at the last such sync
+
         self.configure(settings)
         self.reset_stats()
         database.committed, database.answered = self.committed, self.answered
 
     def configure(self, settings: Settings) -> None:
         self.settings = self.state.settings = settings
-        self.state.events, self.state.slow_ns = settings.events, min(settings.slow_us, 1 << 50) * 1000
-        if self.directory is None:
+        self.state.events = settings.events
+        self.state.slow_ns = min(settings.slow_us, SLOW_US_MAX) * 1000
+        if self.directory is None:  # A cluster's commit is durable when it returns.
             settings.appendfsync = "always"
         self.syncs_first = self.directory is not None and settings.appendfsync == "always"
         if self.space is not None:
@@ -107,6 +140,10 @@ class Gateway:
         await self.ask_peers([b"users"])
 
     def adopt_users(self, users: dict[bytes, User]) -> None:
+        """Apply the stored users to the clients that are logged in as one of them.
+
+        A client is disconnected if its user is gone, or if it has subscriptions and may no longer subscribe. Its open
+        transaction fails if it has queued a command that is now denied."""
         if users == self.users:
             return
         self.users = users
@@ -118,6 +155,7 @@ class Gateway:
                 client.drop()
 
     def _report_changes(self, wanted: bool) -> None:
+        """Make the fast path report every change of a key while some client uses CLIENT TRACKING."""
         if self.fast_path is not None:
             self.fast_path.reports_changes = wanted
 
@@ -169,6 +207,7 @@ class Gateway:
         return [answer for answer in answers if answer is not None]
 
     async def _answer_peer(self, words: list[bytes]) -> Any:
+        """Answer a request of another gateway. Return None for one that this release does not know."""
         if words[0] == b"users":
             return await self.load_users()
         if words[0] == b"uses" and self.quota is not None:
@@ -195,23 +234,27 @@ class Gateway:
 
     def _sync(self) -> None:
         assert self.directory is not None
-        held, self._awaiting_sync, self._synced_sequence = self._awaiting_sync, {}, self.directory.db.sequence
+        clients, self._awaiting_sync = self._awaiting_sync, {}
+        self._synced_sequence = self.directory.db.sequence
         try:
             self.sync()
         except (NoKVError, OSError) as error:
             logger.error("the sync has failed, so its writes are not acknowledged: %s", error)
-            for client in held:
+            for client in clients:
                 client.drop()
-        for client in held:
+        for client in clients:
             client.flush()
 
     async def send_dump(self, client: Client) -> None:
+        """Send an RDB file of all data, as Redis sends it to a new replica."""
+
         def dump(write: Any, call: Call) -> None:
             write_rdb(stored_keys(call), write, expiring_fields=has_expiring_fields(call))
 
         def send(data: bytes) -> None:
             asyncio.run_coroutine_threadsafe(client.send_raw(data), self.loop).result()
 
+        # This client takes a file of unknown size, which ends with a random mark. So it is sent as it is written.
         if b"eof" in client.replication.get(b"capa", b"").split():
             mark = self.state.random.randbytes(20).hex().encode()
             await client.send_raw(b"$EOF:%b\r\n" % mark)
@@ -227,6 +270,7 @@ class Gateway:
 
     # -- after a commit -----------------------------------------------------------------------------------------------
     def committed(self, call: Call) -> None:
+        """Apply the effects of a commit that must precede its replies."""
         self.state.expired_keys += len(call.expired)
         self.state.changes += len(call.changed)
         if self.peers is not None:
@@ -238,12 +282,15 @@ class Gateway:
             limit.committed(call)
         if self.watchers:
             for db, key in call.changed:
-                for watched_db, client in self.watchers.get(key, ()) if key is not None else ():
+                if key is None:  # EXEC itself notices a change of a whole database.
+                    continue
+                for watched_db, client in self.watchers.get(key, ()):
                     client.watch_failed |= db == watched_db
         for words, us, sender in call.slow:
             self.log_slow(words, us, sender)
 
     def answered(self, call: Call) -> None:
+        """Apply the effects of a commit that must follow its replies."""
         if self.tracker.sessions:  # after the replies, which may hold a value that the same step has replaced
             self.tracker.invalidate([key for _, key in call.changed + call.expired], call.client)
         if queues := self.waiting.queues:
@@ -265,29 +312,32 @@ class Gateway:
             self.errors[code] += 1
 
     def reset_stats(self) -> None:
-        self.state.stats, self.state.expired_keys, self.database.conflicts = Stats(), 0, 0
+        self.state.stats = Stats()
+        self.state.expired_keys = self.state.evicted_keys = self.database.conflicts = 0
         self.errors: Counter[str] = Counter()
         self.totals = dict.fromkeys(("errors_total", "connections_accepted", "connections_rejected"), 0)
-        self.totals.update(input_bytes=0, output_bytes=0)
-        self.totals.update(zip(("input_bytes", "output_bytes"), (-size for size in self.traffic()), strict=True))
-        self.samples: deque[tuple[float, int, int, int]] = deque(maxlen=4)  # time, commands, bytes in, bytes out
-        self.state.evicted_keys = 0
+        # `sample` adds the counts of the open connections, so these begin below zero by as much.
+        self.totals["input_bytes"] = -sum(client.parser.fed_bytes for client in self.clients.values())
+        self.totals["output_bytes"] = -sum(client.output.taken_bytes for client in self.clients.values())
+        self.samples: deque[Sample] = deque(maxlen=4)
 
-    def traffic(self) -> tuple[int, int]:
-        """Return the bytes that were received from clients, and those that were sent to them."""
+    def sample(self) -> Sample:
+        """Return the present totals. Any thread may call this, so it copies the list of clients."""
         clients = list(self.clients.values())
-        return (
+        return Sample(
+            time.monotonic(),
+            sum(stats.calls for stats in self.command_stats().values()),
             self.totals["input_bytes"] + sum(client.parser.fed_bytes for client in clients),
             self.totals["output_bytes"] + sum(client.output.taken_bytes for client in clients),
         )
 
-    def command_stats(self) -> dict[str, tuple[int, int, int, int]]:
-        """Return (calls, nanoseconds, rejected calls, failed calls) for each command that was used."""
-        counts = ((command.name, self.state.stats.of_command(command.index)) for command in every_command())
-        return {name: each for name, each in counts if each[0] or each[2]}
+    def command_stats(self) -> dict[str, CommandStats]:
+        """Return the counters of each command that was used, by its name."""
+        every = {command.name: CommandStats(*self.state.stats.of_command(command.index)) for command in every_command()}
+        return {name: stats for name, stats in every.items() if stats.calls or stats.rejected}
 
     def stats(self) -> ServerStats:
-        calls = {name: counts[0] for name, counts in self.command_stats().items()}
+        calls = {name: counts.calls for name, counts in self.command_stats().items()}
         metrics = {name: count for name, count in self.totals.items() if not name.endswith("_bytes")} | {
             "commands_total": sum(calls.values()),
             "conflicts_total": self.database.conflicts,
@@ -299,5 +349,6 @@ class Gateway:
 
 
 def _role_of(certificate: dict[str, Any]) -> Role | None:
+    """Return the role that a client's certificate names in its organizational units."""
     fields = (field for part in certificate.get("subject", ()) for field in part)
     return role_of_units(value for name, value in fields if name == "organizationalUnitName")

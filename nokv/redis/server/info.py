@@ -31,9 +31,9 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
     elif server.quota is not None and bytes_max:
         used_bytes = server.quota.used_bytes()
     kinds = [topic[:1] for topic in list(state.subscriptions.listeners)]
-    counts = time.monotonic(), sum(each[0] for each in commands.values()), *server.traffic()
-    elapsed_s, *growth = (now - then for now, then in zip(counts, (list(server.samples) or [counts])[0], strict=True))
-    rates = [each / max(elapsed_s, 0.1) for each in growth]
+    now = server.sample()
+    earlier = next(iter(list(server.samples)), now)  # The rates are averages since the oldest sample.
+    elapsed_s = max(now.time_s - earlier.time_s, 0.1)
     return {
         "Server": {
             "redis_version": REDIS_VERSION,
@@ -82,12 +82,12 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
         },
         "Stats": {
             "total_connections_received": totals["connections_accepted"],
-            "total_commands_processed": counts[1],
-            "instantaneous_ops_per_sec": round(rates[0]),
-            "total_net_input_bytes": counts[2],
-            "total_net_output_bytes": counts[3],
-            "instantaneous_input_kbps": f"{rates[1] / 1024:.2f}",
-            "instantaneous_output_kbps": f"{rates[2] / 1024:.2f}",
+            "total_commands_processed": now.commands,
+            "instantaneous_ops_per_sec": round((now.commands - earlier.commands) / elapsed_s),
+            "total_net_input_bytes": now.input_bytes,
+            "total_net_output_bytes": now.output_bytes,
+            "instantaneous_input_kbps": f"{(now.input_bytes - earlier.input_bytes) / elapsed_s / 1024:.2f}",
+            "instantaneous_output_kbps": f"{(now.output_bytes - earlier.output_bytes) / elapsed_s / 1024:.2f}",
             "rejected_connections": totals["connections_rejected"],
             "expired_keys": state.expired_keys,
             "evicted_keys": state.evicted_keys,

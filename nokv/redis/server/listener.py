@@ -23,8 +23,11 @@ from nokv.rpc.tls import Tls, server_context, split_address
 
 logger = logging.getLogger("nokv.redis")
 
+BACKLOG = 511  # Redis's default of tcp-backlog
 LOGIN_S_MAX = 60.0
+"""A client that has not logged in is disconnected when it has been idle for this long."""
 WARN_S = 10.0
+"""At most one failed TLS handshake is logged in this time."""
 TRIMMED_AT_ONCE = 1000
 IDS_PER_GATEWAY = 10**10
 GATEWAY_NUMBERS = 900_000
@@ -46,6 +49,7 @@ class RedisServer(Gateway):
         self._was_cut_off = False
 
     async def start(self) -> None:
+        # 1. Open the data, and store the settings that all gateways of a cluster share.
         host, port = split_address(self.address, "--addr")
         await self.database.start()
         await self.load_users()
@@ -53,9 +57,11 @@ class RedisServer(Gateway):
             await self.database.run(lambda call: call.share_events(self.settings.events))
         if self.quota is not None:
             await self.database.run(self._share_limit)
+
+        # 2. Bind the port. Clients are accepted only after the gateway has registered, which gives it its client ids.
         try:
             serve = partial(self.loop.create_server, lambda: Connection(self), ssl=self._tls, start_serving=False)
-            self._listeners = [await serve(sock=sock, backlog=511) for sock in open_listeners(host, port)]
+            self._listeners = [await serve(sock=sock, backlog=BACKLOG) for sock in open_listeners(host, port)]
             host, self.settings.port = self._listeners[0].sockets[0].getsockname()[:2]
             if self.peers is not None:
                 number = await self.peers.start(host, self.settings.port)
@@ -65,6 +71,8 @@ class RedisServer(Gateway):
         except OSError as error:
             raise UsageError(f"--addr {self.address}: {error.strerror}", hint="choose another address") from None
         self.address = f"{self.address.rpartition(':')[0]}:{self.settings.port}"
+
+        # 3. Start the background jobs, each with its pause in seconds. Those without one wait for their own events.
         sweeper, peers = Sweeper(self.database), self.peers
         jobs = [
             repeat(self.close_idle, 0.5),
@@ -84,7 +92,7 @@ class RedisServer(Gateway):
         self._tasks = [self.loop.create_task(job) for job in jobs]
 
     def _share_limit(self, call: Call) -> None:
-        """A gateway that starts without `--maxmemory` or its policy leaves what the cluster has."""
+        """Store this gateway's limit. Without `--maxmemory` or its policy, it leaves what the cluster has."""
         bytes_max, policy = self.settings.disk_bytes_max, self.settings.eviction_policy
         call.share_limit(bytes_max or call.quota.bytes_max, call.quota.policy if policy == "noeviction" else policy)
 
@@ -142,6 +150,7 @@ class RedisServer(Gateway):
                 client.drop()
 
     async def close_idle(self) -> bool:
+        """Advance the gateway's coarse clock, and disconnect idle clients, but no subscriber or blocked client."""
         self.now_s = time.monotonic()
         for client in list(self.clients.values()):
             limit_s = self.settings.idle_s_max if client.parser.logged_in else LOGIN_S_MAX
@@ -150,12 +159,11 @@ class RedisServer(Gateway):
         return False
 
     async def _trim_tracked_keys(self) -> bool:
-        """A slow script notes its reads on another thread, so this waits for its end."""
+        """Shrink the table of tracked keys, but not during a slow script, which adds to it on another thread."""
         return self.directory is not None and self.directory.slow_job is None and self.tracker.trim(TRIMMED_AT_ONCE)
 
     async def _sample_rates(self) -> bool:
-        commands = sum(counts[0] for counts in self.command_stats().values())
-        self.samples.append((time.monotonic(), commands, *self.traffic()))
+        self.samples.append(self.sample())
         return False
 
 

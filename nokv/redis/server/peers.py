@@ -31,20 +31,28 @@ logger = logging.getLogger("nokv.redis")
 _T = TypeVar("_T")
 
 POLL_S = 0.05
-INBOX_POLL_S = 0.5
-RENEW_S = LEASE_MS / 5000
+"""How often a gateway reads rows for which a client is waiting, in case a datagram was lost."""
+IDLE_POLL_S = 0.5
+"""How often it reads them while no client is waiting."""
+RENEW_S = LEASE_MS / 1000 / 5
+"""A gateway renews its lease five times within the lease's duration."""
+DELETE_MESSAGES_S = 1.0
 CUT_OFF_S = 10.0
 """A gateway that could not renew its lease for this long has lost its cluster."""
 ANSWER_S_MAX = 10.0
 UNREACHABLE_ANSWER_S_MAX = 1.5
 """A gateway whose port refuses datagrams has most likely died. If it is alive, it answers after its next poll."""
 ROWS_AT_ONCE_MAX = 64
+"""Maximum number of subscriptions that one transaction stores, or of messages that it deletes."""
 HINTED_KEYS_MAX = 256
+"""If a commit has changed more keys, its datagram names none, which stands for all."""
 MESSAGES, KEYS, INBOX, MEMBERS = b"m", b"k", b"i", b"g"
 """The kinds of datagrams. One consists of the receiver's name, its kind, and for KEYS the CRC-32 of each key."""
 
 
 class _Endpoint(asyncio.DatagramProtocol):
+    """A UDP socket: this gateway's listener, or its link to another gateway. A link notes if it was `refused`."""
+
     def __init__(self, receive: Callable[[bytes], None] = lambda _data: None) -> None:
         self._receive = receive
         self.transport: Any = None
@@ -64,6 +72,11 @@ class _Endpoint(asyncio.DatagramProtocol):
 
 
 class Peers:
+    """This gateway's membership in the cluster, and the background jobs that read what the others have sent it.
+
+    `answer` computes the answer to another gateway's request. `drop_subscribers` is called when messages may have been
+    lost. Like every job of `repeat`, the jobs return True if they should run again without a pause."""
+
     def __init__(
         self,
         database: ClusterDatabase,
@@ -77,15 +90,17 @@ class Peers:
         self._answer = answer
         self._drop_subscribers = drop_subscribers
         self._listener = _Endpoint(self._on_datagram)
-        self._address = self.client_address = "", 0
+        self._address = "", 0  # where this gateway receives datagrams
+        self.client_address = "", 0  # where it serves clients
         self.client_addresses: dict[bytes, tuple[str, int]] = {}
         """Where the other gateways serve clients, by their names."""
         self._renewed_s = math.inf  # until it has registered
-        self._links: dict[bytes, _Endpoint] = {}
+        self._links: dict[bytes, _Endpoint] = {}  # by the names of the other gateways
         self._wakeups = {kind: asyncio.Event() for kind in (MESSAGES, KEYS, INBOX, MEMBERS)}
-        self._changes: list[tuple[list[bytes], Callable[[], None]]] = []
-        self._answers: dict[bytes, asyncio.Queue[Letter]] = {}
-        self._received = self._deleted = 0  # the numbers of the last such messages in this gateway's log
+        self._changes: list[tuple[list[bytes], Callable[[], None]]] = []  # the calls of `announce` that are not stored
+        self._answers: dict[bytes, asyncio.Queue[Letter]] = {}  # by the id of each request that `ask` is waiting for
+        self._received = 0  # the number of the last message in this gateway's log that it has delivered
+        self._deleted = 0  # the number of the last one that it has deleted
         self._registered = False
 
     async def start(self, host: str, port: int) -> int:
@@ -101,7 +116,7 @@ class Peers:
             await listen(local_addr=(host, port))
         except OSError:  # the UDP port of this number is taken
             await listen(local_addr=(host, 0))
-        if ipaddress.ip_address(host).is_unspecified:
+        if ipaddress.ip_address(host).is_unspecified:  # The others cannot send to an address such as 0.0.0.0.
             announced = self._state.settings.announced_address
             host = announced[0] if announced and is_own_interface(announced[0]) else socket.gethostname()
         self._address = host, self._listener.transport.get_extra_info("sockname")[1]
@@ -113,10 +128,12 @@ class Peers:
         return asyncio.get_running_loop().time() > self._renewed_s + CUT_OFF_S
 
     def jobs(self) -> list[Coroutine[Any, Any, None]]:
+        """Return the coroutines that the caller must run for as long as the gateway serves."""
         jobs = self._renew, self._read_messages, self._read_keys, self._read_inbox
-        return [*(repeat(job, 0) for job in jobs), repeat(self._delete_messages, 1.0)]
+        return [*(repeat(job, 0) for job in jobs), repeat(self._delete_messages, DELETE_MESSAGES_S)]
 
     async def stop(self) -> None:
+        """Leave the cluster, so that the others need not wait for the lease to end, and close the sockets."""
         try:
             if self._registered:
                 await self._run(lambda relay: relay.forget(self._state.name))
@@ -139,10 +156,12 @@ class Peers:
         name, kind, body = data[:ID_BYTES], data[ID_BYTES : ID_BYTES + 1], data[ID_BYTES + 1 :]
         if name != self._state.name or kind not in self._wakeups:
             return
+        # Only a KEYS datagram has a body. It is ignored unless it names a key for which a client here is blocked.
         if not body or any(crc32(key).to_bytes(4) in body for _, key in self._waiting.queues):
             self._wakeups[kind].set()
 
     async def _pause(self, kind: bytes, timeout_s: float) -> None:
+        """Wait for a wake-up of this kind, or until it is time to poll."""
         event = self._wakeups[kind]
         timer = asyncio.get_running_loop().call_later(timeout_s, event.set)
         try:
@@ -152,22 +171,24 @@ class Peers:
         event.clear()
 
     async def _connect(self, addresses: dict[bytes, tuple[str, int]]) -> None:
+        """Keep a link to exactly these gateways."""
         for peer in self._links.keys() - addresses.keys():
             if (transport := self._links.pop(peer).transport) is not None:
                 transport.close()
-        for peer in addresses:
+        for peer, address in addresses.items():
             if peer in self._links:
                 continue
             link = self._links[peer] = _Endpoint()
             try:
-                await link.connect(addresses[peer])
+                await link.connect(address)
             except OSError as error:
-                logger.warning("cannot reach the gateway at %s:%d, which will poll: %s", *addresses[peer], error)
+                logger.warning("cannot reach the gateway at %s:%d, which will poll: %s", *address, error)
 
     # -- the lease and the subscriptions ------------------------------------------------------------------------------
     async def _register(self) -> None:
         await self._run(lambda relay: relay.register(self._address, self.client_address))
-        self._registered, self._renewed_s = True, asyncio.get_running_loop().time()
+        self._registered = True
+        self._renewed_s = asyncio.get_running_loop().time()
         addresses, self.client_addresses = await self._run(lambda relay: (relay.addresses(), relay.client_addresses()))
         await self._connect(addresses)
         for peer in self._links:
@@ -179,7 +200,10 @@ class Peers:
         self._wakeups[MEMBERS].set()
 
     async def _renew(self) -> bool:
+        """Renew the lease, store the changed subscriptions, and learn which other gateways are alive."""
+
         def store(topics: list[bytes], relay: Relay) -> dict[bytes, tuple[str, int]] | None:
+            """Return the addresses of the other gateways, or None if they have removed this one."""
             if not relay.is_registered():
                 return None
             relay.renew(topics)
@@ -188,19 +212,27 @@ class Peers:
 
         if not self._changes:
             await self._pause(MEMBERS, RENEW_S)
+
+        # 1. Store the changes so far, in at least one transaction. They stay in the list, in case that fails.
         changes = list(self._changes)
         topics = list({topic for changed, _ in changes for topic in changed})
         for at in range(0, len(topics) or 1, ROWS_AT_ONCE_MAX):
-            if (addresses := await self._run(partial(store, topics[at : at + ROWS_AT_ONCE_MAX]))) is None:
+            addresses = await self._run(partial(store, topics[at : at + ROWS_AT_ONCE_MAX]))
+            if addresses is None:
                 logger.warning("other gateways took this one for dead; closing subscribers, which have lost messages")
                 self._drop_subscribers()
-                self._state.name, self._received, self._deleted = self._state.new_id(), 0, 0
+                self._state.name = self._state.new_id()  # It joins as a new gateway, with an empty log.
+                self._received = self._deleted = 0
                 await self._register()
                 return True
+
+        # 2. Confirm them. Those that were announced meanwhile are left for the next call.
         del self._changes[: len(changes)]
         for _, done in changes:
             done()
         self._renewed_s = asyncio.get_running_loop().time()
+
+        # 3. Follow the gateways that have joined or left.
         await self._connect(addresses or {})
         self._state.has_other_gateways = bool(self._links)
         if self.client_addresses.keys() != self._links.keys():
@@ -209,6 +241,7 @@ class Peers:
 
     # -- messages and blocked clients ---------------------------------------------------------------------------------
     def committed(self, call: Call) -> None:
+        """Deliver the messages of a commit to this gateway's subscribers, and tell the others what to read."""
         for message in call.messages:
             self._deliver(message)
         for peer in {message.gateway for message in call.messages}:
@@ -221,15 +254,18 @@ class Peers:
                 self._wake(peer, KEYS, body)
 
     def _deliver(self, message: Message) -> None:
-        if message.gateway == self._state.name and message.number == self._received + 1:
+        """Deliver a message if it is the next one in this gateway's log. A commit and a poll may both bring it."""
+        if message.gateway != self._state.name:
+            return
+        if message.number == self._received + 1:
             self._received += 1
             self._state.subscriptions.deliver(message.topic, message.payload)
-        elif message.gateway == self._state.name and message.number > self._received:
-            self._wakeups[MESSAGES].set()  # earlier messages come first
+        elif message.number > self._received:
+            self._wakeups[MESSAGES].set()  # Earlier messages must be read from the log first.
 
     async def _read_messages(self) -> bool:
-        await self._pause(MESSAGES, POLL_S if self._state.subscriptions.listeners else INBOX_POLL_S)
-        name = self._state.name
+        await self._pause(MESSAGES, POLL_S if self._state.subscriptions.listeners else IDLE_POLL_S)
+        name = self._state.name  # It changes if the gateway has to register again while this method waits.
         last = int.from_bytes(await self._database.client.get(last_message_row(name)) or b"")
         while last > self._received and name == self._state.name:
             if not (messages := await self._run(lambda relay: relay.receive(name, self._received))):
@@ -239,6 +275,7 @@ class Peers:
         return True
 
     async def _delete_messages(self) -> bool:
+        """Delete the messages that were delivered from this gateway's log."""
         name, first, last = self._state.name, self._deleted + 1, self._received
         if last - first >= ROWS_AT_ONCE_MAX:
             await self._database.client.delete_range(message_row(name, first), message_row(name, last + 1))
@@ -254,15 +291,18 @@ class Peers:
         self._wakeups[KEYS].set()
 
     async def _read_keys(self) -> bool:
+        """Read the heads for which clients are blocked, and wake the clients of those that have changed."""
         waiting = self._waiting
-        await self._pause(KEYS, POLL_S if waiting.queues else INBOX_POLL_S)
+        await self._pause(KEYS, POLL_S if waiting.queues else IDLE_POLL_S)
         if places := list(waiting.queues):
             rows = [self._state.spaces[db].heads + key for db, key in places]
             if max(map(len, rows)) <= PREFETCHED_KEY_BYTES_MAX:
                 heads = await self._database.client.get_many(rows)
-            else:
+            else:  # Only a step knows how very long keys are stored.
                 heads = await self._database.run_alone(lambda call: call.step.get_many(rows))
             for place, head in zip(places, heads, strict=True):
+                # No head is empty, so the default wakes a queue that has not been polled yet, even if its key is
+                # absent.
                 if place in waiting.queues and waiting.polled.get(place, b"") != head:
                     waiting.polled[place] = head
                     waiting.wake([place])
@@ -280,26 +320,30 @@ class Peers:
 
         arrivals = self._answers[letter.request_id] = asyncio.Queue()
         try:
-            await self._connect(addresses := await self._run(post))
-            links = {peer: self._links.get(peer, _Endpoint()) for peer in addresses}
-            for peer, link in links.items():
+            addresses = await self._run(post)
+            await self._connect(addresses)
+            unanswered = {peer: self._links.get(peer, _Endpoint()) for peer in addresses}
+            for peer, link in unanswered.items():
                 link.refused = False
                 self._wake(peer, INBOX)
+
             clock, answers = asyncio.get_running_loop().time, []
             began_s = clock()
-            while links and clock() - began_s < max(
-                UNREACHABLE_ANSWER_S_MAX if link.refused else ANSWER_S_MAX for link in links.values()
-            ):
+            while unanswered:
+                all_refused = all(link.refused for link in unanswered.values())
+                if clock() - began_s >= (UNREACHABLE_ANSWER_S_MAX if all_refused else ANSWER_S_MAX):
+                    break
                 with contextlib.suppress(TimeoutError):
-                    answer = await asyncio.wait_for(arrivals.get(), INBOX_POLL_S)
-                    if links.pop(answer.sender, None) is not None:
+                    answer = await asyncio.wait_for(arrivals.get(), IDLE_POLL_S)
+                    if unanswered.pop(answer.sender, None) is not None:
                         answers.append(answer.answer)
             return answers
         finally:
             del self._answers[letter.request_id]
 
     async def _read_inbox(self) -> bool:
-        await self._pause(INBOX, POLL_S if self._answers else INBOX_POLL_S)
+        """Answer the requests of other gateways, and pass their answers to `ask`. Only a request has words."""
+        await self._pause(INBOX, POLL_S if self._answers else IDLE_POLL_S)
         for letter in await self._run(Relay.take_letters):
             self._wakeups[INBOX].set()  # there may be more
             if letter.words:

@@ -34,7 +34,10 @@ from nokv.redis.storage.layout import STRING, span
 from nokv.redis.storage.sizes import OUT_OF_MEMORY, Quota
 
 LEASE_MS = 6000
+RENEW_S = LEASE_MS / 1000 / 3
 REFRESH_S = 1.0
+REFRESHES_PER_LIMIT = 100
+"""A gateway reads the total again when its own writes have changed it by the limit divided by this."""
 POLL_S = 0.02
 """How often a gateway whose writes wait checks whether another one has made room."""
 WAIT_S_MAX = 15.0
@@ -58,10 +61,12 @@ class Usage:
     spaces: tuple[Space, ...]
     used_bytes: int
     started_gateways: int
+    """The number of gateways that have ever started on this cluster."""
     indexes: list[Index]
     """The evictable keys. They are only looked up if space is short."""
 
     def is_full(self) -> bool:
+        """Return True if the data exceeds the limit and no key can be evicted."""
         return 0 < self.quota.bytes_max < self.used_bytes and not self.indexes
 
 
@@ -75,6 +80,10 @@ def read_usage(call: Call) -> Usage:
 
 
 class ClusterQuota:
+    """One gateway's share in keeping the limit: it estimates the size, throttles its writers, and may evict.
+
+    `refresh` and `reclaim` are background jobs. `on_resume` is called when throttled writers should try again."""
+
     def __init__(
         self,
         database: ClusterDatabase,
@@ -92,7 +101,7 @@ class ClusterQuota:
         self._grown_before_read = 0  # the database's `grown_bytes` at that time
         self._reading = asyncio.Lock()
         self._active_ms = 0  # Ages count up to this time. After a long wait, all keys would look equally old.
-        self._recount_from_ms = 0
+        self._recount_from_ms = 0  # see RECOUNT_PAUSE_FACTOR
         self._refresh_due, self._reclaim_due = asyncio.Event(), asyncio.Event()
         self._wait_timer: asyncio.TimerHandle | None = None  # set while writes are throttled
         self.is_overdue = False
@@ -101,6 +110,7 @@ class ClusterQuota:
 
     # -- the size, and the writers ------------------------------------------------------------------------------------
     def used_bytes(self) -> int:
+        """Return the total that was read last, plus what this gateway has added since."""
         return max(self._read_bytes + self._database.grown_bytes - self._grown_before_read, 0)
 
     def committed(self, call: Call) -> None:
@@ -111,6 +121,7 @@ class ClusterQuota:
         self._observe(call.quota, call.now_ms)
 
     def _observe(self, quota: Quota, now_ms: int) -> None:
+        """Adopt the limit and the refusal that a transaction has read. Any gateway may have changed them."""
         if _settings(quota) != _settings(self._quota):
             track_uses(self._state, quota.bytes_max, quota.policy)
             self._active_ms = now_ms
@@ -120,10 +131,13 @@ class ClusterQuota:
         self._check_size()
 
     def _check_size(self) -> None:
+        """Throttle the writers while the estimate exceeds the limit, and ask for the total if it may be off."""
         limit, used = self._quota.bytes_max, self.used_bytes()
+        # If the cluster is full, writes are refused, so they have nothing to wait for.
         self._throttle(0 < limit < used and not self._quota.is_full)
-        has_changed_much = abs(self._database.grown_bytes - self._grown_before_read) > limit // 100
-        if limit and (has_changed_much or (used > limit) != self._quota.is_full):
+        has_changed_much = abs(self._database.grown_bytes - self._grown_before_read) > limit // REFRESHES_PER_LIMIT
+        contradicts_refusal = (used > limit) != self._quota.is_full
+        if limit and (has_changed_much or contradicts_refusal):
             self._refresh_due.set()
 
     def _throttle(self, throttled: bool) -> None:
@@ -147,11 +161,12 @@ class ClusterQuota:
         self._refresh_due.clear()
         if self._needs_lease(await self._read_usage()):
             self._reclaim_due.set()
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_S)  # While writers wait, each read makes the next one due.
         return True
 
     async def _read_usage(self) -> Usage:
         async with self._reading:
+            # This is taken before the read. A commit in between then counts twice for a while, but is never missed.
             grown_bytes = self._database.grown_bytes
             try:
                 usage = await self._database.run_alone(read_usage)
@@ -167,9 +182,11 @@ class ClusterQuota:
     def _is_complete(self, usage: Usage) -> bool:
         """Return True if the size rows cover all writes."""
         quota = usage.quota
+        # A gateway that has started since the count may be of a release that does not record sizes.
         return quota.counted_ms > self._database.unrecorded_ms and quota.recording_gateways == usage.started_gateways
 
     def _needs_lease(self, usage: Usage) -> bool:
+        """Return True if the lease is free and there is work: to evict, to begin or end the refusal, or to count."""
         if not usage.quota.bytes_max or usage.quota.leased_until_ms > usage.now_ms:
             return False
         if usage.indexes or usage.is_full() != usage.quota.is_full:
@@ -185,12 +202,14 @@ class ClusterQuota:
             return True
         work = asyncio.ensure_future(self._make_room())
         try:
-            while not (await asyncio.wait([work], timeout=LEASE_MS / 3000))[0]:
-                await self._database.run_alone(_renew_lease)
+            while not work.done():
+                await asyncio.wait([work], timeout=RENEW_S)
+                if not work.done():
+                    await self._database.run_alone(_renew_lease)
         finally:
             work.cancel()
             await asyncio.wait([work])
-        work.result()
+        work.result()  # If the work has failed, this raises its error, and the lease runs out by itself.
         await self._database.run_alone(_release_lease)
         self._refresh_due.set()
         return True
@@ -211,10 +230,13 @@ class ClusterQuota:
             pass
 
     async def _evict(self, read: SnapshotReader) -> None:
+        """Evict keys of one snapshot until the data has fallen to EVICT_TO of the limit."""
         usage = await read(read_usage)  # This fixes the snapshot's time before the peers are asked.
         if not usage.indexes:
             return
         quota, now_ms = usage.quota, self._active_ms
+
+        # Each gateway knows only its own clients' uses of keys, so those of the others are collected first.
         request = [b"uses", b"%d" % now_ms, quota.policy.encode()]
         answers = [] if self._state.uses is None else await self._ask_peers(request)
         eviction = Eviction(
@@ -256,6 +278,7 @@ class ClusterQuota:
             for space in layout.decode_catalog(call.step.get(layout.CATALOG)):
                 size = missing.get(space.number, 0)
                 call.step.put(sizes.size_row(space.prefix), sizes.encode_size(size) if size else None)
+            # The count is complete only if every gateway records sizes, and the limit was not changed meanwhile.
             if stays_complete and quota.bytes_max and quota.requests == usage.quota.requests:
                 counted = replace(quota, counted_ms=usage.now_ms, recording_gateways=usage.started_gateways)
                 # The request makes an earlier release count the keys after a rollback.
@@ -283,6 +306,7 @@ def _renew_lease(call: Call) -> None:
 
 
 def _release_lease(call: Call) -> None:
+    """Give up the lease, and store whether writes are refused now that the eviction has done what it can."""
     usage = read_usage(call)
     call.store_quota(replace(usage.quota, is_full=usage.is_full(), leased_until_ms=0))
 
@@ -300,6 +324,8 @@ async def _unrecorded_bytes(read: SnapshotReader, space: Space) -> int:
 
 
 async def _sizes_of(read: SnapshotReader, victims: list[Victim]) -> list[int]:
+    """Return about how much the eviction of each key frees."""
+
     def size_of(victim: Victim, call: Call) -> int:
         entry = victim.entry
         if entry.kind == STRING:

@@ -25,7 +25,7 @@ from nokv._ext.redis.keyspace import SPACES, Space
 from nokv.redis.core.call import Call
 from nokv.redis.server.database import SnapshotReader, read_each
 from nokv.redis.storage import layout
-from nokv.redis.storage.layout import Pair, span
+from nokv.redis.storage.layout import TIME_BYTES, Pair, span
 
 EVICTED_SHARE = 1 / 8
 SAMPLE_KEYS = 512
@@ -40,8 +40,8 @@ EXPIRY_LAP_SHARE, EXPIRY_CHANCE = 0.2, 0.63
 """A lap in the order of expiry covers this share of the keys, and chooses each with this chance."""
 FEW_KEYS = 256
 """Among at most this many keys, none is spared."""
-TIME_BYTES = 8
 SKIPS_MAX = 3
+"""Maximum number of scans with which `used_spaces` skips empty databases."""
 
 
 @dataclass(slots=True)
@@ -112,18 +112,18 @@ class Sampler:
         self._next_sample: list[bytes] = []
         self._lap_keys = 0  # the number of keys when this lap began
         self._next_expiry = b""  # the position in the indexes of expiry times, after their prefix
-        self._passed_expiries = 0
+        self._passed_expiries = 0  # the keys that the lap in the order of expiry has passed
 
     async def expiring_soon(self, read: SnapshotReader, indexes: list[Index]) -> list[Candidate]:
         """Walk on in the order of expiry, and return some of the next keys."""
         keys = sum(index.keys - len(index.chosen) for index in indexes)
         if keys <= FEW_KEYS or self._passed_expiries >= keys * EXPIRY_LAP_SHARE:
             self._next_expiry, self._passed_expiries = b"", 0
-        count = (
-            FEW_KEYS
-            if keys <= FEW_KEYS
-            else min(ceil(keys * EXPIRY_LAP_SHARE) - self._passed_expiries, EXPIRY_PAGE_KEYS_MAX)
-        )
+        count = FEW_KEYS
+        if keys > FEW_KEYS:
+            count = min(ceil(keys * EXPIRY_LAP_SHARE) - self._passed_expiries, EXPIRY_PAGE_KEYS_MAX)
+
+        # Read a page of each database's index, and take the earliest `count` of them all.
         chosen: list[Candidate] = []
         while not chosen:
             scans = [partial(_scan, index.start + self._next_expiry, index.end, count) for index in indexes]
@@ -150,9 +150,13 @@ class Sampler:
             self._next_sample = []
             self._begin_lap(keys)
         chance = 1 / 2 if spares_half and keys > FEW_KEYS else 1
+
+        # 1. Begin with the keys that the previous eviction has chosen and not needed.
         if self.unused and (chosen := self._choose_unused(indexes, rank, EVICTED_SHARE / chance)):
             return chosen
-        lowest: tuple[float, Index, list[bytes]] | None = None  # the page that would have the lowest cutoff
+
+        # 2. Walk on until a page has keys below the cutoff.
+        pages: list[tuple[float, Index, list[bytes]]] = []  # those without such a key, each with its own cutoff
         for _ in range(PAGES_MAX):
             index, rows = await self._next_page(read, indexes, keys)
             if not rows:
@@ -163,11 +167,12 @@ class Sampler:
             if chosen:
                 self.unused = {row for _, row in chosen}
                 return chosen
-            if lowest is None or _cutoff(ranks) < lowest[0]:
-                lowest = _cutoff(ranks), index, rows
-        if lowest is None:
+            pages.append((_cutoff(ranks), index, rows))
+
+        # 3. No page has any, so take the lowest keys of the lowest page.
+        if not pages:
             return []
-        _, index, rows = lowest
+        _, index, rows = min(pages, key=itemgetter(0))
         ranks = rank(rows)
         return self._choose(index, rows, ranks, _cutoff(ranks))
 
@@ -196,19 +201,22 @@ class Sampler:
             fitting = PAGE_BYTES * len(page) // sum(map(len, chain.from_iterable(page)))
             self._page_keys = min(max(fitting, PAGE_KEYS_MIN), PAGE_KEYS_MAX)
         rows = [row for row, _ in page]
-        if index.start != index.space.heads:
+        if index.start != index.space.heads:  # These are rows of the expiry index.
             rows = [index.space.heads + row[len(index.start) + TIME_BYTES :] for row in rows]
         return index, [row for row in rows if row not in index.chosen]
 
     def _choose(
         self, index: Index, rows: list[bytes], ranks: list[int], cutoff: float, chance: float = 1
     ) -> list[Candidate]:
+        """Choose the rows below the cutoff, each with this chance, and return them, the lowest rank first."""
+        # A random fraction orders equal ranks, and lets the cutoff's own fraction admit that share of them.
         low = [(rank + self._rng.random(), row) for rank, row in zip(ranks, rows, strict=True) if rank < cutoff]
         chosen = [row for rank, row in sorted(low) if rank < cutoff and self._rng.random() < chance]
         index.chosen.update(chosen)
         return [(index, row) for row in chosen]
 
     def _add_to_sample(self, rows: list[bytes]) -> None:
+        """Keep as many of a page's rows as give the whole lap about SAMPLE_KEYS. The count is rounded at random."""
         count = int(len(rows) * SAMPLE_KEYS / self._lap_keys + self._rng.random())
         self._next_sample += self._rng.sample(rows, min(count, len(rows)))
 

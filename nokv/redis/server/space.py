@@ -35,7 +35,7 @@ from nokv.redis.server.database import DirectoryDatabase, SnapshotReader
 from nokv.redis.server.eviction import EVICT_TO, RECLAIM_FROM, Eviction, Victim, track_uses
 from nokv.redis.server.sampling import Index, Sampler, evictable
 from nokv.redis.server.sweeper import Sweeper
-from nokv.redis.storage.layout import EXPIRIES, HEADS, ID_BYTES, KEY_ROWS_BYTES, MEMBERS, SECTION_AT
+from nokv.redis.storage.layout import EXPIRIES, HEADS, ID_BYTES, KEY_ROWS_BYTES, MEMBERS, SECTION_AT, TIME_BYTES
 from nokv.redis.storage.positions import holds_positions
 from nokv.redis.storage.sizes import OUT_OF_MEMORY
 
@@ -44,8 +44,12 @@ logger = logging.getLogger("nokv.redis")
 DISK_FULL = "MISCONF the disk is full: only reads and commands that delete data are allowed"
 CHECKS_PER_LIMIT = 256
 CHECKED_BYTES_MAX = 256 << 10
+"""The fast path reports its writes after this many bytes, or more often if needed for CHECKS_PER_LIMIT."""
 SHARES_PER_LIMIT = 1024
+"""A measurement divides a full directory into about this many samples."""
 STEPS_PER_MEASUREMENT = 64
+"""After this many steps of an eviction, the sizes count as out of date and are measured again."""
+NEVER_MEASURED = -1
 OWNER_BYTES_MAX = 4096
 """Keys are told apart by this many bytes, because the store cuts very long ones."""
 
@@ -61,12 +65,21 @@ PACED_PER_S = 0.4  # This is their rate just above the limit.
 
 PACED_BYTES_PER_S_MAX = 32 << 20
 PACED_FACTOR_MIN = 0.05
+"""The lowest rate of writers, as a share of their rate just above the limit."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.002, 1.0
+"""A shorter pause is carried over to the next write, and a longer one is cut."""
 STALL_WAIT_S = 0.01
 """While the engine is about to stall, each writer runs one command at this interval."""
 RESERVE_BYTES_MAX = 160 << 20
 """Enough for a flush of both memtables and a few log segments."""
 RESERVE_BELOW_FREE_BYTES = 8 << 30
+"""A disk with more free space than this gets no reserve."""
+
+
+def _owners(victim: Victim) -> list[bytes]:
+    """Return the names under which a measurement counts the rows of a key."""
+    head = victim.row[:OWNER_BYTES_MAX]
+    return [head, victim.entry.rows] if victim.entry.rows else [head]
 
 
 def paced_bytes_per_s(used_bytes: int, bytes_max: int) -> float:
@@ -76,6 +89,13 @@ def paced_bytes_per_s(used_bytes: int, bytes_max: int) -> float:
 
 
 class DiskSpace:
+    """Decides when the writers of a directory go on, wait or are refused, and makes room for them.
+
+    The decision is published in the gateway's state: `throttled` makes writers wait until `on_resume` is called, and
+    `refusal` makes them fail. `room_bytes` is a budget that each commit reduces, and the fast path calls `committed`
+    when it is used up. So the bytes written since the last check are the budget that was granted, less what is left of
+    it."""
+
     def __init__(self, database: DirectoryDatabase, on_resume: Callable[[], None]) -> None:
         self._database = database
         self._db = database.db
@@ -83,23 +103,32 @@ class DiskSpace:
         self._sweeper = Sweeper(database)
         self._on_resume = on_resume
         self._sampler = Sampler(self._state.random)
-        self._limit = 0
+        self._limit = 0  # `maxmemory`; 0 means no limit
+
+        # The size of the data.
         self._live_size = LiveSize(0)
         self._live_bytes = 0  # in the tables at the last measurement, without what was evicted since
         self._bytes_by_owner: Counter[bytes] = Counter()  # the same by key; see `_owner_of`
         self._unmeasured_bytes = 0  # what clients have written since the flush before a measurement
-        self._measured_sequence = -1
-        self._is_at_limit = False
-        self._can_evict = False
-        self._is_full = False  # nothing more can be freed
+        self._measured_sequence = NEVER_MEASURED  # the engine's sequence number when the last measurement began
+
+        # The eviction. These three facts are independent of each other.
+        self._is_at_limit = False  # the live data has grown too large, and has not fallen below EVICT_UNTIL since
+        self._can_evict = False  # the policy allows some of the present keys to be evicted
+        self._is_full = False  # nothing more can be freed, so writes are refused
         self._reclaim_due = asyncio.Event()
         # Ages count up to the last time that writes ran. After a long wait, all keys would look equally old.
         self._active_ms = 0
+
+        # The pace of the writers.
         self._paused_until_s = 0.0
-        self._granted_bytes = self._state.room_bytes
-        self._timer: asyncio.TimerHandle | None = None
+        self._granted_bytes = self._state.room_bytes  # the value of `room_bytes` after the last check
+        self._timer: asyncio.TimerHandle | None = None  # checks again while writers wait
+
+        # The reserve for a full disk.
         self._reserve: IO[bytes] | None = None
-        self._released_bytes = 0  # not 0 while the disk counts as full
+        self._is_disk_full = False
+        self._released_bytes = 0  # the size that the reserve had when the disk became full
         database.free_space = self._release_reserve
 
     def used_bytes(self) -> int:
@@ -143,21 +172,28 @@ class DiskSpace:
 
     # -- the writers --------------------------------------------------------------------------------------------------
     def committed(self, call: Call) -> None:
+        # The budget has changed only if a client has written.
         if self._state.room_bytes != self._granted_bytes:
             self._active_ms = call.now_ms
         self._check_size()
 
     def _check_size(self) -> None:
         """Count the latest writes, and decide whether writers go on, wait or are refused."""
+        # 1. Count the writes, decide on a refusal, and grant the next budget.
         state, limit = self._state, self._limit
         used = self.used_bytes() if limit else 0
         written_bytes = self._granted_bytes - state.room_bytes
         self._unmeasured_bytes += written_bytes
-        self._is_full &= used > limit * FULL_FROM
-        state.refusal = DISK_FULL if self._released_bytes else OUT_OF_MEMORY if self._is_full else None
-        room = min((limit or 1 << 62) // CHECKS_PER_LIMIT, CHECKED_BYTES_MAX)
+        if used <= limit * FULL_FROM:
+            self._is_full = False
+        if self._is_disk_full:
+            state.refusal = DISK_FULL
+        else:
+            state.refusal = OUT_OF_MEMORY if self._is_full else None
+        room = min(limit // CHECKS_PER_LIMIT, CHECKED_BYTES_MAX) if limit else CHECKED_BYTES_MAX
         state.room_bytes = self._granted_bytes = 0 if state.refusal else room
 
+        # 2. Ask for a measurement. While writes are refused, any commit may be a delete that ends the refusal.
         if state.refusal:
             is_due = self._db.sequence != self._measured_sequence
         else:
@@ -166,13 +202,15 @@ class DiskSpace:
         if is_due or awaits_measurement:
             self._reclaim_due.set()
 
+        # 3. Make the writers wait, or let them go on. They commit nothing while they wait, so a timer checks again.
         pause_s = self._pause_s(used, written_bytes)
         nears_stall = self._db._nears_stall()
         if self._timer is None and pause_s:
             self._timer = asyncio.get_running_loop().call_later(min(pause_s, STALL_WAIT_S), self._check_again)
         elif self._timer is None and nears_stall:
             self._timer = asyncio.get_running_loop().call_later(STALL_WAIT_S, self._admit_a_few)
-        was_throttled, state.throttled = state.throttled, pause_s > 0 or nears_stall or awaits_measurement
+        was_throttled = state.throttled
+        state.throttled = pause_s > 0 or nears_stall or awaits_measurement
         if was_throttled and not state.throttled:
             self._on_resume()
 
@@ -192,24 +230,29 @@ class DiskSpace:
         self._check_size()
 
     def _admit_a_few(self) -> None:
+        """Let each waiting writer run one command, even if the engine is still close to a stall."""
         self._check_again()
         self._on_resume()
 
     # -- maxmemory ----------------------------------------------------------------------------------------------------
     async def reclaim(self) -> bool:
-        """Wait until space is short, and then measure the live data and evict some of it."""
+        """Wait until space is short, and then measure the live data and evict some of it.
+
+        CONFIG SET replaces the settings object. This method and its helpers compare it by identity after they have
+        waited, and discard a conclusion that was drawn for earlier settings."""
         await self._reclaim_due.wait()
         settings, began_s = self._state.settings, time.monotonic()
         has_more = False
         try:
             self._measured_sequence = self._db.sequence
-            if self._released_bytes:
+            if self._is_disk_full:
                 await self._compact_on_full_disk()
             if self._limit:
                 has_more = await self._make_room(settings)
         except Exception:
             self._is_full = settings is self._state.settings  # writes must not count on space that will not come
-            self._measured_sequence = -1  # try again: a compaction of the engine may have taken the room for a moment
+            # Try again, because a compaction of the engine may have taken the room only for a moment.
+            self._measured_sequence = NEVER_MEASURED
             raise
         finally:
             if not has_more and settings is self._state.settings:
@@ -227,6 +270,7 @@ class DiskSpace:
     async def _make_room(self, settings: Settings) -> bool:
         """Measure and evict. Return True if that has to be repeated."""
         limit = settings.disk_bytes_max
+        # 1. Measure the live data, and decide whether it is too much.
         await self._find_evictable()  # This sets the pace of writers during the measurement.
         await self._measure()
         indexes = await self._find_evictable()
@@ -238,12 +282,16 @@ class DiskSpace:
             await self._measure()
             indexes = await self._find_evictable()
             is_at_limit = self._live_bytes > too_much
+
+        # 2. Tell the writers. A refusal begins if no key can be evicted, and ends only when the data has shrunk.
         if settings is not self._state.settings:
             return False
         self._forget_flushed_databases()
         self._is_at_limit = is_at_limit
         self._is_full = (self._is_full or not indexes) and self._live_bytes > limit * FULL_FROM
         self._check_size()
+
+        # 3. Evict, and have the engine give the space back if its tables have become much larger than the limit.
         has_more = False
         if is_at_limit and indexes:
             async with self._database.snapshot() as read:
@@ -258,6 +306,7 @@ class DiskSpace:
         return indexes
 
     async def _measure(self) -> None:
+        """Measure the live data in the tables. New writes are flushed first if they are enough to matter."""
         may_be_full = not self._can_evict and self.used_bytes() > self._limit * FULL_FROM
         flushed_min = self._limit * (FLUSHED_WHEN_FULL_MIN if may_be_full else FLUSHED_MIN)
         flushed_bytes = self._unmeasured_bytes if self._unmeasured_bytes >= flushed_min else 0
@@ -266,7 +315,7 @@ class DiskSpace:
         await self._empty_trash()
         self._bytes_by_owner = await self._database.read_on_thread(self._live_bytes_by_owner)
         self._live_bytes = self._bytes_by_owner.total()
-        self._unmeasured_bytes -= flushed_bytes
+        self._unmeasured_bytes -= flushed_bytes  # What clients have written meanwhile stays unmeasured.
 
     def _forget_flushed_databases(self) -> None:
         """Take databases out of the measurement if they were flushed during it, or other keys would pay for them."""
@@ -276,32 +325,31 @@ class DiskSpace:
                 self._live_bytes -= self._bytes_by_owner.pop(owner)
 
     def _live_bytes_by_owner(self) -> Counter[bytes]:
-        found: Counter[bytes] = Counter()
+        sizes: Counter[bytes] = Counter()
         for share in self._live_size.measure(self._db, self._db._versions):
-            row = share.key[1:] if share.key.startswith(b"\0") else b""  # Other families hold no Redis data.
+            # A key of the default family is stored behind a zero byte. Other families hold no Redis data.
+            row = share.key[1:] if share.key.startswith(b"\0") else b""
             if not holds_positions(row):
-                found[self._owner_of(row)] += round(share.size)
-        return found
+                sizes[self._owner_of(row)] += round(share.size)
+        return sizes
 
     def _owner_of(self, row: bytes) -> bytes:
         """Return the head with which this row is removed, or else the prefix of its collection or long string."""
+        # A part of a large value counts for the row that refers to it.
         if row.startswith(PARTS):
             row = self._db.get(PART_OWNERS + row[len(PARTS) :][:ID_BYTES]) or b""
         if row.startswith(MEMBERS, SECTION_AT):
             return row[:KEY_ROWS_BYTES]
         if row.startswith(EXPIRIES, SECTION_AT):
-            row = row[:SECTION_AT] + HEADS + row[SECTION_AT + 1 + 8 :]
+            key = row[SECTION_AT + len(EXPIRIES) + TIME_BYTES :]
+            row = row[:SECTION_AT] + HEADS + key
         return row[:OWNER_BYTES_MAX]
 
     async def _evict(self, read: SnapshotReader, settings: Settings, indexes: list[Index]) -> bool:
         """Evict keys while the last measurement is recent. Return True if that was not enough."""
 
-        def take_size(victim: Victim, take: Callable[[bytes, int], int]) -> int:
-            rows_bytes = take(victim.entry.rows, 0) if victim.entry.rows else 0
-            return take(victim.row[:OWNER_BYTES_MAX], 0) + rows_bytes
-
         async def sizes_of(_read: SnapshotReader, victims: list[Victim]) -> list[int]:
-            return [take_size(victim, self._bytes_by_owner.get) for victim in victims]
+            return [sum(self._bytes_by_owner[owner] for owner in _owners(victim)) for victim in victims]
 
         eviction = Eviction(
             database=self._database,
@@ -321,7 +369,7 @@ class DiskSpace:
             eviction.now_ms = self._active_ms
             if not (evicted := await eviction.step(self._live_bytes - target_bytes)):
                 break
-            self._live_bytes -= sum(take_size(victim, self._bytes_by_owner.pop) for victim in evicted)
+            self._live_bytes -= sum(self._bytes_by_owner.pop(owner, 0) for key in evicted for owner in _owners(key))
             keys_left -= len(evicted)
             if keys_left <= 0 and settings.eviction_policy.startswith("volatile"):
                 # A steady supply of new keys that expire must not let the others grow beyond the limit.
@@ -342,23 +390,29 @@ class DiskSpace:
         if not os.path.isdir(self._db.path) or not hasattr(os, "posix_fallocate"):
             return False
         total, _, free = shutil.disk_usage(self._db.path)
-        if self._released_bytes and free < self._released_bytes * 5 // 4:
+        # The disk counts as full until the reserve fits again, with a quarter of its size to spare.
+        if self._is_disk_full and free < self._released_bytes * 5 // 4:
             return False
-        self._released_bytes = 0
+        self._is_disk_full = False
         self._check_size()
-        held = 0 if self._reserve is None else os.fstat(self._reserve.fileno()).st_size
-        if free < RESERVE_BELOW_FREE_BYTES and (size := min(RESERVE_BYTES_MAX, total // 4, (free + held) // 2)) > held:
+
+        # The reserve only grows. It takes at most a quarter of the disk, and half of the space that is not in use.
+        reserved_bytes = 0 if self._reserve is None else os.fstat(self._reserve.fileno()).st_size
+        size = min(RESERVE_BYTES_MAX, total // 4, (free + reserved_bytes) // 2)
+        if free < RESERVE_BELOW_FREE_BYTES and size > reserved_bytes:
             self._reserve = self._reserve or tempfile.TemporaryFile(dir=self._db.path)  # noqa: SIM115
             await asyncio.to_thread(allocate, self._reserve.fileno(), size)
         return False
 
     def _release_reserve(self) -> bool:
+        """Give up the reserve after a commit has failed. Return True if that has made room for another attempt."""
         if self._reserve is None or not os.path.isdir(self._db.path):
             return False
         if shutil.disk_usage(self._db.path).free > RESERVE_BYTES_MAX:  # the write has failed for another reason
             return False
         logger.warning("the disk is full: writes that need space are refused until some is free again")
-        self._released_bytes = os.fstat(self._reserve.fileno()).st_size or 1
+        self._is_disk_full = True
+        self._released_bytes = max(os.fstat(self._reserve.fileno()).st_size, 1)  # Some space must become free.
         self._close_reserve()
         self._check_size()
         return True

@@ -20,7 +20,7 @@ from nokv.errors import NoKVError, NotSupported, UsageError
 from nokv.redis.commands.cursors import CURSOR_PERIOD_MS
 from nokv.redis.core.call import Call
 from nokv.redis.server.database import Database
-from nokv.redis.storage.layout import CURSORS, ID_BYTES, MAIL, ROOT, SCRIPTS, Pair, span, u64
+from nokv.redis.storage.layout import CURSORS, ID_BYTES, MAIL, ROOT, SCRIPTS, TIME_BYTES, Pair, span, u64
 
 logger = logging.getLogger("nokv.redis")
 
@@ -30,6 +30,7 @@ EXPIRED_IN_A_ROUND_MAX = 4096
 EXPIRED_COLLECTIONS_MAX = 32
 DROPPED_AT_ONCE_MAX = 64
 LAG_MS_MAX = 1500
+"""Cleaning lags if a whole page of the trash has been due for longer than this."""
 TRASH_REVISIT_S = 10.0
 AFTER_FAILURE_S = 0.5
 SLICE_S_MAX = 0.01
@@ -39,18 +40,22 @@ _DISCARDED = re.compile(b"%b.{4}|(%b|%b).{%d}" % (SPACES, MAIL, SCRIPTS, ID_BYTE
 
 async def repeat(job: Callable[[], Awaitable[bool]], pause_s: float) -> None:
     """Run `job` forever. While it has more to do, it gets as much time as the rest of the event loop, up to a limit."""
-    failing, clock, busy_until_s = False, asyncio.get_running_loop().time, 0.0
+    clock = asyncio.get_running_loop().time
+    failing = False  # Only the first of several failures in a row is logged.
+    busy_until_s = 0.0
     while True:
         try:
-            more, failing = await job(), False
+            has_more = await job()
+            failing = False
         except Exception as error:  # the outermost loop of this task
             if not failing:
                 expected = isinstance(error, NoKVError | OSError)
                 logger.warning("%s failed and will be retried: %s", job.__name__, error, exc_info=not expected)
-            more, failing = False, True
-        if not more:
+            has_more, failing = False, True
+        if not has_more:
             await asyncio.sleep(AFTER_FAILURE_S if failing else pause_s)
-        elif (paused_s := clock()) >= busy_until_s:
+        elif clock() >= busy_until_s:
+            paused_s = clock()
             await asyncio.sleep(0)
             busy_until_s = clock() + min(clock() - paused_s, SLICE_S_MAX)
 
@@ -58,10 +63,11 @@ async def repeat(job: Callable[[], Awaitable[bool]], pause_s: float) -> None:
 class Sweeper:
     def __init__(self, database: Database) -> None:
         self._database = database
+        # The number of expired keys in one job. It is halved when the store refuses a transaction, and grows again.
         self._at_once = self._at_once_max = EXPIRED_IN_A_ROUND_MAX if database.state.has_peers else EXPIRED_AT_ONCE_MAX
-        self._page_keys = self._at_once_max
+        self._page_keys = self._at_once_max  # a second limit: twice what the last attempt could remove
         self._positions: dict[bytes, bytes] = {}  # where the walk over each prefix goes on
-        self._revisit_s = 0.0
+        self._revisit_s = 0.0  # when the walk over the trash next returns to its start
 
     async def remove_expired(self) -> bool:
         limit, more = min(self._at_once, self._page_keys), False
@@ -81,10 +87,12 @@ class Sweeper:
         return more or any(len(keys) == limit for keys in overdue.values())
 
     async def empty_trash(self) -> bool:
-        """A cluster's scan has to step over the deleted rows, so it returns to the start only for late commits."""
+        """Drop the rows of removed keys and flushed databases."""
         database, now_s = self._database, asyncio.get_running_loop().time()
+        # A cluster's scan has to step over the deleted rows, so it returns to the start only to find late commits.
         if now_s >= self._revisit_s or not database.state.has_peers:
-            self._positions[TRASH], self._revisit_s = TRASH, now_s + TRASH_REVISIT_S
+            self._positions[TRASH] = TRASH
+            self._revisit_s = now_s + TRASH_REVISIT_S
         lags = False
         try:
             rows, prefixes, lag_ms = await database.run(partial(_trash, self._positions[TRASH]), writes=False)
@@ -110,17 +118,23 @@ class Sweeper:
         return bool(rows)
 
     async def remove_watch_markers(self) -> bool:
-        def stale(call: Call, page: list[Pair]) -> list[bytes]:
-            markers = [(row, marker) for row, marker in page if len(marker) == ID_BYTES + 8]
-            return [row for row, marker in markers if int.from_bytes(marker[-8:]) < call.now_ms]
+        """Remove the markers of watched absent keys whose time is over. A marker is an id and that time."""
 
-        await self._database.drop_all([], rows := await self._next_page(WATCH_MARKERS, stale))
+        def stale(call: Call, page: list[Pair]) -> list[bytes]:
+            markers = [(row, marker) for row, marker in page if len(marker) == ID_BYTES + TIME_BYTES]
+            return [row for row, marker in markers if int.from_bytes(marker[ID_BYTES:]) < call.now_ms]
+
+        rows = await self._next_page(WATCH_MARKERS, stale)
+        await self._database.drop_all([], rows)
         return bool(rows)
 
     async def _next_page(self, prefix: bytes, choose: Callable[[Call, list[Pair]], list[bytes]]) -> list[bytes]:
+        """Read the next page of a prefix, and return the rows that `choose` picks. After the last page, begin again."""
+
         def read(call: Call) -> tuple[bytes, list[bytes]]:
             page = call.step.scan(self._positions.get(prefix, prefix), span(prefix)[1], limit=DROPPED_AT_ONCE_MAX)
-            return page[-1][0] + b"\0" if len(page) == DROPPED_AT_ONCE_MAX else prefix, choose(call, page)
+            following = page[-1][0] + b"\0" if len(page) == DROPPED_AT_ONCE_MAX else prefix
+            return following, choose(call, page)
 
         self._positions[prefix], chosen = await self._database.run(read, writes=False)
         return chosen
@@ -132,7 +146,8 @@ def _is_owner(row: bytes, value: bytes) -> bool:
 
 def _overdue(limit: int, call: Call) -> dict[int, list[bytes]]:
     """Return the keys of each database that have expired or have an expired field."""
-    found, first = dict[int, list[bytes]](), b""
+    found: dict[int, list[bytes]] = {}
+    first = b""  # the first row that exists from the present index on
     for db, space in sorted(enumerate(call.spaces), key=lambda each: each[1].number):
         for index in (space.expiries, space.field_expiries):
             if first < index:  # most databases are empty, and one scan skips all of those that are neighbours
@@ -148,10 +163,12 @@ def _trash(start: bytes, call: Call) -> tuple[list[bytes], list[bytes], int]:
     """Return the trash rows that are due, the prefixes to drop, and how long the last of these rows has been due.
 
     The prefixes are those of the rows, and that of the oldest stale cursors."""
-    skip = len(TRASH) + 8
+    skip = len(TRASH) + TIME_BYTES  # The prefix to drop follows the time at which it is due.
     end = TRASH + u64(call.now_ms + 1)  # an eviction measures its success at once, possibly in the same millisecond
     rows = _first_rows(call, start, end, DROPPED_AT_ONCE_MAX, lambda row: _DISCARDED.match(row, skip))
-    lag_ms = call.now_ms - int.from_bytes(rows[-1][len(TRASH) :][:8]) if rows else 0
+    lag_ms = call.now_ms - int.from_bytes(rows[-1][len(TRASH) : skip]) if rows else 0
+
+    # A cursor's row ends with a hash of four bytes. Without it, the row is the prefix of all cursors of its period.
     fresh = CURSORS + u64(max(call.now_ms // CURSOR_PERIOD_MS - 1, 0) << 32)
     cursors = _first_rows(call, CURSORS, fresh, 1, lambda row: len(row) == len(fresh))
     return rows, [row[skip:] for row in rows] + [row[:-4] for row in cursors], lag_ms

@@ -1,14 +1,17 @@
 """Clients that wait in a blocking command. Their command runs again when one of its keys has changed.
 
-Of the clients that wait for a list or a sorted set, only the first is woken. When it leaves, the next one is.
+Of the clients that wait for a list or a sorted set, only the first is woken. When it leaves, the next one is. So they
+are served in the order of their arrival, as in Redis. All clients of a stream are woken, because a read leaves the
+message for the others.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from enum import Enum, auto
+from itertools import islice
 
-from nokv._ext.redis.replies import NULL_ARRAY
 from nokv.errors import Indeterminate, RetryError, Unavailable
 from nokv.redis.core.call import Blocked, Call, Reply, Request
 from nokv.redis.core.client import Client, DbKey
@@ -17,16 +20,20 @@ from nokv.redis.storage.layout import STREAM
 
 
 class Waiting:
+    """The queues of a gateway's blocked clients."""
+
     def __init__(self, loop: asyncio.AbstractEventLoop, database: Database) -> None:
         self.loop = loop
         self.database = database
-        self.queues: dict[DbKey, dict[int, dict[Wait, None]]] = {}  # by the type of value that they wait for
+        self.queues: dict[DbKey, dict[int, dict[Wait, None]]] = {}
+        """The waits for each key, by the type of value that they want. Each innermost dict is an ordered set."""
         self.polled: dict[DbKey, bytes | None] = {}
         """On a cluster: the head of each key when its queue was last woken."""
-        self._changed: dict[DbKey, None] = {}
-        self._waking = False
+        self._changed: dict[DbKey, None] = {}  # the keys whose queues `wake` has still to visit, in order
+        self._waking = False  # `wake` is on the stack
 
     def join(self, wait: Wait) -> None:
+        """Add a wait to the queues of its keys, where it is not there yet. The next poll of a cluster wakes them."""
         for place in wait.places:
             self.queues.setdefault(place, {}).setdefault(wait.kind, {})[wait] = None
             self.polled.pop(place, None)
@@ -37,6 +44,7 @@ class Waiting:
             if not any(self.queues[place].values()):
                 del self.queues[place]
                 self.polled.pop(place, None)
+        # The key may have more elements, and the next client has not been woken for them.
         if wait.kind != STREAM:
             self.wake(wait.places)
 
@@ -51,13 +59,28 @@ class Waiting:
                 changed, self._changed = self._changed, {}
                 for place in changed:
                     for kind, queue in list(self.queues.get(place, {}).items()):
-                        for wait in list(queue) if kind == STREAM or not queue else [next(iter(queue))]:
+                        for wait in list(queue if kind == STREAM else islice(queue, 1)):
                             wait.retry()
         finally:
             self._waking = False
 
 
+class _Attempt(Enum):
+    """Whether the command of a wait is running."""
+
+    NONE = auto()
+    RUNNING = auto()
+    OUTDATED = auto()
+    """It is running, and a key has changed since it began. If it finds nothing, it must run once more."""
+
+
 class Wait:
+    """One blocked command, from its first run without a result until its reply.
+
+    The timeout, CLIENT UNBLOCK or a lost connection may end the wait while an attempt is running. That attempt may
+    take an element, which must not be lost. So `end` only notes its reply, and the attempt decides which one is sent.
+    """
+
     def __init__(self, waiting: Waiting, client: Client, request: Request, blocked: Blocked) -> None:
         self._waiting = waiting
         self._client = client
@@ -65,9 +88,9 @@ class Wait:
         self._words = [*words[: len(words) - len(blocked.last_words)], *blocked.last_words]
         self.places = [(client.db, key) for key in dict.fromkeys(blocked.keys)]
         self.kind = blocked.kind
-        self._running = self._woken = False
-        self._last_reply: Reply = None  # once it is set, the command does not run again
-        self._timeout_reply = blocked.timeout_reply
+        self._attempt = _Attempt.NONE
+        self._has_ended = False  # the command must not run again
+        self._end_reply = blocked.timeout_reply  # what the client gets if no attempt succeeds
         self._deadline_s = time.monotonic() + blocked.timeout_ms / 1000
         self._timer = waiting.loop.call_later(blocked.timeout_ms / 1000, self._time_out) if blocked.timeout_ms else None
         waiting.join(self)
@@ -79,9 +102,11 @@ class Wait:
             self.end()
 
     def retry(self) -> None:
-        self._woken = self._running
-        if not self._running and self._last_reply is None:
-            self._running = True
+        """Run the command again, because one of its keys may have changed."""
+        if self._attempt is not _Attempt.NONE:
+            self._attempt = _Attempt.OUTDATED
+        elif not self._has_ended:
+            self._attempt = _Attempt.RUNNING
             keys = [key for _, key in self.places]
             # No other client may come first, so this job holds its keys while it waits for the disk.
             job = Job(self._run, self._client.db, self._command.writes, keys, self._done, loads_left=0)
@@ -89,36 +114,39 @@ class Wait:
             self._waiting.database.submit(job)
 
     def end(self, reply: Reply = None) -> None:
-        """Stop waiting. An attempt that is under way may have taken an element, so its result counts first."""
-        if self._last_reply is None:
-            self._last_reply = self._timeout_reply if reply is None else reply
-            if not self._running:
-                self._finish(self._last_reply)
+        """Stop waiting, and answer with `reply` or as for a timeout. The result of a running attempt counts first."""
+        if self._has_ended:
+            return
+        if reply is not None:
+            self._end_reply = reply
+        self._has_ended = True
+        if self._attempt is _Attempt.NONE:
+            self._finish(self._end_reply)
 
     def _run(self, call: Call) -> Reply:
-        if self._last_reply is not None:
-            return self._last_reply
-        call.client = self._client
-        call.protocol, call.may_block, call.was_blocked = self._client.output.protocol, True, True
+        if self._has_ended:
+            return self._end_reply
+        call.client, call.protocol = self._client, self._client.output.protocol
+        call.may_block = call.was_blocked = True
         return call.attempt(self._command, self._words)
 
     def _done(self, result: Reply, _db: int) -> None:
-        self._running = False
-        nothing_done = isinstance(result, Unavailable | RetryError) and not isinstance(result, Indeterminate)
-        if not nothing_done and not isinstance(result, Blocked):
+        attempt, self._attempt = self._attempt, _Attempt.NONE
+        failed_without_effect = isinstance(result, Unavailable | RetryError) and not isinstance(result, Indeterminate)
+        if not failed_without_effect and not isinstance(result, Blocked):
             self._finish(result)
-        elif self._last_reply is not None:
-            self._finish(self._last_reply)
-        elif nothing_done:
+        elif self._has_ended:
+            self._finish(self._end_reply)
+        elif failed_without_effect:
             if self._client.server.state.has_peers:
-                self._waiting.join(self)  # it keeps its place, and the next poll wakes it
+                self._waiting.join(self)  # It keeps its place, and the next poll wakes it.
             else:
-                self._finish(result)
-        elif self._woken:
+                self._finish(result)  # A directory does not poll, so nothing would try again.
+        elif attempt is _Attempt.OUTDATED:
             self.retry()
 
     def _finish(self, reply: Reply) -> None:
-        self._last_reply = NULL_ARRAY
+        self._has_ended = True
         if self._timer is not None:
             self._timer.cancel()
         self._client.unblock(reply)

@@ -20,8 +20,13 @@ Pair = tuple[bytes, bytes]
 
 VERSION = 2
 """The newest format. Data stays at version 1 until it gets an oversized row or a hash field that expires."""
+EXPIRING_FIELDS_VERSION = 2
 DATABASES = 16
 ID_BYTES = 12
+TIME_BYTES = 8
+"""The length of the time that precedes the key in a row of an expiry index."""
+SCORE_BYTES = 8
+"""The length of the score that precedes the member in an item of a sorted set."""
 SECTION_AT = 7
 """The length of a space's prefix. The next byte of a row names its section, such as the heads."""
 EXPIRIES, HEADS, MEMBERS = b"e", b"k", b"m"
