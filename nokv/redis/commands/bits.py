@@ -1,4 +1,8 @@
-"""Strings as arrays of bits. Bit 0 is the highest bit of the first byte. Pure."""
+"""Strings as arrays of bits. Bit 0 is the highest bit of the first byte. Pure.
+
+Every command works on *fields*: runs of `width` bits that begin at the bit `at`, read as big-endian numbers. Bits
+beyond the end of the string are 0, and writing them extends the string.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ from nokv.redis.storage.layout import STRING
 family = Family("bitmap")
 
 BITS_AT_ONCE = 8 << 20
+"""BITCOUNT and BITPOS read a range in fields of this width, so that a long string is never in memory as a whole."""
 
 
 @family.reads("GETBIT key offset")
@@ -47,7 +52,7 @@ def bitcount(call: Call, key: bytes, *words: bytes) -> Reply:
     start, end = map(integer, words[:2]) if words else (0, -1)
     if end < start < 0:
         return 0
-    return sum(_read(call, entry, *part).bit_count() for part in _parts(entry, start, end, _unit(words)))
+    return sum(_read(call, entry, at, width).bit_count() for at, width in _split(entry, start, end, _unit_bits(words)))
 
 
 @family.reads("BITPOS key bit [start [end [BYTE|BIT]]]")
@@ -55,16 +60,23 @@ def bitpos(call: Call, key: bytes, wanted: bytes, *words: bytes) -> Reply:
     if (bit := integer(wanted)) not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
     if (entry := call.find(key, STRING)) is None:
-        return -bit
+        return -1 if bit else 0  # An absent key counts as an endless run of zeros.
     if len(words) > 3:
         raise syntax_error()
-    start, unit = integer(words[0]) if words else 0, _unit(words)
-    behind = -1
-    for at, width in _parts(entry, start, integer(words[1]) if len(words) > 1 else -1, unit):
-        behind = at + width
-        if found := _read(call, entry, at, width) ^ (0 if bit else (1 << width) - 1):
-            return behind - found.bit_length()
-    return -1 if bit or len(words) > 1 else behind
+    has_end = len(words) > 1
+    start = integer(words[0]) if words else 0
+    unit_bits = _unit_bits(words)
+    end = integer(words[1]) if has_end else -1
+
+    field_end = -1
+    for at, width in _split(entry, start, end, unit_bits):
+        field_end = at + width
+        field = _read(call, entry, at, width)
+        matches = field if bit else field ^ _ones(width)  # It has a 1 wherever the field has the wanted bit.
+        if matches:
+            return field_end - matches.bit_length()
+    # As in Redis, a range without an end continues with zeros after the string, unless it is empty.
+    return -1 if bit or has_end else field_end
 
 
 @family.writes("BITOP AND|OR|XOR|NOT destination key [key ...]")
@@ -74,8 +86,9 @@ def bitop(call: Call, name: bytes, destination: bytes, *keys: bytes) -> Reply:
         raise CommandError("ERR BITOP NOT must be called with a single source key.")
     entries = [call.open(key, STRING) for key in keys]
     size = max(entry.size for entry in entries)
+    # As little-endian numbers, the strings line up at their first bytes, and the shorter ones end in zeros.
     numbers = (int.from_bytes(strings.read(call, entry), "little") for entry in entries)
-    result = reduce(operation, numbers) if operation else next(numbers) ^ ((1 << size * 8) - 1)
+    result = reduce(operation, numbers) if operation else next(numbers) ^ _ones(size * 8)
     old = call.find(destination)
     if size:
         strings.store(call, destination, old, result.to_bytes(size, "little"), 0, b"set")
@@ -86,27 +99,32 @@ def bitop(call: Call, name: bytes, destination: bytes, *keys: bytes) -> Reply:
 
 @dataclass(slots=True)
 class _Field:
+    """One GET, SET or INCRBY of a BITFIELD request."""
+
     operation: bytes
     at: int
     width: int
     lowest: int
+    """The lowest value of the field's type: 0 if it is unsigned, and negative if it is signed."""
     operand: int
     overflow: bytes
+    """WRAP, SAT or FAIL."""
 
     def wrapped(self, value: int) -> int:
+        """Return the value of the field's type that has the same low bits as `value`."""
         return (value - self.lowest) % (1 << self.width) + self.lowest
 
     def after(self, old: int) -> int | None:
         """Return the new value, or None if it overflows under OVERFLOW FAIL."""
         if self.operation == b"INCRBY":
             new = old + self.operand
-        else:
+        else:  # Redis casts the operand of an unsigned field to 64 bits, so a negative one is too high, not too low.
             new = self.operand if self.lowest else self.operand % (1 << 64)
         if self.overflow == b"WRAP" or new == self.wrapped(new):
             return self.wrapped(new)
         if self.overflow == b"FAIL":
             return None
-        return self.lowest if new < self.lowest else self.lowest + (1 << self.width) - 1
+        return self.lowest if new < self.lowest else self.lowest + _ones(self.width)
 
 
 @family.reads("BITFIELD_RO key [GET type offset ...]")
@@ -125,7 +143,8 @@ def bitfield(call: Call, key: bytes, *words: bytes) -> Reply:
             continue
         new = field.after(old)
         succeeded |= new is not None
-        changed |= _flip(call, entry, field.at, field.width, 0 if new is None else (old ^ new) % (1 << field.width))
+        differing_bits = 0 if new is None else (old ^ new) & _ones(field.width)
+        changed |= _flip(call, entry, field.at, field.width, differing_bits)
         replies.append(old if new is not None and field.operation == b"SET" else new)
     if changed:  # the string grows even for a write that fails
         call.save(entry, b"setbit" if succeeded else b"", new_version=succeeded)
@@ -133,6 +152,7 @@ def bitfield(call: Call, key: bytes, *words: bytes) -> Reply:
 
 
 def _fields(words: Sequence[bytes]) -> Iterator[_Field]:
+    """Parse the arguments of BITFIELD. An OVERFLOW applies to the operations that follow it."""
     overflow = b"WRAP"
     for name, values in options(words, {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}):
         if name == b"OVERFLOW":
@@ -144,39 +164,53 @@ def _fields(words: Sequence[bytes]) -> Iterator[_Field]:
             raise CommandError(
                 "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
             )
+        # An offset that begins with # counts fields of this width instead of bits.
         at = _offset(values[1][1:], width) if values[1].startswith(b"#") else _offset(values[1])
-        lowest = -(1 << width - 1) if sign == b"i" else 0
+        lowest = -(1 << (width - 1)) if sign == b"i" else 0
         yield _Field(name, at, width, lowest, 0 if name == b"GET" else integer(values[2]), overflow)
 
 
-def _offset(word: bytes, unit: int = 1) -> int:
-    highest = (strings.STRING_BYTES_LIMIT * 8 - 1) // unit
-    return unit * integer(word, "bit offset is not an integer or out of range", 0, highest)
+def _offset(word: bytes, unit_bits: int = 1) -> int:
+    """Parse an offset in units of `unit_bits`, and return it in bits."""
+    highest = (strings.STRING_BYTES_LIMIT * 8 - 1) // unit_bits
+    return unit_bits * integer(word, "bit offset is not an integer or out of range", 0, highest)
 
 
-def _unit(words: Sequence[bytes]) -> int:
-    return 1 if len(words) == 3 and choice(words[2], b"BYTE", b"BIT") else 8
+def _unit_bits(words: Sequence[bytes]) -> int:
+    """Return how many bits one index of `start end [BYTE|BIT]` stands for."""
+    return (8, 1)[choice(words[2], b"BYTE", b"BIT")] if len(words) == 3 else 8
 
 
-def _parts(entry: Entry, start: int, end: int, unit: int) -> Iterator[tuple[int, int]]:
-    """Return the first bit and the width of each part of the range."""
-    start, stop = clamped(start, end, entry.size * 8 // unit)
-    return ((at, min(BITS_AT_ONCE, stop * unit - at)) for at in range(start * unit, stop * unit, BITS_AT_ONCE))
+def _split(entry: Entry, start: int, end: int, unit_bits: int) -> Iterator[tuple[int, int]]:
+    """Split the range between two inclusive indexes into fields. Yield the first bit and the width of each."""
+    start, stop = clamped(start, end, entry.size * 8 // unit_bits)
+    stop_bit = stop * unit_bits
+    for at in range(start * unit_bits, stop_bit, BITS_AT_ONCE):
+        yield at, min(BITS_AT_ONCE, stop_bit - at)
 
 
-def _around(call: Call, entry: Entry, at: int, width: int) -> bytes:
+def _ones(width: int) -> int:
+    return (1 << width) - 1
+
+
+def _bytes_around(call: Call, entry: Entry, at: int, width: int) -> tuple[bytes, int]:
+    """Return the whole bytes that contain a field, and how many bits of the last one follow the field."""
     start, stop = at // 8, (at + width + 7) // 8
-    return strings.read(call, entry, start, stop).ljust(stop - start, b"\0")
+    data = strings.read(call, entry, start, stop).ljust(stop - start, b"\0")
+    return data, stop * 8 - (at + width)
 
 
 def _read(call: Call, entry: Entry, at: int, width: int) -> int:
-    return (int.from_bytes(_around(call, entry, at, width)) >> -(at + width) % 8) & ((1 << width) - 1)
+    """Return a field as an unsigned number."""
+    data, trailing_bits = _bytes_around(call, entry, at, width)
+    return (int.from_bytes(data) >> trailing_bits) & _ones(width)
 
 
 def _flip(call: Call, entry: Entry, at: int, width: int, mask: int) -> bool:
     """Invert the bits of `mask` in a field, and extend the string to hold it. Return False if nothing has changed."""
     if not mask and at + width <= entry.size * 8:
         return False
-    old = _around(call, entry, at, width)
-    strings.write(call, entry, at // 8, (int.from_bytes(old) ^ (mask << -(at + width) % 8)).to_bytes(len(old)))
+    data, trailing_bits = _bytes_around(call, entry, at, width)
+    flipped = int.from_bytes(data) ^ (mask << trailing_bits)
+    strings.write(call, entry, at // 8, flipped.to_bytes(len(data)))
     return True

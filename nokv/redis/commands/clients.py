@@ -25,7 +25,7 @@ def ping(client: Client, *words: bytes) -> Reply:
         raise wrong_arity("ping")
     if reason := client.server.unready_reason():
         raise CommandError(f"MASTERDOWN {reason}")
-    if client.topics and client.output.protocol == 2:
+    if client.topics and client.output.protocol == 2:  # Such a client takes every reply for a message.
         return b"pong", b"".join(words)
     return words[0] if words else "PONG"
 
@@ -57,7 +57,8 @@ def auth(client: Client, *words: bytes) -> Reply:
             "ERR AUTH <password> called without any password configured for the default user. "
             "Are you sure your configuration is correct?"
         )
-    user, digest = all_users(client).get(words[0] if len(words) == 2 else DEFAULT_USER), password_hash(words[-1])
+    user = all_users(client).get(words[0] if len(words) == 2 else DEFAULT_USER)
+    digest = password_hash(words[-1])
     matches = user is not None and any(hmac.compare_digest(digest, each) for each in user.passwords)
     if user is None or not user.enabled or (user.needs_password and not matches):
         name = None if user is None else user.name.decode(errors="replace")
@@ -72,7 +73,9 @@ def auth(client: Client, *words: bytes) -> Reply:
 @family.on_connection("HELLO [protocol [AUTH username password] [SETNAME name]]", "allow_busy no_auth")
 def hello(client: Client, *words: bytes) -> Reply:
     protocol = client.output.protocol
-    if words and (protocol := integer(words[0], "Protocol version is not an integer or out of range")) not in (2, 3):
+    if words:
+        protocol = integer(words[0], "Protocol version is not an integer or out of range")
+    if protocol not in (2, 3):
         raise CommandError("NOPROTO unsupported protocol version")
     known = {b"AUTH": 2, b"SETNAME": 1}
     given = dict(options(words[1:], known, lambda word: f"ERR Syntax error in HELLO option '{quoted(word)}'"))
@@ -124,7 +127,7 @@ def setinfo(client: Client, attribute: bytes, value: bytes) -> Reply:
 @family.on_connection("CLIENT|INFO")
 def info(client: Client) -> Verbatim:
     now_s = time.monotonic()
-    flags = "P" * bool(client.topics) + "x" * (client.queued is not None) + "b" * (client.wait is not None)
+    flags = {"P": client.topics, "x": client.queued is not None, "b": client.wait, "t": client.tracking is not None}
     facts = {
         "id": client.id,
         "addr": client.address("peername"),
@@ -133,7 +136,7 @@ def info(client: Client) -> Verbatim:
         "name": "",
         "age": int(now_s - client.began_s),
         "idle": int(now_s - client.heard_s),
-        "flags": flags + "t" * (client.tracking is not None) or "N",
+        "flags": "".join(letter for letter, is_set in flags.items() if is_set) or "N",
         "db": client.db,
         "sub": len(client.topics.get(CHANNEL, ())),
         "psub": len(client.topics.get(PATTERN, ())),
@@ -150,7 +153,7 @@ def info(client: Client) -> Verbatim:
         "cmd": client.last_command.name if client.last_command else "NULL",
         "user": client.user.decode(errors="replace"),
         "resp": client.output.protocol,
-        **client.labels,
+        **client.labels,  # A name replaces the empty one above, in its place.
     }
     return Verbatim(" ".join(f"{name}={value}" for name, value in facts.items()).encode() + b"\n")
 
@@ -162,41 +165,48 @@ def list_(client: Client, *words: bytes) -> Reply:
 
 
 def _list(server: Server, words: list[bytes]) -> bytes:
-    found = list(server.clients.values())
+    """Return the lines of CLIENT LIST for the clients of this gateway."""
+    clients = list(server.clients.values())
     if len(words) > 1 and words[0].upper() == b"ID":
         ids = {integer(word, "Invalid client ID") for word in words[1:]}
-        found = [other for other in found if other.id in ids]
+        clients = [other for other in clients if other.id in ids]
     else:
         for name, (value,) in options(words, {b"TYPE": 1}):
-            found = [other for other in found if _fits(other, name, value)]
-    return b"".join(map(info, found))
+            clients = [other for other in clients if _fits(other, name, value)]
+    return b"".join(map(info, clients))
 
 
 @family.on_connection("CLIENT|KILL address|filter [value ...]", "admin")
 def kill(client: Client, *words: bytes) -> Reply:
-    def combine(counts: list[int]) -> Reply:
-        return sum(counts) if len(words) > 1 else OK if any(counts) else CommandError("ERR No such client")
+    is_old_form = len(words) == 1  # It takes only an address, and answers with OK instead of a count.
 
-    filters = [b"ADDR", words[0], b"SKIPME", b"NO"] if len(words) == 1 else list(words)
+    def combine(counts: list[int]) -> Reply:
+        if not is_old_form:
+            return sum(counts)
+        return OK if any(counts) else CommandError("ERR No such client")
+
+    filters = [b"ADDR", words[0], b"SKIPME", b"NO"] if is_old_form else list(words)
     own = _kill(client.server, filters, client)
+    # An id or an address names one client. If it was here, the other gateways need not be asked.
     if own and {b"ID", b"ADDR"} & {word.upper() for word in filters[::2]}:
         return combine([own])
     return everywhere(client, [b"client|kill", *filters], own, combine)
 
 
 def _kill(server: Server, words: list[bytes], sender: Client | None = None) -> int:
+    """Close the clients of this gateway that fit all filters, and return their number. `sender` gets its reply."""
     given = dict(options(words, dict.fromkeys((b"ID", b"TYPE", b"ADDR", b"LADDR", b"USER", b"SKIPME"), 1)))
     spared = sender if choice(given.pop(b"SKIPME", [b"YES"])[0], b"NO", b"YES") else None
-    found = [
+    clients = [
         other
         for other in server.clients.values()
         if all(_fits(other, name, value) for name, (value,) in given.items()) and other is not spared
     ]
-    for other in found:
+    for other in clients:
         other.closing = True
         if other is not sender:
             other.drop()
-    return len(found)
+    return len(clients)
 
 
 @family.on_connection("CLIENT|UNBLOCK id [TIMEOUT|ERROR]", "admin")
@@ -204,9 +214,9 @@ def unblock(client: Client, number: bytes, reason: bytes = b"TIMEOUT", *more: by
     if more or reason.upper() not in (b"TIMEOUT", b"ERROR"):
         raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
     own = _unblock(client.server, [number, reason])
-    return (
-        own if int(number) in client.server.clients else everywhere(client, [b"client|unblock", number, reason], 0, sum)
-    )
+    if int(number) in client.server.clients:
+        return own
+    return everywhere(client, [b"client|unblock", number, reason], 0, sum)
 
 
 def _unblock(server: Server, words: list[bytes]) -> int:
@@ -230,6 +240,7 @@ def _label(word: bytes, what: str) -> str:
 
 
 def _fits(client: Client, name: bytes, value: bytes) -> bool:
+    """Return True if a client passes one filter of CLIENT LIST or CLIENT KILL."""
     if name == b"ID":
         return client.id == integer(value, "client-id should be greater than 0", 1)
     if name == b"TYPE":

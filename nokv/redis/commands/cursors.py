@@ -26,6 +26,8 @@ from nokv.redis.storage.positions import DOUBLINGS_MAX, Advance, Position, store
 SMALL_COLLECTION = 128
 PAGE_ROWS_MAX = 10_000
 DRAWS_MAX = 1 << 20
+"""Maximum number of random members with repetitions in one reply."""
+RANDOM_AMONG_ROWS_MAX = 32
 CURSOR_PERIOD_MS = 3_600_000
 """Releases up to 0.5.0 store a row for each cursor. The upper half of its number is the period in which it was stored,
 and it is kept until the next one has ended."""
@@ -35,10 +37,12 @@ HASHED_CURSORS = range(1 << 32, PERIODS << 32)
 
 
 def literal_prefix(pattern: bytes) -> bytes:
+    """Return the beginning of a glob pattern that every match has."""
     return re.split(rb"[*?[\\]", pattern, maxsplit=1)[0]
 
 
 def parse_cursor(word: bytes) -> int:
+    """Parse a cursor as C's `strtoull` does: an empty word is 0, and a negative number wraps around."""
     if not re.fullmatch(rb"([-+]?\d{1,20})?", word) or abs(int(word or 0)) >> 64:
         raise CommandError("ERR invalid cursor")
     return int(word or 0) % (1 << 64)
@@ -63,6 +67,8 @@ class Page:
     def read(self, call: Call, prefix: bytes, cursor: int, size: Callable[[], int]) -> tuple[bytes, list[Pair]]:
         """Return the next cursor, and the matching rows without their prefix. `size` counts all rows of the prefix."""
         start, end = span(prefix + literal_prefix(self.pattern))
+
+        # 1. Find where the scan goes on.
         position, count = None, self.count
         if cursor:
             position = call.state.positions.get(cursor) or stored_position(call.step, call.space, cursor)
@@ -70,6 +76,8 @@ class Page:
                 position = Position(cursor, _search(call, cursor, prefix, start, end), size())
             start = max(start, prefix + position.name)
             count <<= position.doublings
+
+        # 2. Read the page. One more row shows that the scan is not over, and names its next position.
         rows = [(row[len(prefix) :], value) for row, value in call.step.scan(start, end, limit=count + 1)]
         reached = None
         if len(rows) > count:
@@ -82,10 +90,12 @@ class Page:
             reached = Position(_cursor_for(call, name), name, rows_left, doublings)
         if cursor or reached:
             _record(call, Advance(call.space, cursor, reached))
-        return b"%d" % (reached.cursor if reached else 0), [row for row in rows if matches(self.pattern, row[0])]
+        matching = [(name, value) for name, value in rows if matches(self.pattern, name)]
+        return b"%d" % (reached.cursor if reached else 0), matching
 
 
 def _record(call: Call, advance: Advance) -> None:
+    """Keep the position that a scan has reached: in memory, and now or later in the store."""
     if call.state.has_other_gateways:  # The client may send its next call to another gateway at once.
         store_advances(call.step, [advance])
     elif not call.lacks_rows():
@@ -123,7 +133,7 @@ def _cursor_row(call: Call, cursor: int) -> bytes:
     period = cursor >> 32
     if period < PERIODS:  # no larger one is given out, so it finds no row
         latest = call.now_ms // CURSOR_PERIOD_MS + 1
-        period += (latest - period) // PERIODS * PERIODS
+        period += (latest - period) // PERIODS * PERIODS  # the last period up to `latest` that has this remainder
     return CURSORS + u64(period << 32 | cursor & 0xFFFFFFFF)
 
 
@@ -143,14 +153,17 @@ def random_row(call: Call, prefix: bytes) -> Pair | None:
     """Return a random row with this prefix. Among many rows the chances are not equal, because none are counted."""
     step, random = call.step, call.state.random
     start, end = span(prefix)
-    while len(rows := step.scan(start, end, limit=33)) > 32:
-        first, last = rows[0][0], step.scan(start, end, reverse=True, limit=1)[0][0]
+    # Descend as in a trie. At the first byte in which the rows differ, draw one of its values, and keep that branch.
+    while len(rows := step.scan(start, end, limit=RANDOM_AMONG_ROWS_MAX + 1)) > RANDOM_AMONG_ROWS_MAX:
+        first, _ = rows[0]
+        [(last, _)] = step.scan(start, end, reverse=True, limit=1)
         shared = shared_length(first, last)
         byte = random.randint(first[shared] if shared < len(first) else -1, last[shared])
-        if byte < 0:
+        if byte < 0:  # This stands for the first row, which ends before that byte.
             rows = rows[:1]
             break
-        start, end = span(step.scan(last[:shared] + bytes([byte]), end, limit=1)[0][0][: shared + 1])
+        [(branch, _)] = step.scan(last[:shared] + bytes([byte]), end, limit=1)  # the first one from that byte on
+        start, end = span(branch[: shared + 1])
     if not rows:
         return None
     row, value = random.choice(rows)
@@ -164,7 +177,7 @@ def parse_draws(words: Sequence[bytes], option: bytes) -> int:
         raise syntax_error()
     if count < -DRAWS_MAX:
         raise LimitError("ERR value is out of range")
-    if len(words) == 2 and count > INT_MAX // 2:
+    if len(words) == 2 and count > INT_MAX // 2:  # As in Redis, the length of the reply must not overflow.
         raise CommandError("ERR value is out of range")
     return count
 

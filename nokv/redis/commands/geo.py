@@ -1,4 +1,9 @@
-"""Places on the earth. They are members of a sorted set, whose scores are geohashes of 52 bits. Pure."""
+"""Places on the earth. They are members of a sorted set, whose scores are geohashes of 52 bits. Pure.
+
+A geohash interleaves the bits of a column (the longitude) and a row (the latitude) in a grid. So the places in one cell
+of any coarser grid have consecutive scores. A search chooses a grid whose cells are about as large as its shape, reads
+the score range of each cell that the shape touches, and keeps the places that are really inside.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ family = Family("geo")
 BITS = 26  # the precision of each coordinate
 UNITS = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _RADIANS = math.pi / 180
+_MARGIN_DEGREES = 1e-5  # more than the error of a stored position
 _LETTERS = b"0123456789bcdefghjkmnpqrstuvwxyz"
 _SHOWN = "[WITHCOORD] [WITHDIST] [WITHHASH]"
 _ORDER = "[COUNT count [ANY]] [ASC|DESC]"
@@ -36,8 +42,10 @@ def geoadd(call: Call, key: bytes, *words: bytes) -> Reply:
     first = next((at for at, word in enumerate(words) if word.upper() not in (b"NX", b"XX", b"CH")), len(words))
     if (len(words) - first) % 3 or {word.upper() for word in words[:first]} >= {b"NX", b"XX"}:
         raise syntax_error()
-    pairs = [(b"%d" % _encode(_point(words[at : at + 2])), words[at + 2]) for at in range(first, len(words), 3)]
-    return zadd(call, key, *words[:first], *(word for pair in pairs for word in pair))
+    zadd_words = list(words[:first])
+    for at in range(first, len(words), 3):
+        zadd_words += b"%d" % _encode(_point(words[at : at + 2])), words[at + 2]
+    return zadd(call, key, *zadd_words)
 
 
 @family.reads("GEOPOS key [member ...]")
@@ -47,10 +55,7 @@ def geopos(call: Call, key: bytes, *members: bytes) -> Reply:
 
 @family.reads("GEOHASH key [member ...]")
 def geohash(call: Call, key: bytes, *members: bytes) -> Reply:
-    codes = (point and _encode(point, 90) for point in _points(call, call.open(key, ZSET), members))
-    return [
-        None if code is None else bytes(_LETTERS[code >> at & 31] for at in range(47, 0, -5)) + b"0" for code in codes
-    ]
+    return [_standard_geohash(point) if point else None for point in _points(call, call.open(key, ZSET), members)]
 
 
 @family.reads("GEODIST key member1 member2 [M|KM|FT|MI]")
@@ -59,7 +64,7 @@ def geodist(call: Call, key: bytes, one: bytes, other: bytes, *words: bytes) -> 
         raise syntax_error()
     unit = _unit(words[0]) if words else 1.0
     first, second = _points(call, call.open(key, ZSET), [one, other])
-    return first and second and b"%.4f" % (distance(first, second) / unit)
+    return b"%.4f" % (distance(first, second) / unit) if first and second else None
 
 
 @dataclass(slots=True)
@@ -69,13 +74,14 @@ class _Search:
     center: Point | None = None
     size: tuple[float, ...] = ()
     """The radius, or the width and the height, in meters."""
-    unit: float = 1.0
-    count: int = 0
-    order: bytes = b""
+    unit: float = 1.0  # in meters
+    count: int = 0  # 0 means all
+    order: bytes = b""  # ASC, DESC, or empty
     destination: bytes | None = None
     stores_distance: bool = False
 
     def set_size(self, words: Sequence[bytes]) -> None:
+        """Parse `radius unit` or `width height unit`."""
         names = ["radius"] if len(words) == 2 else ["width", "height"]
         sizes = [double(word, f"ERR need numeric {name}") for word, name in zip(words, names, strict=False)]
         if min(sizes) < 0:
@@ -87,18 +93,31 @@ class _Search:
         """Yield the geohash ranges of at most 16 cells that cover the shape."""
         assert self.center is not None
         longitude, latitude = self.center
-        half_width, half_height = self.size * 2 if len(self.size) == 1 else (size / 2 for size in self.size)
-        height = min(half_height / EARTH_RADIUS_M / _RADIANS, 180) + 1e-5
-        south, north = max(latitude - height, -LATITUDE_MAX), min(latitude + height, LATITUDE_MAX)
+        if len(self.size) == 1:
+            half_width = half_height = self.size[0]
+        else:
+            half_width, half_height = (size / 2 for size in self.size)
+
+        # 1. Find how many degrees the shape reaches from its center. A distance spans the most degrees of longitude at
+        # the latitude that is nearest to a pole. The haversine formula, solved for the longitude, gives them.
+        latitude_reach = min(half_height / EARTH_RADIUS_M / _RADIANS, 180) + _MARGIN_DEGREES
+        south, north = max(latitude - latitude_reach, -LATITUDE_MAX), min(latitude + latitude_reach, LATITUDE_MAX)
         sine = math.sin(min(half_width / EARTH_RADIUS_M, math.pi) / 2) / math.cos(max(-south, north) * _RADIANS)
-        width = 2 * math.asin(min(sine, 1)) / _RADIANS + 1e-5
-        bits = max(min(int(math.log2(1.5 / max(width / 360, height / 2 / LATITUDE_MAX))), BITS), 0)
-        west, east = (_cell(each, 180, bits) for each in (longitude - width, longitude + width))
+        longitude_reach = 2 * math.asin(min(sine, 1)) / _RADIANS + _MARGIN_DEGREES
+
+        # 2. Choose the finest grid in which that reach is at most 1.5 cells. The shape then touches at most 4 by 4.
+        share_of_map = max(longitude_reach / 360, latitude_reach / 2 / LATITUDE_MAX)
+        bits = max(min(int(math.log2(1.5 / share_of_map)), BITS), 0)
+
+        # 3. List these cells. The columns wrap around the earth.
+        west, east = _cell(longitude - longitude_reach, 180, bits), _cell(longitude + longitude_reach, 180, bits)
         rows = range(_cell(south, LATITUDE_MAX, bits), _cell(north, LATITUDE_MAX, bits) + 1)
         columns = {column % (1 << bits) for column in range(west, east + 1)}
-        columns |= {1 << bits} if 0 in columns else set()  # a longitude of exactly 180 is stored beyond the last cell
+        if 0 in columns:  # A longitude of exactly 180 is stored beyond the last cell.
+            columns.add(1 << bits)
+        shift = 2 * (BITS - bits)
         for cell in sorted(_interleave(column, row) for column in columns for row in rows):
-            yield cell << 2 * (BITS - bits), cell + 1 << 2 * (BITS - bits)
+            yield cell << shift, (cell + 1) << shift
 
 
 @family.reads(f"GEOSEARCH key {_SHAPE} {_ORDER} {_SHOWN}", form="search")
@@ -108,40 +127,50 @@ class _Search:
 @family.reads(f"GEORADIUSBYMEMBER_RO key member radius unit {_SHOWN} {_ORDER}", form="member")
 @family.writes(f"GEORADIUSBYMEMBER key member radius unit {_SHOWN} {_ORDER} {_STORE}", form="member")
 def search(call: Call, *words: bytes, form: str) -> Reply:
-    query, command = _Search(), call.command
-    if form == "search" and command.writes:
+    """Run any of the searches. The older forms have a `point` or a `member` and a radius before their options."""
+    # 1. Parse the request. As in Redis, the radius around a member of an absent key is not checked.
+    query = _Search()
+    if form == "search" and call.command.writes:
         query.destination, words = words[0], words[1:]
     entry = call.open(words[0], ZSET)
-    first = {"search": 1, "member": 4, "point": 5}[form]
+    options_at = {"search": 1, "member": 4, "point": 5}[form]
     if form != "search":
         query.center = _point(words[1:3]) if form == "point" else _member(call, entry, words[1])
         if entry.size or form == "point":
-            query.set_size(words[first - 2 : first])
-    given = _parse_options(call, query, entry, words[first:], form)
-    found = _find(call, query, entry, stops_early=b"ANY" in given) if entry.size else []
+            query.set_size(words[options_at - 2 : options_at])
+    given = _parse_options(call, query, entry, words[options_at:], form)
+
+    # 2. Find the places, and store them or return them.
+    places = _find(call, query, entry, stops_early=b"ANY" in given) if entry.size else []
     if query.destination is not None:
-        with call.result(
-            query.destination, ZSET, b"geosearchstore" if form == "search" else b"georadiusstore"
-        ) as result:
-            items = [item_of(far / query.unit if query.stores_distance else score, name) for far, name, score in found]
+        event = b"geosearchstore" if form == "search" else b"georadiusstore"
+        items = [
+            item_of(meters / query.unit if query.stores_distance else score, name) for meters, name, score in places
+        ]
+        with call.result(query.destination, ZSET, event) as result:
             zset_change(call, result, items, [])
-        return len(found)
-    rows = [
-        [name]
-        + [b"%.4f" % (far / query.unit)] * (b"WITHDIST" in given)
-        + [int(score)] * (b"WITHHASH" in given)
-        + ([_coordinates(decode(score))] if b"WITHCOORD" in given else [])
-        for far, name, score in found
-    ]
-    return [row if len(row) > 1 else row[0] for row in rows]
+        return len(places)
+    replies: list[Reply] = []
+    for meters, name, score in places:
+        details: list[Reply] = []
+        if b"WITHDIST" in given:
+            details.append(b"%.4f" % (meters / query.unit))
+        if b"WITHHASH" in given:
+            details.append(int(score))
+        if b"WITHCOORD" in given:
+            details.append(_coordinates(decode(score)))
+        replies.append([name, *details] if details else name)
+    return replies
 
 
 def _parse_options(call: Call, query: _Search, entry: Entry, words: Sequence[bytes], form: str) -> set[bytes]:
+    """Apply the options to `query`, and return their names. A center or a shape makes its alternative an error."""
     known = dict.fromkeys((b"WITHDIST", b"WITHHASH", b"WITHCOORD", b"ANY", b"ASC", b"DESC"), 0) | {b"COUNT": 1}
     if form == "search":
         known |= {b"FROMMEMBER": 1, b"FROMLONLAT": 2, b"BYRADIUS": 2, b"BYBOX": 3}
     if call.command.writes:
         known |= {b"STOREDIST": 0} if form == "search" else {b"STORE": 1, b"STOREDIST": 1}
+
     given = set()
     for name, values in options(words, known):
         given.add(name)
@@ -152,13 +181,16 @@ def _parse_options(call: Call, query: _Search, entry: Entry, words: Sequence[byt
         elif name in (b"ASC", b"DESC"):
             query.order = name
         elif name.startswith(b"STORE"):
-            query.destination, query.stores_distance = values[0] if values else query.destination, name != b"STORE"
+            query.stores_distance = name == b"STOREDIST"
+            if values:  # GEOSEARCHSTORE has named its destination already.
+                query.destination = values[0]
         elif name.startswith(b"FROM"):
             query.center = _point(values) if name == b"FROMLONLAT" else _member(call, entry, values[0])
             known.pop(b"FROMMEMBER" if name == b"FROMLONLAT" else b"FROMLONLAT", None)
         elif name.startswith(b"BY"):
             query.set_size(values)
             known.pop(b"BYBOX" if name == b"BYRADIUS" else b"BYRADIUS", None)
+
     if query.destination is not None and given & {b"WITHDIST", b"WITHHASH", b"WITHCOORD"}:
         what = "GEOSEARCHSTORE" if form == "search" else "STORE option in GEORADIUS"
         raise CommandError(f"ERR {what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
@@ -174,13 +206,14 @@ def _parse_options(call: Call, query: _Search, entry: Entry, words: Sequence[byt
 def _find(call: Call, query: _Search, entry: Entry, *, stops_early: bool) -> list[tuple[float, bytes, float]]:
     """Return (distance, member, score) of the members that the query selects."""
     assert query.center is not None
-    found, ranked = list[tuple[float, bytes, float]](), Ranked(call, entry)
+    ranked = Ranked(call, entry)
+    found: list[tuple[float, bytes, float]] = []
     for low, high in query.score_ranges():
         found += within(ranked.between(item_of(low, b""), item_of(high, b"")), query.center, query.size)
         if stops_early and len(found) >= query.count:
             del found[query.count :]
             break
-    if query.order or (query.count and not stops_early):
+    if query.order or (query.count and not stops_early):  # COUNT without ANY asks for the nearest places.
         return (heapq.nlargest if query.order == b"DESC" else heapq.nsmallest)(query.count or len(found), found)
     return found[: query.count or None]
 
@@ -204,6 +237,7 @@ def _points(call: Call, entry: Entry, members: Sequence[bytes]) -> list[Point | 
 
 
 def _member(call: Call, entry: Entry, member: bytes) -> Point | None:
+    """Return the position of a search's center. It is None only if the set is empty."""
     if (point := _points(call, entry, [member])[0]) is None and entry.size:
         raise CommandError("ERR could not decode requested zset member")
     return point
@@ -214,6 +248,7 @@ def _coordinates(point: Point) -> Reply:
 
 
 def _cell(degrees: float, limit: float, bits: int) -> int:
+    """Return the cell of a coordinate, when the range from `-limit` to `limit` is divided into 2 ** `bits` cells."""
     return math.floor((degrees + limit) / (2 * limit) * (1 << bits))
 
 
@@ -222,4 +257,13 @@ def _interleave(column: int, row: int) -> int:
 
 
 def _encode(point: Point, latitude_max: float = LATITUDE_MAX) -> int:
-    return _interleave(_cell(point[0], 180, BITS), _cell(point[1], latitude_max, BITS))
+    longitude, latitude = point
+    return _interleave(_cell(longitude, 180, BITS), _cell(latitude, latitude_max, BITS))
+
+
+def _standard_geohash(point: Point) -> bytes:
+    """Return the geohash that other systems use, whose latitudes reach to the poles.
+
+    It has eleven letters of five bits each. There are bits for only ten, so as in Redis the last one is 0."""
+    code = _encode(point, 90)
+    return bytes(_LETTERS[(code >> shift) & 31] for shift in range(2 * BITS - 5, 0, -5)) + b"0"

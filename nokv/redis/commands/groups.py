@@ -1,4 +1,8 @@
-"""Consumer groups of streams, and XINFO. Pure."""
+"""Consumer groups of streams, and XINFO. Pure.
+
+A group remembers the last message that it has delivered. A delivered message is *pending* for its consumer until XACK
+releases it, or XCLAIM or XAUTOCLAIM gives it to another consumer. `storage/stream.py` has the rows.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from nokv.redis.core.table import Family, quoted
 from nokv.redis.storage.layout import STREAM
 from nokv.redis.storage.stream import (
     ID_MAX,
+    MESSAGE_ID_BYTES,
     UNKNOWN,
     Group,
     OpenGroup,
@@ -27,6 +32,12 @@ from nokv.redis.storage.stream import (
 
 family = Family("stream")
 
+# These are the defaults and limits of Redis.
+AUTOCLAIM_COUNT = 100
+AUTOCLAIM_COUNT_MAX = INT_MAX // 16
+AUTOCLAIM_ATTEMPTS_FACTOR = 10  # XAUTOCLAIM looks at this many pending messages for each one that it may claim.
+FULL_INFO_COUNT = 10
+
 
 @family.writes("XGROUP|CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]")
 def create(call: Call, key: bytes, name: bytes, word: bytes, *words: bytes) -> Reply:
@@ -37,8 +48,8 @@ def create(call: Call, key: bytes, name: bytes, word: bytes, *words: bytes) -> R
     delivered = stream.last if word == b"$" else parse_id(word)
     if stream.group(name):
         raise CommandError("BUSYGROUP Consumer Group name already exists")
-    OpenGroup(stream, Group(name, stream.new_number(), delivered.to_bytes(16), read)).save()
-    stream.save(b"xgroup-create", quietly=call.find(key) is not None)
+    OpenGroup(stream, Group(name, stream.new_number(), delivered.to_bytes(MESSAGE_ID_BYTES), read)).save()
+    stream.save(b"xgroup-create", quietly=call.find(key) is not None)  # WATCH must notice a new stream.
     return OK
 
 
@@ -47,7 +58,8 @@ def setid(call: Call, key: bytes, name: bytes, word: bytes, *words: bytes) -> Re
     _, read = _group_options(call, words, {b"ENTRIESREAD": 1})
     readers = _group(_stream(call, key), name)
     named = {b"$": readers.stream.last, b"-": 0, b"+": ID_MAX}
-    readers.delivered, readers.group.read = named[word] if word in named else parse_id(word), read
+    readers.delivered = named[word] if word in named else parse_id(word)
+    readers.group.read = read
     readers.save()
     call.notify("t", b"xgroup-setid", key)
     return OK
@@ -89,12 +101,12 @@ def xack(call: Call, key: bytes, group: bytes, *words: bytes) -> Reply:
     stream = find_stream(call, key)
     if stream is None or (readers := stream.group(group)) is None:
         return 0
-    found = {id_: pending for id_ in map(parse_id, words) if (pending := readers.pending(id_))}
-    for id_, pending in found.items():
+    acknowledged = {id_: pending for id_ in map(parse_id, words) if (pending := readers.pending(id_))}
+    for id_, pending in acknowledged.items():
         readers.release(id_, pending)
-    if found:
+    if acknowledged:
         readers.save()
-    return len(found)
+    return len(acknowledged)
 
 
 @family.reads("XPENDING key group [[IDLE milliseconds] start end count [consumer]]")
@@ -102,12 +114,16 @@ def xpending(call: Call, key: bytes, group: bytes, *words: bytes) -> Reply:
     if not words:
         return _pending_summary(find_group(call, key, group))
     idle_ms = 0
+    # Like Redis, accept three to six words and ignore those that are left over.
     if 3 <= len(words) <= 6 and words[0].upper() == b"IDLE":
         idle_ms, words = integer(words[1]), words[2:]
     if not 3 <= len(words) <= 6:
         raise syntax_error()
-    count, first, last = integer(words[2]), parse_bound(words[0], upper=False), parse_bound(words[1], upper=True)
-    readers, consumer = find_group(call, key, group), None
+    count = integer(words[2])
+    first, last = parse_bound(words[0], upper=False), parse_bound(words[1], upper=True)
+
+    readers = find_group(call, key, group)
+    consumer = None
     if len(words) > 3 and (consumer := readers.consumer(words[3])) is None:
         return []
     rows = (
@@ -121,9 +137,10 @@ def xpending(call: Call, key: bytes, group: bytes, *words: bytes) -> Reply:
 def _pending_summary(readers: OpenGroup) -> Reply:
     if not readers.group.pending:
         return 0, None, None, NULL_ARRAY
-    ends = [show(next(readers.all_pending(0, ID_MAX, reverse=reverse))[0]) for reverse in (False, True)]
+    first, _ = next(readers.all_pending(0, ID_MAX))
+    last, _ = next(readers.all_pending(0, ID_MAX, reverse=True))
     consumers = [(consumer.name, b"%d" % consumer.pending) for consumer in readers.consumers() if consumer.pending]
-    return readers.group.pending, *ends, consumers
+    return readers.group.pending, show(first), show(last), consumers
 
 
 @family.writes(
@@ -135,16 +152,22 @@ def xclaim(call: Call, key: bytes, group: bytes, consumer: bytes, min_idle: byte
     idle_ms = integer(min_idle, "Invalid min-idle-time argument for XCLAIM")
     ids = [parse_id(word) for word in takewhile(lambda word: try_id(word) is not None, words)]
     given = _claim_options(call, words[len(ids) :])
-    delivered_ms = given[b"TIME"] if 0 <= given.get(b"TIME", -1) <= call.now_ms else call.now_ms
+    delivered_ms = given.get(b"TIME", call.now_ms)
+    if not 0 <= delivered_ms <= call.now_ms:  # As in Redis, an impossible time is no error, because clocks differ.
+        delivered_ms = call.now_ms
     readers.delivered = max(readers.delivered, given.get(b"LASTID", 0))
+
     claimed = []
     for id_ in ids:
         old, fields = readers.pending(id_), readers.stream.get(id_)
-        if fields is None:
+        if fields is None:  # The message was deleted, so it can no longer be pending.
             if old:
                 readers.release(id_, old)
-        elif _idle_ms(call, old) >= idle_ms if old else b"FORCE" in given:
-            if (deliveries := given.get(b"RETRYCOUNT", -1)) < 0:
+            continue
+        may_claim = _idle_ms(call, old) >= idle_ms if old else b"FORCE" in given
+        if may_claim:
+            deliveries = given.get(b"RETRYCOUNT", -1)
+            if deliveries < 0:  # The claim counts as one more delivery, unless it returns only the id.
                 deliveries = (old.deliveries if old else 1) + (b"JUSTID" not in given)
             readers.assign(id_, old, Pending(consumer, delivered_ms, deliveries))
             claimed.append((id_, fields))
@@ -153,6 +176,7 @@ def xclaim(call: Call, key: bytes, group: bytes, consumer: bytes, min_idle: byte
 
 
 def _claim_options(call: Call, words: Sequence[bytes]) -> dict[bytes, int]:
+    """Return the options of XCLAIM with their values. A flag has the value 1, and IDLE is also returned as TIME."""
     known = {b"IDLE": 1, b"TIME": 1, b"RETRYCOUNT": 1, b"LASTID": 1, b"FORCE": 0, b"JUSTID": 0}
     given = {}
     for name, values in options(words, known, lambda word: f"ERR Unrecognized XCLAIM option '{quoted(word)}'"):
@@ -168,18 +192,20 @@ def _claim_options(call: Call, words: Sequence[bytes]) -> dict[bytes, int]:
 @family.writes("XAUTOCLAIM key group consumer min-idle start [COUNT count] [JUSTID]")
 def xautoclaim(call: Call, key: bytes, group: bytes, consumer: bytes, min_idle: bytes, *words: bytes) -> Reply:
     idle_ms = integer(min_idle, "Invalid min-idle-time argument for XAUTOCLAIM")
-    first, count, only_ids = parse_bound(words[0], upper=False), 100, False
+    first = parse_bound(words[0], upper=False)
+    count, only_ids = AUTOCLAIM_COUNT, False
     for name, values in options(words[1:], {b"COUNT": 1, b"JUSTID": 0}):
         if name == b"COUNT":
-            count = integer(values[0], "COUNT must be > 0", 1, INT_MAX // 16)
+            count = integer(values[0], "COUNT must be > 0", 1, AUTOCLAIM_COUNT_MAX)
         else:
             only_ids = True
+
     readers = find_group(call, key, group)
     claimed: list[Reply] = []
     deleted: list[bytes] = []
-    cursor = 0
+    cursor = 0  # where the next call goes on; 0 means that this one has reached the end
     for looked_at, (id_, old) in enumerate(readers.all_pending(first, ID_MAX)):
-        if looked_at == count * 10 or len(claimed) + len(deleted) == count:
+        if looked_at == count * AUTOCLAIM_ATTEMPTS_FACTOR or len(claimed) + len(deleted) == count:
             cursor = id_
             break
         if (fields := readers.stream.get(id_)) is None:
@@ -225,10 +251,12 @@ def stream_info(call: Call, key: bytes, *words: bytes) -> Reply:
         b"recorded-first-entry-id": show(stream.first()),
     }
     if not words:
-        first, last = (next(iter(shown(stream.range(0, ID_MAX, 1, reverse=back))), None) for back in (False, True))
+        first = next(iter(shown(stream.range(0, ID_MAX, 1))), None)
+        last = next(iter(shown(stream.range(0, ID_MAX, 1, reverse=True))), None)
         return facts | {b"groups": len(stream.groups()), b"first-entry": first, b"last-entry": last}
-    count = integer(words[2]) if len(words) == 3 else -1
-    limit = 10 if count < 0 else count or None
+
+    count = integer(words[2]) if len(words) == 3 else FULL_INFO_COUNT
+    limit = FULL_INFO_COUNT if count < 0 else (count or None)  # COUNT 0 asks for everything.
     details = [_details(readers, limit) for readers in stream.groups()]
     return facts | {b"entries": shown(stream.range(0, ID_MAX, limit)), b"groups": details}
 
@@ -282,6 +310,7 @@ def _group(stream: Stream, name: bytes) -> OpenGroup:
 
 
 def _group_options(call: Call, words: Sequence[bytes], known: dict[bytes, int]) -> tuple[bool, int]:
+    """Return whether MKSTREAM is given, and the value of ENTRIESREAD or UNKNOWN."""
     creates, read = False, UNKNOWN
     for name, values in options(words, known, lambda _: str(_misused(call))):
         if name == b"MKSTREAM":

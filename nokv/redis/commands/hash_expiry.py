@@ -7,16 +7,17 @@ from collections.abc import Sequence
 from nokv._ext.redis.containers import FIELDS, hash_put
 from nokv._ext.redis.keyspace import Entry
 from nokv._ext.redis.replies import CommandError
+from nokv.redis.commands.keys import may_expire
 from nokv.redis.core.arguments import integer, options, syntax_error
 from nokv.redis.core.call import Call, Reply
 from nokv.redis.core.table import Family
 from nokv.redis.storage.field_expiry import expiries, remove_field, set_expiry
-from nokv.redis.storage.layout import HASH
+from nokv.redis.storage.layout import EXPIRING_FIELDS_VERSION, HASH
 
 family = Family("hash")
 
 EXPIRY_MS_MAX = (1 << 46) - 1
-NO_FIELD, NO_EXPIRY, REFUSED, CHANGED, DELETED = -2, -1, 0, 1, 2
+NO_FIELD, NO_EXPIRY, REFUSED, CHANGED, DELETED = -2, -1, 0, 1, 2  # what a reply says about each field
 _FIELDS = "FIELDS numfields field [field ...]"
 _UNITS = dict.fromkeys((b"EX", b"PX", b"EXAT", b"PXAT"), 1)
 _EXPIRY = "EX seconds|PX milliseconds|EXAT unix-seconds|PXAT unix-milliseconds"
@@ -36,7 +37,9 @@ def hexpire(call: Call, key: bytes, time: bytes, *words: bytes, unit: bytes) -> 
 
 @family.writes(f"HPERSIST key {_FIELDS}")
 def hpersist(call: Call, key: bytes, *words: bytes) -> Reply:
-    return _change(call, call.open(key, HASH), _arguments(words, {})[1], None)
+    entry = call.open(key, HASH)
+    _, fields = _arguments(words, {})
+    return _change(call, entry, fields, None)
 
 
 @family.reads(f"HTTL key {_FIELDS}", unit_ms=1000, relative=True)
@@ -44,27 +47,32 @@ def hpersist(call: Call, key: bytes, *words: bytes) -> Reply:
 @family.reads(f"HEXPIRETIME key {_FIELDS}", unit_ms=1000, relative=False)
 @family.reads(f"HPEXPIRETIME key {_FIELDS}", unit_ms=1, relative=False)
 def httl(call: Call, key: bytes, *words: bytes, unit_ms: int, relative: bool) -> Reply:
-    entry, (_, fields) = call.open(key, HASH), _arguments(words, {})
-    return [
-        NO_FIELD if value is None else -((relative * call.now_ms - at_ms) // unit_ms) if at_ms else NO_EXPIRY
-        for value, at_ms in zip(call.lookup(entry, FIELDS, fields), expiries(call, entry, fields), strict=True)
-    ]
+    def time_of(at_ms: int) -> int:
+        ms = at_ms - call.now_ms if relative else at_ms
+        return (ms + unit_ms - 1) // unit_ms if at_ms else NO_EXPIRY  # Unlike TTL, Redis rounds this up.
+
+    entry = call.open(key, HASH)
+    _, fields = _arguments(words, {})
+    values, times = call.lookup(entry, FIELDS, fields), expiries(call, entry, fields)
+    return [NO_FIELD if value is None else time_of(at_ms) for value, at_ms in zip(values, times, strict=True)]
 
 
 @family.writes(f"HGETDEL key {_FIELDS}")
 def hgetdel(call: Call, key: bytes, *words: bytes) -> Reply:
-    entry, (_, fields) = call.open(key, HASH), _arguments(words, {})
+    entry = call.open(key, HASH)
+    _, fields = _arguments(words, {})
     found = call.present(entry, FIELDS, fields)
     for field in found:
         remove_field(call, entry, field)
     if found:
         call.save(entry, b"hdel")
-    return [found.pop(field, None) for field in fields]
+    return [found.pop(field, None) for field in fields]  # A field that is named twice is gone the second time.
 
 
 @family.writes(f"HGETEX key [{_EXPIRY}|PERSIST] {_FIELDS}")
 def hgetex(call: Call, key: bytes, *words: bytes) -> Reply:
-    entry, (given, fields) = call.open(key, HASH), _arguments(words, _UNITS | {b"PERSIST": 0})
+    entry = call.open(key, HASH)
+    given, fields = _arguments(words, _UNITS | {b"PERSIST": 0})
     if len(given) > 1:
         raise CommandError("ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified")
     values = call.lookup(entry, FIELDS, fields)
@@ -93,7 +101,7 @@ def hsetex(call: Call, key: bytes, *words: bytes) -> Reply:
 def _arguments(
     words: Sequence[bytes], known: dict[bytes, int], width: int = 1
 ) -> tuple[dict[bytes, Sequence[bytes]], Sequence[bytes]]:
-    """Return the options before FIELDS, and the words after its count."""
+    """Return the options before FIELDS, and the words after its count. Each field has `width` of these words."""
     at = next((at for at, word in enumerate(words[:-1]) if word.upper() == b"FIELDS"), None)
     if at is None:
         raise CommandError("ERR Mandatory argument FIELDS is missing or not at the right position")
@@ -104,6 +112,7 @@ def _arguments(
 
 
 def _time(call: Call, unit: bytes, word: bytes) -> int:
+    """Return the Unix time in milliseconds that the option EX, PX, EXAT or PXAT names."""
     if (count := integer(word)) < 0:
         raise CommandError("ERR invalid expire time, must be >= 0")
     at_ms = count * (1000 if unit.startswith(b"EX") else 1) + (0 if unit.endswith(b"AT") else call.now_ms)
@@ -123,16 +132,18 @@ def _change(call: Call, entry: Entry, fields: Sequence[bytes], at_ms: int | None
         elif at_ms is None:
             set_expiry(call, entry, field, 0)
             codes.append(CHANGED if old else NO_EXPIRY)
-        elif not {b"NX": not old, b"XX": old, b"GT": 0 < old < at_ms, b"LT": not 0 < old <= at_ms}.get(condition, 1):
+        elif condition and not may_expire(condition, old, at_ms):
             codes.append(REFUSED)
         elif at_ms <= call.now_ms:
             remove_field(call, entry, field)
             del existing[field]
             codes.append(DELETED)
         else:
-            call.require_version(2)
+            call.require_version(EXPIRING_FIELDS_VERSION)
             set_expiry(call, entry, field, at_ms)
             codes.append(CHANGED)
-    if DELETED in codes or CHANGED in codes:
-        call.save(entry, b"hdel" if DELETED in codes else b"hpersist" if at_ms is None else b"hexpire")
+    if DELETED in codes:
+        call.save(entry, b"hdel")
+    elif CHANGED in codes:
+        call.save(entry, b"hpersist" if at_ms is None else b"hexpire")
     return codes

@@ -8,6 +8,7 @@ from nokv._ext.redis.ranks import Ranked
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import matches, to_integer
 from nokv.redis.commands.cursors import Page, literal_prefix, parse_cursor, random_row
+from nokv.redis.commands.sets import INTSET_MEMBERS_MAX
 from nokv.redis.core.arguments import INT_MAX, INT_MIN, choice, database, int32, integer, options, syntax_error
 from nokv.redis.core.call import OK, OVERDUE_MAX, Call, Reply
 from nokv.redis.core.table import Family, quoted
@@ -18,6 +19,11 @@ family = Family("generic")
 server_family = Family("server")
 
 _SAME = "ERR source and destination objects are the same"
+
+# The sizes up to which Redis, with its default settings, uses the compact encoding of each type.
+_EMBSTR_BYTES_MAX = 44
+_LISTPACK_FIELDS_MAX = 512
+_LISTPACK_MEMBERS_MAX = 128
 
 family.writes("DEL key [key ...]")(strings.delete)
 family.writes("UNLINK key [key ...]")(strings.delete)
@@ -40,22 +46,28 @@ def expire(call: Call, key: bytes, time: bytes, *words: bytes, unit_ms: int, rel
         if word.upper() not in (b"NX", b"XX", b"GT", b"LT"):
             raise CommandError(f"ERR Unsupported option {quoted(word)}")
     given = set(map(bytes.upper, words))
-    if given > {b"NX"}:
+    if b"NX" in given and len(given) > 1:
         raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")
     if given >= {b"GT", b"LT"}:
         raise CommandError("ERR GT and LT options at the same time are not compatible")
+
     ms = integer(time) * unit_ms
-    at_ms = ms + relative * call.now_ms
+    at_ms = call.now_ms + ms if relative else ms
     if ms < INT_MIN or at_ms > INT_MAX:
         raise CommandError(f"ERR invalid expire time in '{call.command.name}' command")
     if (entry := call.find(key)) is None:
         return 0
-    old = entry.expires_ms
     for condition in given:
-        if not {b"NX": not old, b"XX": old > 0, b"GT": 0 < old < at_ms, b"LT": not old or at_ms < old}[condition]:
+        if not may_expire(condition, entry.expires_ms, at_ms):
             return 0
     call.expire(entry, at_ms)
     return 1
+
+
+def may_expire(condition: bytes, old_ms: int, at_ms: int) -> bool:
+    """Return True if NX, XX, GT or LT allows a new expiry. An old one of 0 is none, which is later than any other."""
+    holds = {b"NX": not old_ms, b"XX": old_ms > 0, b"GT": 0 < old_ms < at_ms, b"LT": not old_ms or at_ms < old_ms}
+    return holds[condition]
 
 
 @family.reads("TTL key", unit_ms=1000, relative=True)
@@ -63,9 +75,13 @@ def expire(call: Call, key: bytes, time: bytes, *words: bytes, unit_ms: int, rel
 @family.reads("EXPIRETIME key", unit_ms=1000, relative=False)
 @family.reads("PEXPIRETIME key", unit_ms=1, relative=False)
 def ttl(call: Call, key: bytes, *, unit_ms: int, relative: bool) -> Reply:
+    """Return the expiry, rounded to the unit. As in Redis, -2 stands for no key, and -1 for no expiry."""
     if (entry := call.find(key)) is None:
         return -2
-    return (entry.expires_ms - relative * call.now_ms + unit_ms // 2) // unit_ms if entry.expires_ms else -1
+    if not entry.expires_ms:
+        return -1
+    ms = entry.expires_ms - call.now_ms if relative else entry.expires_ms
+    return (ms + unit_ms // 2) // unit_ms
 
 
 @family.writes("PERSIST key")
@@ -83,6 +99,7 @@ def rename(call: Call, key: bytes, new_key: bytes, *, only_new: bool) -> Reply:
     if key != new_key:
         if old:
             call.remove(old)
+        # The rows of a key are named by an id, so only its head has to move.
         call.remove_head(entry)
         entry.key = new_key
         call.save(entry)
@@ -125,6 +142,7 @@ def move(call: Call, key: bytes, index: bytes) -> Reply:
 
 
 def _copy(call: Call, source: Entry, key: bytes, replaces: bool) -> bool:
+    """Store a copy of `source` as `key` in the selected database. Return False if an existing key prevents that."""
     if old := call.find(key):
         if not replaces:
             return False
@@ -156,8 +174,11 @@ def scan(call: Call, cursor: bytes, *words: bytes) -> Reply:
 
 @family.reads("RANDOMKEY")
 def randomkey(call: Call) -> Reply:
-    row = random_row(call, call.space.heads)
-    return row[0] if row and call.find(row[0]) else next(call.keys(), None)
+    if row := random_row(call, call.space.heads):
+        key, _ = row
+        if call.find(key):
+            return key
+    return next(call.keys(), None)  # The drawn key may have expired, and any other one will do.
 
 
 @family.reads("DBSIZE")
@@ -182,8 +203,9 @@ def flush(call: Call, mode: bytes = b"SYNC", *more: bytes, every: bool) -> Reply
 def swapdb(call: Call, one: bytes, other: bytes) -> Reply:
     first, second = map(database, (int32(one, "invalid first DB index"), int32(other, "invalid second DB index")))
     call.assign({first: call.spaces[second].number, second: call.spaces[first].number})
-    for db in (first, second) if first != second else ():  # WATCH must notice a swap that is reversed again
-        call.step.put(SWAPS + bytes([db]), call.state.new_id())
+    if first != second:
+        for db in (first, second):  # WATCH must notice a swap even if it is reversed again.
+            call.step.put(SWAPS + bytes([db]), call.state.new_id())
     return OK
 
 
@@ -199,28 +221,30 @@ def encoding(call: Call, key: bytes) -> Reply:
     if (entry := call.find(key)) is None:
         return None
     if entry.kind == STRING:
-        return b"int" if to_integer(entry.value) is not None else b"embstr" if entry.size <= 44 else b"raw"
+        if to_integer(entry.value) is not None:
+            return b"int"
+        return b"embstr" if entry.size <= _EMBSTR_BYTES_MAX else b"raw"
     if entry.kind in (LIST, STREAM):
         return b"quicklist" if entry.kind == LIST else b"stream"
     if entry.kind == SET:
-        numbers = entry.size <= 512 and None not in map(to_integer, Ranked(call, entry).between())
+        numbers = entry.size <= INTSET_MEMBERS_MAX and None not in map(to_integer, Ranked(call, entry).between())
         return b"intset" if numbers else b"hashtable"
     if entry.kind == HASH:
-        return b"listpack" if entry.size <= 512 else b"hashtable"
-    return b"listpack" if entry.size <= 128 else b"skiplist"
+        return b"listpack" if entry.size <= _LISTPACK_FIELDS_MAX else b"hashtable"
+    return b"listpack" if entry.size <= _LISTPACK_MEMBERS_MAX else b"skiplist"
 
 
 @family.reads("OBJECT|REFCOUNT key")
 def refcount(call: Call, key: bytes) -> Reply:
-    """Keys never share a value."""
-    return call.find(key) and 1
+    """Return 1 for any key that exists, because keys never share a value."""
+    return 1 if call.find(key) else None
 
 
 @server_family.reads("MEMORY|USAGE key [SAMPLES count]")
 def memory_usage(call: Call, key: bytes, *words: bytes) -> Reply:
-    samples = 5
+    samples = 5  # the default of Redis
     for _, (value,) in options(words, {b"SAMPLES": 1}):
         if (samples := integer(value)) < 0:
             raise syntax_error()
     entry = call.find(key)
-    return entry and estimated_bytes(call, entry, samples)
+    return estimated_bytes(call, entry, samples) if entry else None

@@ -32,20 +32,22 @@ family.reads("LRANGE key start stop")(containers.lrange)
 @family.writes("LPUSHX key element [element ...]", right=False)
 @family.writes("RPUSHX key element [element ...]", right=True)
 def pushx(call: Call, key: bytes, *values: bytes, right: bool) -> Reply:
-    return call.size(key, LIST) and (containers.rpush if right else containers.lpush)(call, key, *values)
+    push = containers.rpush if right else containers.lpush
+    return push(call, key, *values) if call.size(key, LIST) else 0
 
 
 @family.writes("BLPOP key [key ...] timeout", "blocking", right=False)
 @family.writes("BRPOP key [key ...] timeout", "blocking", right=True)
 def blocking_pop(call: Call, *words: bytes, right: bool) -> Reply:
-    wait_ms, entry = timeout_ms(words[-1]), call.first_of(words[:-1], LIST)
-    return [entry.key, *list_pop(call, entry, 1, right)] if entry else call.block(words[:-1], LIST, wait_ms)
+    keys, wait_ms = words[:-1], timeout_ms(words[-1])
+    entry = call.first_of(keys, LIST)
+    return [entry.key, *list_pop(call, entry, 1, right)] if entry else call.block(keys, LIST, wait_ms)
 
 
 @family.writes("LMPOP numkeys key [key ...] LEFT|RIGHT [COUNT count]", blocks=False)
 @family.writes("BLMPOP timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]", "blocking", blocks=True)
 def lmpop(call: Call, *words: bytes, blocks: bool) -> Reply:
-    keys, right, count = multi_pop(words[blocks:], *_ENDS)
+    keys, right, count = multi_pop(words[1:] if blocks else words, *_ENDS)
     wait_ms = timeout_ms(words[0]) if blocks else 0
     if entry := call.first_of(keys, LIST):
         return entry.key, list_pop(call, entry, count, right)
@@ -95,7 +97,8 @@ def ltrim(call: Call, key: bytes, first: bytes, last: bytes) -> Reply:
     start, stop = integer(first), integer(last)
     if entry := call.find(key, LIST):
         start, stop = slice_bounds(start, stop, entry.size)
-        if (stop - start + 16) * 4 < entry.size:  # it is cheaper to copy what stays
+        # If far more is removed than stays, it is cheaper to copy what stays and leave the old rows to the sweeper.
+        if (stop - start + 16) * 4 < entry.size:
             kept = list_slice(call, entry, start, stop)
             call.discard(entry.rows)
             entry.rows, entry.size = call.new_rows(), 0
@@ -109,12 +112,12 @@ def ltrim(call: Call, key: bytes, first: bytes, last: bytes) -> Reply:
 
 @family.writes("LINSERT key BEFORE|AFTER pivot element")
 def linsert(call: Call, key: bytes, where: bytes, pivot: bytes, value: bytes) -> Reply:
-    after = choice(where, b"BEFORE", b"AFTER")
+    offset = choice(where, b"BEFORE", b"AFTER")  # 0 or 1
     if (entry := call.find(key, LIST)) is None:
         return 0
     if (at := next(_positions(call, entry, pivot, False), None)) is None:
         return -1
-    _splice(call, entry, at + after, at + after, [value])
+    _splice(call, entry, at + offset, at + offset, [value])
     call.save(entry, b"linsert")
     return entry.size
 
@@ -122,16 +125,21 @@ def linsert(call: Call, key: bytes, where: bytes, pivot: bytes, value: bytes) ->
 @family.writes("LREM key count element")
 def lrem(call: Call, key: bytes, number: bytes, value: bytes) -> Reply:
     count, entry = integer(number), call.open(key, LIST)
-    if abs(count) == 1 and entry.size and call.step.get(list_row(entry, (entry.size - 1) * (count < 0))) == value:
-        list_cut(call, entry, 1, count < 0)  # a queue's oldest job usually finishes first
+    from_right = count < 0
+    # A queue's oldest job usually finishes first. Removing it needs no scan.
+    end_index = entry.size - 1 if from_right else 0
+    if abs(count) == 1 and entry.size and call.step.get(list_row(entry, end_index)) == value:
+        list_cut(call, entry, 1, from_right)
         call.save(entry, b"lrem")
         return 1
-    found = sorted(islice(_positions(call, entry, value, count < 0), min(abs(count), entry.size) or None))
-    if found:
-        start, stop = found[0], found[-1] + 1
+
+    removed_max = min(abs(count), entry.size) or None  # A count of 0 removes all.
+    indexes = sorted(islice(_positions(call, entry, value, from_right), removed_max))
+    if indexes:
+        start, stop = indexes[0], indexes[-1] + 1
         _splice(call, entry, start, stop, [other for other in list_slice(call, entry, start, stop) if other != value])
         call.save(entry, b"lrem")
-    return len(found)
+    return len(indexes)
 
 
 @family.reads("LPOS key element [RANK rank] [COUNT count] [MAXLEN length]")
@@ -145,12 +153,13 @@ def lpos(call: Call, key: bytes, value: bytes, *words: bytes) -> Reply:
                 "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
                 "or use negative to start from the end of the list"
             )
-    found = islice(_positions(call, call.open(key, LIST), value, rank < 0, limits.get(b"MAXLEN")), abs(rank) - 1, None)
+    matches = _positions(call, call.open(key, LIST), value, rank < 0, limits.get(b"MAXLEN"))
+    found = islice(matches, abs(rank) - 1, None)
     return list(islice(found, limits[b"COUNT"])) if b"COUNT" in limits else next(found, None)
 
 
 def _splice(call: Call, entry: Entry, start: int, stop: int, values: list[bytes]) -> None:
-    """Replace the elements start <= index < stop."""
+    """Replace the elements start <= index < stop. Those up to the nearer end are popped, and then pushed again."""
     right = entry.size - stop < start
     outer = list_take(call, entry, entry.size - stop if right else start, right)
     list_cut(call, entry, stop - start, right)
@@ -158,5 +167,6 @@ def _splice(call: Call, entry: Entry, start: int, stop: int, values: list[bytes]
 
 
 def _positions(call: Call, entry: Entry, wanted: bytes, backwards: bool, within: int | None = None) -> Iterator[int]:
+    """Return the indexes of the elements that equal `wanted`, among the first `within` from one end."""
     rows = islice(call.step.walk(list_row(entry, 0), list_row(entry, entry.size), reverse=backwards), within)
     return (entry.size - 1 - at if backwards else at for at, (_, value) in enumerate(rows) if value == wanted)

@@ -18,6 +18,8 @@ from nokv.redis.storage.layout import STRING
 
 family = Family("server")
 
+TIME_AHEAD_US_MAX = 5_000_000
+"""TIME keeps rising while its clock is less than this behind its last answer. After a larger step back, it follows."""
 _DEFAULT_SECTIONS = {
     "server",
     "clients",
@@ -74,6 +76,7 @@ def config_set(call: Call, *words: bytes) -> Reply:
         client.server.configure(changed(dataclasses.replace(client.server.settings)))
         return OK
 
+    # The step checks the values and stores those that all gateways share. `apply` runs once, after the commit.
     wanted = changed(Settings(**_shared_settings(call)))
     if call.state.has_peers:
         call.share_limit(wanted.disk_bytes_max, wanted.eviction_policy)
@@ -98,13 +101,15 @@ def resetstat(client: Client) -> Reply:
 def time_(call: Call) -> Reply:
     """Return the clock by which keys expire. Scripts use it to name events, so no two calls get the same value."""
     state, now_us = call.state, call.step.clock_us()
-    state.last_time_us = now_us = state.last_time_us + 1 if 0 <= state.last_time_us - now_us < 5_000_000 else now_us
+    if 0 <= state.last_time_us - now_us < TIME_AHEAD_US_MAX:
+        now_us = state.last_time_us + 1
+    state.last_time_us = now_us
     return b"%d" % (now_us // 1_000_000), b"%d" % (now_us % 1_000_000)
 
 
 @family.declare("WAIT numreplicas timeout", "noscript later")
 def wait(call: Call, replicas: bytes, timeout: bytes) -> Reply:
-    """There are no Redis replicas. On a cluster, an acknowledged write is already on a majority of the stores."""
+    """Answer 0, because there are no Redis replicas. A cluster acknowledges a write once a majority has it."""
     count, timeout_ms = integer(replicas), integer(timeout, "timeout is not an integer or out of range")
     if timeout_ms < 0:
         raise CommandError("ERR timeout is negative")
@@ -138,10 +143,11 @@ def role(_client: Client) -> Reply:
 @family.on_connection("SAVE", "admin no_multi", reply=OK)
 @family.on_connection("BGSAVE [SCHEDULE]", "admin", reply="Background saving started")
 def save(client: Client, *words: bytes, reply: str) -> Reply:
-    """Every write is in the log already. This waits until the log is on disk."""
-    list(options(words, {b"SCHEDULE": 0}))
+    """Wait until the log is on disk. Every write is in it already."""
+    list(options(words, {b"SCHEDULE": 0}))  # This only checks the syntax.
     client.server.sync()
-    client.server.saved_s, client.server.state.changes = int(time.time()), 0
+    client.server.saved_s = int(time.time())
+    client.server.state.changes = 0
     return reply
 
 

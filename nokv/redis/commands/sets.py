@@ -17,6 +17,8 @@ from nokv.redis.storage.layout import SET
 
 family = Family("set")
 
+INTSET_MEMBERS_MAX = 512
+"""Redis stores a set of at most this many integers as a sorted array."""
 _Operation = Callable[[Call, Sequence[Entry]], list[bytes]]
 
 family.writes("SADD key member [member ...]")(sadd)
@@ -34,7 +36,7 @@ def srem(call: Call, key: bytes, *names: bytes) -> Reply:
 def smove(call: Call, source: bytes, destination: bytes, name: bytes) -> Reply:
     if call.find(source, SET) is None:
         return 0
-    call.find(destination, SET)
+    call.find(destination, SET)  # This raises WRONGTYPE even if the source lacks the member.
     if source == destination:
         return sismember(call, source, name)
     if moved := srem(call, source, name):
@@ -67,7 +69,8 @@ def sscan(call: Call, key: bytes, *words: bytes) -> Reply:
 def srandmember(call: Call, key: bytes, *words: bytes) -> Reply:
     if len(words) > 1:
         raise syntax_error()
-    count, entry = parse_draws(words, b"") if words else 1, call.open(key, SET)
+    count = parse_draws(words, b"") if words else 1
+    entry = call.open(key, SET)
     names = Ranked(call, entry).pick(draw(call, entry.size, count))
     return names if words else next(iter(names), None)
 
@@ -76,7 +79,8 @@ def srandmember(call: Call, key: bytes, *words: bytes) -> Reply:
 def spop(call: Call, key: bytes, *words: bytes) -> Reply:
     if len(words) > 1:
         raise syntax_error()
-    count, entry = natural(words[0]) if words else 1, call.open(key, SET)
+    count = natural(words[0]) if words else 1
+    entry = call.open(key, SET)
     names = Ranked(call, entry).pick(draw(call, entry.size, count))
     _remove(call, entry, names, b"spop")
     return Members(names) if words else next(iter(names), None)
@@ -85,7 +89,7 @@ def spop(call: Call, key: bytes, *words: bytes) -> Reply:
 def members(call: Call, entry: Entry) -> list[bytes]:
     """Return all members. Programs rely on Redis to list a small set of integers in numerical order."""
     names = Ranked(call, entry).between()
-    return sorted(names, key=int) if len(names) <= 512 and None not in map(to_integer, names) else names
+    return sorted(names, key=int) if len(names) <= INTSET_MEMBERS_MAX and None not in map(to_integer, names) else names
 
 
 def _union(call: Call, entries: Sequence[Entry]) -> list[bytes]:
@@ -103,6 +107,7 @@ def _intersection(call: Call, entries: Sequence[Entry]) -> list[bytes]:
 def _difference(call: Call, entries: Sequence[Entry]) -> list[bytes]:
     names = dict.fromkeys(members(call, entries[0]))
     for entry in entries[1:]:
+        # A small set is read as a whole. In a larger one, only the remaining members are looked up.
         for name in members(call, entry) if entry.size < len(names) else call.present(entry, ITEMS, list(names)):
             names.pop(name, None)
     return list(names)

@@ -1,4 +1,4 @@
-"""SORT. Pure."""
+"""SORT, which orders the members of a list, a set or a sorted set by themselves or by other keys. Pure."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ _OPTIONS = {b"BY": 1, b"LIMIT": 2, b"GET": 1, b"ASC": 0, b"DESC": 0, b"ALPHA": 0
 @family.reads(f"SORT_RO {_USAGE}", known=_OPTIONS)
 @family.writes(f"SORT {_USAGE} [STORE destination]", known=_OPTIONS | {b"STORE": 1})
 def sort(call: Call, key: bytes, *words: bytes, known: dict[bytes, int]) -> Reply:
-    given, gets, offset, count, descending = {}, [], 0, -1, False
+    given, gets = {}, []
+    offset, count, descending = 0, -1, False
     for name, values in options(words, known):
         given[name] = values
         if name == b"LIMIT":
@@ -31,16 +32,20 @@ def sort(call: Call, key: bytes, *words: bytes, known: dict[bytes, int]) -> Repl
             gets.append(values[0])
         elif name in (b"ASC", b"DESC"):
             descending = name == b"DESC"
+
     entry = call.find(key)
     if entry and entry.kind in (SET, ZSET):
         items = sets.members(call, entry) if entry.kind == SET else list(sorted_sets.scores(call, entry))
     else:
         items = containers.lrange(call, key, b"0", b"-1")
+
+    # A BY pattern without a star asks for the stored order.
     (by,) = given.get(b"BY", [b"#"])
     if b"BY" not in given or b"*" in by:
         items.sort(key=lambda item: (_weight(_fetch(call, by, item), b"ALPHA" in given), item))
     if descending:
         items.reverse()
+
     chosen = items[offset : None if count < 0 else offset + count]
     found = [_fetch(call, pattern, item) for item in chosen for pattern in gets or [b"#"]]
     if b"STORE" not in given:
@@ -51,6 +56,7 @@ def sort(call: Call, key: bytes, *words: bytes, known: dict[bytes, int]) -> Repl
 
 
 def _weight(value: bytes | None, alpha: bool) -> Any:
+    """Return what a value is sorted by. A missing one comes first with ALPHA, and otherwise counts as 0."""
     if alpha:
         return value is not None, value
     if (number := to_float((value or b"").partition(b"\0")[0], False)) is None:
@@ -59,6 +65,7 @@ def _weight(value: bytes | None, alpha: bool) -> Any:
 
 
 def _fetch(call: Call, pattern: bytes, item: bytes) -> bytes | None:
+    """Return what a pattern names for a member: `#` the member itself, `a*b` a string, and `a*b->c` a hash's field."""
     before, star, after = pattern.partition(b"*")
     if not star:
         return item if pattern == b"#" else None

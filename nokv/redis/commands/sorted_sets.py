@@ -1,4 +1,8 @@
-"""Sorted sets. The rows and the most frequent commands are in `nokv/_ext/redis/ranks.pyx`. Pure."""
+"""Sorted sets. The rows and the most frequent commands are in `nokv/_ext/redis/ranks.pyx`. Pure.
+
+The commands work on *items*. An item is a score, encoded in SCORE_BYTES that sort like the number, followed by the
+member's name. So items compare as Redis orders the members, and a range by score or by name is a range of items.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,12 @@ from nokv.redis.core.arguments import (
 )
 from nokv.redis.core.call import Call, Reply
 from nokv.redis.core.table import Family
-from nokv.redis.storage.layout import SET, ZSET
+from nokv.redis.storage.layout import SCORE_BYTES, SET, ZSET
 
 family = Family("sorted-set")
 
 RANK, SCORE, LEX = b"BYRANK", b"BYSCORE", b"BYLEX"
-_ABOVE_ALL = b"\xff" * 8
+_ABOVE_ALL = b"\xff" * SCORE_BYTES  # above every item, because no score has this encoding
 _LIMIT = "[LIMIT offset count]"
 _WEIGHTED = "numkeys key [key ...] [WEIGHTS weight ...] [AGGREGATE SUM|MIN|MAX]"
 
@@ -90,16 +94,22 @@ def zscan(call: Call, key: bytes, *words: bytes) -> Reply:
 
 @family.reads("ZRANDMEMBER key [count [WITHSCORES]]")
 def zrandmember(call: Call, key: bytes, *words: bytes) -> Reply:
-    count, entry = parse_draws(words, b"WITHSCORES") if words else 1, call.open(key, ZSET)
-    found = _reply(call, Ranked(call, entry).pick(draw(call, entry.size, count)), len(words) == 2)
-    return found if words else next(iter(found), None)
+    count = parse_draws(words, b"WITHSCORES") if words else 1
+    entry = call.open(key, ZSET)
+    items = Ranked(call, entry).pick(draw(call, entry.size, count))
+    members = _reply(call, items, with_scores=len(words) == 2)
+    return members if words else next(iter(members), None)  # Without a count, the reply is not an array.
 
 
 # -- ranges -----------------------------------------------------------------------------------------------------------
 class _Range:
-    """The two ends of a range by rank, by score or by name, and the sorted set that they apply to."""
+    """The two ends of a range by rank, by score or by name, and the sorted set that they apply to.
+
+    A range by rank has `_ranks`. The others contain the items with `_low <= item < _high`. A range by name is meant for
+    a set whose members all have the same score, so its ends are built with the score of the lowest member."""
 
     def __init__(self, call: Call, key: bytes, by: bytes, first: bytes, last: bytes) -> None:
+        # As in Redis, an invalid end is reported before a wrong type of key.
         self._ranks = (integer(first), integer(last)) if by == RANK else None
         if by == SCORE:
             self._low, self._high = score_bound(first, False), score_bound(last, True)
@@ -107,14 +117,20 @@ class _Range:
             raise CommandError("ERR min or max not valid string range item")
         self.entry = call.open(key, ZSET)
         self._ranked = Ranked(call, self.entry)
-        self._mixed = False
+        self._has_mixed_scores = False  # the range is by name, but the members have different scores
         if by == LEX:
-            score, highest = (b"".join(self._ranked.between(reverse=back, limit=1))[:8] for back in (False, True))
-            self._low, self._high = _name_bound(score, first, False), _name_bound(score, last, True)
-            self._mixed, self._score = score != highest, score
+            self._score = self._first_score(reverse=False)
+            self._has_mixed_scores = self._score != self._first_score(reverse=True)
+            self._low = _name_bound(self._score, first, upper=False)
+            self._high = _name_bound(self._score, last, upper=True)
+
+    def _first_score(self, *, reverse: bool) -> bytes:
+        """Return the encoded score at one end of the set, or b"" if it is empty."""
+        items = self._ranked.between(reverse=reverse, limit=1)
+        return items[0][:SCORE_BYTES] if items else b""
 
     def count(self) -> int:
-        if self._mixed:
+        if self._has_mixed_scores:
             return len(self.items())
         return max(self._ranked.rank(self._high) - self._ranked.rank(self._low), 0)
 
@@ -122,10 +138,10 @@ class _Range:
         """Names are not in order here. Like Redis, begin at the first name in the range, and stop at one beyond it."""
 
         def above_low(item: bytes) -> bool:
-            return self._score + item[8:] >= self._low
+            return self._score + item[SCORE_BYTES:] >= self._low
 
         def below_high(item: bytes) -> bool:
-            return self._score + item[8:] < self._high
+            return self._score + item[SCORE_BYTES:] < self._high
 
         items = self._ranked.between()
         if self._low >= self._high or not above_low(items[-1]) or not below_high(items[0]):
@@ -136,28 +152,35 @@ class _Range:
         return list(takewhile(goes_on, items[first + offset :])) if goes_on(items[first]) else []
 
     def items(self, reverse: bool = False, offset: int = 0, count: int = -1) -> list[bytes]:
+        """Return `count` items of the range, after skipping `offset`. A negative count stands for all."""
         ranked, size = self._ranked, self.entry.size
         if not size:
             return []
         if self._ranks is not None:
             start, stop = slice_bounds(*self._ranks, size)
             return ranked.slice(size - stop, size - start)[::-1] if reverse else ranked.slice(start, stop)
-        count = 0 if offset < 0 else size if count < 0 else min(count, size)
+        if offset < 0:  # Redis returns nothing for a negative offset.
+            return []
+        count = size if count < 0 else min(count, size)
         offset = min(offset, size)
-        if self._mixed:
-            return self._by_name_over_mixed_scores(reverse, max(offset, 0))[:count]
-        if offset <= 0:
+        if self._has_mixed_scores:
+            return self._by_name_over_mixed_scores(reverse, offset)[:count]
+        if not offset:
             return ranked.between(self._low, self._high, reverse=reverse, limit=count)
+        # The ranks of the ends lead to the first wanted item without reading the skipped ones.
         start, stop = ranked.rank(self._low), ranked.rank(self._high)
         if reverse:
             return ranked.slice(max(start, stop - offset - count), stop - offset)[::-1]
         return ranked.slice(start + offset, min(stop, start + offset + count))
 
 
-def _name_bound(score: bytes, word: bytes, upper: bool) -> bytes:
+def _name_bound(score: bytes, word: bytes, *, upper: bool) -> bytes:
+    """Return the lowest item of a range that begins with this word, or the first one beyond its `upper` end."""
     if word in (b"-", b"+"):
         return b"" if word == b"-" else _ABOVE_ALL
-    return score + word[1:] + b"\0" * (upper != word.startswith(b"("))
+    item, is_excluded = score + word[1:], word.startswith(b"(")
+    # An included upper end and an excluded lower end are both just above the name.
+    return item + b"\0" if upper != is_excluded else item
 
 
 @family.reads(f"ZRANGE key start stop [BYSCORE|BYLEX] [REV] {_LIMIT} [WITHSCORES]", shortcut=zrange_shortcut)
@@ -168,11 +191,19 @@ def _name_bound(score: bytes, word: bytes, upper: bool) -> bytes:
 @family.reads(f"ZREVRANGEBYLEX key max min {_LIMIT}", by=LEX, reverse=True)
 @family.writes(f"ZRANGESTORE destination source start stop [BYSCORE|BYLEX] [REV] {_LIMIT}")
 def zrange(call: Call, *words: bytes, by: bytes = b"", reverse: bool = False) -> Reply:
+    """Run any of the range commands. `by` is empty for those that take the kind of range as an option."""
     stores = call.command.writes
-    key, first, last, *rest = words[stores:]
-    known = {b"LIMIT": 2} | ({} if stores else {b"WITHSCORES": 0}) | ({} if by else {SCORE: 0, LEX: 0, b"REV": 0})
-    by, offset, count, with_scores = by or RANK, 0, -1, False
-    for name, values in options(rest, known):
+    key, first, last, *option_words = words[1:] if stores else words
+    known = {b"LIMIT": 2}
+    if not stores:
+        known[b"WITHSCORES"] = 0
+    if not by:
+        known |= {SCORE: 0, LEX: 0, b"REV": 0}
+        by = RANK
+
+    # An option that is deleted from `known` is a syntax error if it is given again.
+    offset, count, with_scores = 0, -1, False
+    for name, values in options(option_words, known):
         if name == b"LIMIT":
             offset, count = map(integer, values)
         elif name == b"WITHSCORES":
@@ -183,11 +214,12 @@ def zrange(call: Call, *words: bytes, by: bytes = b"", reverse: bool = False) ->
         else:
             by = name
             del known[SCORE], known[LEX]
+
     if count != -1 and by == RANK:
         raise CommandError("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
     if with_scores and by == LEX:
         raise CommandError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
-    if reverse and by != RANK:
+    if reverse and by != RANK:  # The request names the higher end first.
         first, last = last, first
     items = _Range(call, key, by, first, last).items(reverse, offset, count)
     return _store(call, words[0], items) if stores else _reply(call, items, with_scores)
@@ -215,20 +247,23 @@ def zpop(call: Call, key: bytes, *words: bytes, highest: bool) -> Reply:
         raise syntax_error()
     count = natural(words[0]) if words else 1
     pairs = _pop(call, call.open(key, ZSET), count, highest)
-    return call.pairs(pairs) if words or not pairs else pairs[0]
+    return call.pairs(pairs) if words or not pairs else pairs[0]  # Without a count, even RESP3 has a flat array.
 
 
 @family.writes("BZPOPMIN key [key ...] timeout", "blocking", highest=False)
 @family.writes("BZPOPMAX key [key ...] timeout", "blocking", highest=True)
 def blocking_zpop(call: Call, *words: bytes, highest: bool) -> Reply:
-    wait_ms, entry = timeout_ms(words[-1]), call.first_of(words[:-1], ZSET)
-    return [entry.key, *_pop(call, entry, 1, highest)[0]] if entry else call.block(words[:-1], ZSET, wait_ms)
+    keys, wait_ms = words[:-1], timeout_ms(words[-1])
+    if (entry := call.first_of(keys, ZSET)) is None:
+        return call.block(keys, ZSET, wait_ms)
+    [(name, score)] = _pop(call, entry, 1, highest)
+    return [entry.key, name, score]
 
 
 @family.writes("ZMPOP numkeys key [key ...] MIN|MAX [COUNT count]", blocks=False)
 @family.writes("BZMPOP timeout numkeys key [key ...] MIN|MAX [COUNT count]", "blocking", blocks=True)
 def zmpop(call: Call, *words: bytes, blocks: bool) -> Reply:
-    keys, highest, count = multi_pop(words[blocks:], b"MIN", b"MAX")
+    keys, highest, count = multi_pop(words[1:] if blocks else words, b"MIN", b"MAX")
     wait_ms = timeout_ms(words[0]) if blocks else 0
     if entry := call.first_of(keys, ZSET):
         return entry.key, _pop(call, entry, count, highest)
@@ -247,19 +282,21 @@ _Aggregate = Callable[[float, float], float]
 _Operation = Callable[[Call, _Weighted, _Aggregate], dict[bytes, float]]
 
 
-def _number(value: float) -> float:
+def _zero_if_nan(value: float) -> float:
+    """Return 0 for NaN, as Redis does for the sum of two opposite infinities or an infinity with the weight 0."""
     return 0.0 if math.isnan(value) else value
 
 
 def _sum(left: float, right: float) -> float:
-    return _number(left + right)
+    return _zero_if_nan(left + right)
 
 
 def _union(call: Call, sources: _Weighted, aggregate: _Aggregate) -> dict[bytes, float]:
+    """Combine all members. Like Redis, begin with the smallest set, because the order affects a sum's rounding."""
     result: dict[bytes, float] = {}
     for entry, weight in sorted(sources, key=lambda source: source[0].size):
         for name, score in scores(call, entry).items():
-            weighted = _number(score * weight)
+            weighted = _zero_if_nan(score * weight)
             result[name] = aggregate(result[name], weighted) if name in result else weighted
     return result
 
@@ -274,8 +311,10 @@ def _intersection(call: Call, sources: _Weighted, aggregate: _Aggregate) -> dict
 
 
 def _difference(call: Call, sources: _Weighted, _aggregate: _Aggregate) -> dict[bytes, float]:
-    result = scores(call, sources[0][0])
-    for entry, _ in sources[1:]:
+    first, *others = (entry for entry, _ in sources)
+    result = scores(call, first)
+    for entry in others:
+        # A small set is read as a whole. In a larger one, only the remaining members are looked up.
         for name in scores(call, entry, None if entry.size < len(result) else list(result)):
             result.pop(name, None)
     return result
@@ -289,20 +328,24 @@ def _difference(call: Call, sources: _Weighted, _aggregate: _Aggregate) -> dict[
 @family.writes(f"ZINTERSTORE destination {_WEIGHTED}", operation=_intersection)
 @family.writes("ZDIFFSTORE destination numkeys key [key ...]", operation=_difference)
 def combine(call: Call, *words: bytes, operation: _Operation) -> Reply:
+    # 1. Open the sources, which may be sets or sorted sets.
     command = call.command
-    numkeys, *rest = words[command.writes :]
-    if (number := integer(numkeys)) < 1:
+    numkeys, *arguments = words[1:] if command.writes else words
+    if (key_count := integer(numkeys)) < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{command.name}' command")
-    if number > len(rest):
+    if key_count > len(arguments):
         raise syntax_error()
-    entries = [call.find(key) or call.open(key, ZSET) for key in rest[:number]]
+    entries = [call.find(key) or call.open(key, ZSET) for key in arguments[:key_count]]
     if any(entry.kind not in (SET, ZSET) for entry in entries):
         raise CommandError(WRONG_TYPE)
-    every = {b"WEIGHTS": number, b"AGGREGATE": 1, b"WITHSCORES": 0, b"LIMIT": 1}
-    known = {name: count for name, count in every.items() if name.decode() in command.usage}
+
+    # 2. Parse the options. Each command takes those that its usage names.
+    every_option = {b"WEIGHTS": key_count, b"AGGREGATE": 1, b"WITHSCORES": 0, b"LIMIT": 1}
+    known = {name: count for name, count in every_option.items() if name.decode() in command.usage}
     aggregates: tuple[_Aggregate, ...] = _sum, min, max
-    weights, aggregate, with_scores, limit = [1.0] * number, aggregates[0], False, 0
-    for name, values in options(rest[number:], known):
+    weights, aggregate = [1.0] * key_count, aggregates[0]
+    with_scores, limit = False, 0
+    for name, values in options(arguments[key_count:], known):
         if name == b"WEIGHTS":
             weights = [double(value, "ERR weight value is not a float") for value in values]
         elif name == b"AGGREGATE":
@@ -311,6 +354,8 @@ def combine(call: Call, *words: bytes, operation: _Operation) -> Reply:
             limit = integer(values[0], "LIMIT can't be negative", 0)
         else:
             with_scores = True
+
+    # 3. Combine the sources.
     if command.name == "zintercard":
         return count_common(call, entries, limit)
     result = operation(call, list(zip(entries, weights, strict=True)), aggregate)
@@ -321,19 +366,23 @@ def combine(call: Call, *words: bytes, operation: _Operation) -> Reply:
 def count_common(call: Call, entries: Sequence[Entry], limit: int) -> int:
     """Count the members that all of these sets or sorted sets have. Stop at `limit`, unless that is 0."""
     smallest, *others = sorted(entries, key=lambda entry: entry.size)
-    ranked, limit = Ranked(call, smallest), min(limit or smallest.size, smallest.size)
-    count, low, page = 0, b"", limit
-    while count < limit and (items := ranked.between(low, limit=page)):
-        names = items if smallest.kind == SET else [item[8:] for item in items]
+    ranked = Ranked(call, smallest)
+    limit = min(limit or smallest.size, smallest.size)
+    count, low = 0, b""
+    page_size = limit  # One page suffices if all its members are common. Otherwise the pages grow fast.
+    while count < limit and (items := ranked.between(low, limit=page_size)):
+        names = items if smallest.kind == SET else [item[SCORE_BYTES:] for item in items]
         for entry in others:
             names = list(scores(call, entry, names))
-        count, low, page = count + len(names), items[-1] + b"\0", page * 4
+        count += len(names)
+        low = items[-1] + b"\0"
+        page_size *= 4
     return min(count, limit)
 
 
 # -- rows -------------------------------------------------------------------------------------------------------------
 def scores(call: Call, entry: Entry, names: Sequence[bytes] | None = None) -> dict[bytes, float]:
-    """Return the scores of these members, or of all. The members of a plain set have the score 1."""
+    """Return the scores of these members, or of all. The members of an unsorted set have the score 1."""
     if names is None:
         items = Ranked(call, entry).between()
         return dict.fromkeys(items, 1.0) if entry.kind == SET else dict(scored(items))
@@ -347,7 +396,7 @@ def _items(members: dict[bytes, float]) -> list[bytes]:
 
 
 def _reply(call: Call, items: list[bytes], with_scores: bool) -> Reply:
-    return call.pairs(scored(items)) if with_scores else [item[8:] for item in items]
+    return call.pairs(scored(items)) if with_scores else [item[SCORE_BYTES:] for item in items]
 
 
 def _remove(call: Call, entry: Entry, items: list[bytes], event: bytes) -> int:

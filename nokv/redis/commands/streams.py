@@ -1,4 +1,8 @@
-"""Streams: adding, trimming and reading. `groups.py` has the other commands of consumer groups. Pure."""
+"""Streams: adding, trimming and reading. `groups.py` has the other commands of consumer groups. Pure.
+
+A message id is one integer here, with the milliseconds in its upper 64 bits and the sequence in the lower ones. So `id
++ 1` is the next possible id. `storage/stream.py` has the rows.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,8 @@ family = Family("stream")
 
 _TRIM_USAGE = "MAXLEN|MINID [=|~] threshold [LIMIT count]"
 _STREAMS_USAGE = "STREAMS key [key ...] id [id ...]"
+_ROUGH_TRIM_LIMIT = 100 * TRIM_MULTIPLE
+"""As in Redis, a trim with `~` and without LIMIT removes at most a hundred nodes' worth of messages."""
 
 
 def find_stream(call: Call, key: bytes) -> Stream | None:
@@ -36,27 +42,32 @@ def find_stream(call: Call, key: bytes) -> Stream | None:
 
 def find_group(call: Call, key: bytes, name: bytes, context: str = "") -> OpenGroup:
     stream = find_stream(call, key)
-    if stream is None or (readers := stream.group(name)) is None:
+    if stream is None or (group := stream.group(name)) is None:
         raise CommandError(f"NOGROUP No such key '{quoted(key)}' or consumer group '{quoted(name)}'{context}")
-    return readers
+    return group
 
 
 class _Trim:
-    """The options of XADD and XTRIM. `rest` begins with the first word that is not an option."""
+    """The options of XADD and XTRIM. `remaining_words` begins with the first word that is not an option."""
 
     def __init__(self, words: Sequence[bytes]) -> None:
-        self.strategy, self.threshold, self.roughly, self.creates = b"", 0, False, True
-        self.limit: int | None = None
+        self.strategy = b""  # MAXLEN or MINID; empty if nothing is trimmed
+        self.threshold = 0  # the length for MAXLEN, or the id for MINID
+        self.roughly = False  # the threshold follows a ~
+        self.limit: int | None = None  # 0 means no limit
+        self.creates = True  # there is no NOMKSTREAM
         at = 0
         while at < len(words):
-            name, more = words[at].upper(), len(words) - at - 1
-            if name in (b"MAXLEN", b"MINID") and more:
+            name, following = words[at].upper(), len(words) - at - 1
+            if name in (b"MAXLEN", b"MINID") and following:
                 if self.strategy:
                     raise CommandError("ERR syntax error, MAXLEN and MINID options at the same time are not compatible")
-                at += 2 if more > 1 and words[at + 1] in (b"~", b"=") else 1
-                self.strategy, self.roughly = name, words[at - 1] == b"~"
+                has_operator = following > 1 and words[at + 1] in (b"~", b"=")
+                self.strategy = name
+                self.roughly = has_operator and words[at + 1] == b"~"
+                at += 2 if has_operator else 1
                 self.threshold = parse_id(words[at]) if name == b"MINID" else self._size(name, words[at])
-            elif name == b"LIMIT" and more:
+            elif name == b"LIMIT" and following:
                 at += 1
                 self.limit = self._size(name, words[at])
             elif name == b"NOMKSTREAM":
@@ -64,7 +75,7 @@ class _Trim:
             else:
                 break
             at += 1
-        self.rest = words[at:]
+        self.remaining_words = words[at:]
 
     @staticmethod
     def _size(name: bytes, word: bytes) -> int:
@@ -81,16 +92,21 @@ class _Trim:
             raise CommandError("ERR syntax error, LIMIT cannot be used without the special ~ option")
 
     def apply(self, stream: Stream) -> int:
+        """Remove the oldest messages as the options demand, and return their number."""
+        # At most `count` messages are removed, and none with an id above `last`.
         size = stream.entry.size
-        count, last = (
-            (max(size - self.threshold, 0), ID_MAX) if self.strategy == b"MAXLEN" else (size, self.threshold - 1)
-        )
-        if self.roughly:
-            count = min(count, 100 * TRIM_MULTIPLE if self.limit is None else self.limit or size)
-        if not (count := self._rounded(count, size)):
+        if self.strategy == b"MAXLEN":
+            count, last = max(size - self.threshold, 0), ID_MAX
+        else:
+            count, last = size, self.threshold - 1
+        if self.roughly and self.limit != 0:
+            count = min(count, self.limit or _ROUGH_TRIM_LIMIT)
+        count = self._rounded(count, size)
+        if not count:
             return 0
+
         ids = list(islice(stream.ids(last), count))
-        del ids[self._rounded(len(ids), size) :]
+        del ids[self._rounded(len(ids), size) :]  # MINID may have found fewer.
         for id_ in ids:
             stream.remove(id_)
         if ids:
@@ -99,14 +115,16 @@ class _Trim:
         return len(ids)
 
     def _rounded(self, count: int, size: int) -> int:
-        """With `~`, messages are removed in multiples, as Redis removes whole nodes."""
+        """Round a count down for `~`, as Redis removes only whole nodes. All of a stream's messages may be removed."""
         return count - count % TRIM_MULTIPLE if self.roughly and count < size else count
 
 
 @family.writes(f"XADD key [NOMKSTREAM] [{_TRIM_USAGE}] *|id field value [field value ...]", shortcut=xadd_shortcut)
 def xadd(call: Call, key: bytes, *words: bytes) -> Reply:
     trim = _Trim(words)
-    wanted, *fields = trim.rest or [b"*"]
+    wanted, *fields = trim.remaining_words or [b"*"]
+
+    # The new message gets the first id from `lowest` to `highest` that is above the stream's last one.
     if wanted == b"*":
         lowest, highest = call.now_ms << 64, ID_MAX
     elif wanted.endswith(b"-*"):
@@ -114,6 +132,7 @@ def xadd(call: Call, key: bytes, *words: bytes) -> Reply:
         highest = lowest | SEQUENCE_MAX
     else:
         lowest = highest = parse_id(wanted)
+
     trim.check(required=False)
     if not fields or len(fields) % 2:
         raise wrong_arity("xadd")
@@ -126,6 +145,7 @@ def xadd(call: Call, key: bytes, *words: bytes) -> Reply:
         raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
     if stream.last >= highest:
         raise CommandError("ERR The ID specified in XADD is equal or smaller than the target stream top item")
+
     stream.add(max(lowest, stream.last + 1), fields)
     stream.save(b"xadd")
     if trim.strategy:
@@ -136,7 +156,7 @@ def xadd(call: Call, key: bytes, *words: bytes) -> Reply:
 @family.writes(f"XTRIM key {_TRIM_USAGE}", shortcut=xtrim_shortcut)
 def xtrim(call: Call, key: bytes, *words: bytes) -> Reply:
     trim = _Trim(words)
-    if trim.rest or not trim.creates:
+    if trim.remaining_words or not trim.creates:
         raise syntax_error()
     trim.check(required=True)
     stream = find_stream(call, key)
@@ -147,15 +167,15 @@ def xtrim(call: Call, key: bytes, *words: bytes) -> Reply:
 def xdel(call: Call, key: bytes, *words: bytes) -> Reply:
     if (stream := find_stream(call, key)) is None:
         return 0
-    found = [id_ for id_ in set(map(parse_id, words)) if stream.get(id_)]
-    for id_ in found:
+    deleted = [id_ for id_ in set(map(parse_id, words)) if stream.get(id_)]
+    for id_ in deleted:
         stream.remove(id_)
-    if found:
-        stream.last_deleted = max(stream.last_deleted, *found)
-        if call.state.has_peers:
+    if deleted:
+        stream.last_deleted = max(stream.last_deleted, *deleted)
+        if call.state.has_peers:  # Only a cluster keeps a floor, and finding the first message costs a scan.
             stream.set_floor(stream.first() or stream.last)
         stream.save(b"xdel")
-    return len(found)
+    return len(deleted)
 
 
 @family.writes("XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]")
@@ -174,7 +194,7 @@ def xsetid(call: Call, key: bytes, word: bytes, *words: bytes) -> Reply:
         if added < stream.entry.size:
             raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
         stream.added = added
-    if last < stream.last:
+    if last < stream.last:  # New messages may now get ids below the floor.
         stream.set_floor(0)
     stream.last, stream.last_deleted = last, deleted or stream.last_deleted
     stream.save(b"xsetid", quietly=True)
@@ -189,7 +209,9 @@ def xlen(call: Call, key: bytes) -> Reply:
 @family.reads("XRANGE key start end [COUNT count]", reverse=False)
 @family.reads("XREVRANGE key end start [COUNT count]", reverse=True)
 def xrange(call: Call, key: bytes, *words: bytes, reverse: bool) -> Reply:
-    first, last, count = parse_bound(words[reverse], upper=False), parse_bound(words[not reverse], upper=True), None
+    start, end = (words[1], words[0]) if reverse else words[:2]
+    first, last = parse_bound(start, upper=False), parse_bound(end, upper=True)
+    count = None
     for _, (value,) in options(words[2:], {b"COUNT": 1}):
         count = max(integer(value), 0)
     if (stream := find_stream(call, key)) is None:
@@ -202,10 +224,11 @@ class _Read:
 
     def __init__(self, words: Sequence[bytes], *, grouped: bool) -> None:
         self.count: int | None = None
-        self.wait_ms: int | None = None
-        self.group: Sequence[bytes] = ()
-        self.acknowledges = True
-        at = 0
+        self.wait_ms: int | None = None  # None without BLOCK; 0 means to wait forever
+        self.group_name = self.consumer = b""
+        self.acknowledges = True  # there is no NOACK, so delivered messages become pending
+        has_group = False
+        at = 0  # the position of the current option
         for name, values in options(words, {b"COUNT": 1, b"BLOCK": 1, b"GROUP": 2, b"NOACK": 0, b"STREAMS": 1}):
             if name == b"STREAMS":
                 break
@@ -221,21 +244,25 @@ class _Read:
                     f"ERR The {name.decode()} option is only supported by XREADGROUP. You called XREAD instead."
                 )
             elif name == b"GROUP":
-                self.group = values
+                self.group_name, self.consumer = values
+                has_group = True
             else:
                 self.acknowledges = False
-        else:
+        else:  # STREAMS is missing.
             raise syntax_error()
-        rest = words[at + 1 :]
-        if len(rest) % 2:
+
+        keys_and_ids = words[at + 1 :]
+        key_count, is_unbalanced = divmod(len(keys_and_ids), 2)
+        if is_unbalanced:
             raise CommandError(
                 "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
             )
-        if grouped and not self.group:
+        if grouped and not has_group:
             raise CommandError("ERR Missing GROUP option for XREADGROUP")
-        self.keys, self.ids = rest[: len(rest) // 2], rest[len(rest) // 2 :]
+        self.keys, self.ids = keys_and_ids[:key_count], keys_and_ids[key_count:]
 
     def reply(self, call: Call, found: list[tuple[bytes, Reply]], ids: Sequence[bytes] = ()) -> Reply:
+        """Return the messages that were found, by key, or else block. `ids` replace those of a blocked request."""
         if found:
             return dict(found) if call.protocol == 3 else found
         return NULL_ARRAY if self.wait_ms is None else call.block(self.keys, STREAM, self.wait_ms, ids)
@@ -243,8 +270,11 @@ class _Read:
 
 @family.reads(f"XREAD [COUNT count] [BLOCK milliseconds] {_STREAMS_USAGE}", "blocking")
 def xread(call: Call, *words: bytes) -> Reply:
-    read, found, ids = _Read(words, grouped=False), [], []
+    read = _Read(words, grouped=False)
+    found = []
+    ids = []  # `$` is resolved now. Otherwise each later attempt would skip the messages that it is waiting for.
     for key, word in zip(read.keys, read.ids, strict=True):
+        # An absent key is read as an empty stream, which is not saved.
         stream = Stream(call, call.first_of([key], STREAM) or call.replace(key, STREAM, None))
         if word == b">":
             raise CommandError(
@@ -266,37 +296,43 @@ def xreadgroup(call: Call, *words: bytes) -> Reply:
         if call.was_blocked:
             if (entry := call.first_of([key], STREAM)) is None:
                 raise CommandError("UNBLOCKED the stream key no longer exists")
-            if Stream(call, entry).group(read.group[0]) is None:
+            if Stream(call, entry).group(read.group_name) is None:
                 raise CommandError("NOGROUP the consumer group this client was blocked on no longer exists")
-        readers = find_group(call, key, read.group[0], " in XREADGROUP with GROUP option")
+        group = find_group(call, key, read.group_name, " in XREADGROUP with GROUP option")
         if word == b"$":
             raise CommandError(
                 "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this "
                 "consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return "
                 "an empty result set."
             )
-        messages = _deliver(call, readers, read) if word == b">" else _redeliver(call, readers, read, parse_id(word))
+        messages = _deliver(call, group, read) if word == b">" else _redeliver(call, group, read, parse_id(word))
+        # As in Redis, a read of the consumer's history lists the stream even if it has no messages.
         if messages or word != b">":
             found.append((key, messages))
-            readers.seen(read.group[1])
-            readers.save()
+            group.seen(read.consumer)
+            group.save()
     return read.reply(call, found)
 
 
-def _deliver(call: Call, readers: OpenGroup, read: _Read) -> Reply:
-    messages = readers.stream.range(readers.delivered + 1, ID_MAX, read.count)
-    earlier = dict(readers.all_pending(messages[0][0], messages[-1][0])) if messages else {}
-    for id_, _ in messages:
-        readers.advance(id_)
+def _deliver(call: Call, group: OpenGroup, read: _Read) -> Reply:
+    """Hand the consumer the messages that the group has not delivered yet."""
+    messages = group.stream.range(group.delivered + 1, ID_MAX, read.count)
+    ids = [id_ for id_, _ in messages]
+    # After XGROUP SETID has moved the group back, some of these messages may be pending already.
+    earlier = dict(group.all_pending(ids[0], ids[-1])) if ids else {}
+    for id_ in ids:
+        group.advance(id_)
         if read.acknowledges:
-            readers.assign(id_, earlier.get(id_), Pending(read.group[1], call.now_ms, 1))
+            group.assign(id_, earlier.get(id_), Pending(read.consumer, call.now_ms, 1))
     return shown(messages)
 
 
-def _redeliver(call: Call, readers: OpenGroup, read: _Read, after: int) -> Reply:
+def _redeliver(call: Call, group: OpenGroup, read: _Read, after: int) -> Reply:
+    """Hand the consumer its own pending messages again. One that was deleted is listed without its fields."""
+    consumer = group.seen(read.consumer)
     messages = []
-    for id_, old in list(islice(readers.all_pending(after + 1, ID_MAX, readers.seen(read.group[1])), read.count)):
-        if fields := readers.stream.get(id_):
-            readers.assign(id_, old, Pending(old.consumer, call.now_ms, old.deliveries + 1))
+    for id_, old in list(islice(group.all_pending(after + 1, ID_MAX, consumer), read.count)):
+        if fields := group.stream.get(id_):
+            group.assign(id_, old, Pending(old.consumer, call.now_ms, old.deliveries + 1))
         messages.append((show(id_), fields or NULL_ARRAY))
     return messages

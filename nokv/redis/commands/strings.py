@@ -117,6 +117,7 @@ def incrbyfloat(call: Call, key: bytes, amount: bytes) -> Reply:
 
 
 def float_sum(left: bytes, right: bytes, not_a_float: str) -> bytes:
+    """Add two numbers that are given as text. `not_a_float` is the error for a text that is no number."""
     if not (total := add_floats(left, right)):
         raise CommandError(not_a_float if total is None else "ERR increment would produce NaN or Infinity")
     return total

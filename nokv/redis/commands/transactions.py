@@ -63,6 +63,7 @@ def exec_(client: Client) -> Reply:
 
 
 def _settle(results: list[Reply], client: Client) -> Reply:
+    """Return the reply of EXEC, after running the parts of its commands that had to wait for the commit."""
     replies = [client.settled(result) for result in results]
 
     async def gather() -> Reply:
@@ -101,15 +102,20 @@ def _watch(versions: dict[bytes, KeyVersion], client: Client) -> Reply:
 
 
 def _version(call: Call, key: bytes, *, marks: bool) -> KeyVersion:
-    step, row = call.step, WATCH_MARKERS + bytes([call.db]) + key
+    """Return the present version of a key. With `marks`, an absent key on a cluster gets a marker that will last."""
+    step = call.step
     entry, swap = call.find(key), step.get(SWAPS + bytes([call.db]))
     if entry is not None or not call.state.has_peers:
         return KeyVersion(None if entry is None else entry.version_token, None, swap)
+
+    # A marker is an id and its end. A renewal keeps the id, so that it fails no other client's EXEC.
+    row = WATCH_MARKERS + bytes([call.db]) + key
     marker = step.get(row) or b""
     until_ms = int.from_bytes(marker[ID_BYTES:])
     marker_id = marker[:ID_BYTES] if until_ms >= call.now_ms else None
     if marks and until_ms < call.now_ms + MARKER_MS:
-        marker_id, until_ms = marker_id or call.state.new_id(), call.now_ms + 2 * MARKER_MS
+        marker_id = marker_id or call.state.new_id()
+        until_ms = call.now_ms + 2 * MARKER_MS
         step.put(row, marker_id + u64(until_ms))
         if int.from_bytes(step.get(WATCHED_UNTIL) or b"") < until_ms:  # only until then do writers look for markers
             step.put(WATCHED_UNTIL, u64(until_ms + MARKER_MS))

@@ -24,9 +24,12 @@ MEMORY_BYTES_MAX = 512 << 20
 LOOP_US_MAX = 100_000
 """A step with a script that takes longer is run again on a thread, so that SCRIPT KILL can be served."""
 _SHA1HEX, _LOG = 3, 4  # the kinds of host calls in lua_library.h
+_LOG_LEVELS = {b"0": logging.DEBUG, b"1": logging.DEBUG, b"2": logging.INFO, b"3": logging.WARNING}
 
 
 class Interpreter(LuaState):
+    """A Lua interpreter with the time limits of a gateway, and the less common functions of the table `redis`."""
+
     def __init__(self) -> None:
         try:
             from lupa import lua51
@@ -36,10 +39,11 @@ class Interpreter(LuaState):
         super().__init__(lua51.__file__, files(__package__).joinpath("sandbox.lua").read_bytes(), MEMORY_BYTES_MAX)
 
     def check_time(self) -> None:
+        """Raise if the script must stop. Its limit counts processor time, so waiting for rows does not use it up."""
         call: Call = self.call
         self.began_s = self.began_s or time.thread_time()
         spent_s = time.thread_time() - self.began_s
-        self.is_slow = spent_s * 1e6 > LOOP_US_MAX / 2
+        self.is_slow = spent_s * 1e6 > LOOP_US_MAX / 2  # Its next run then begins on a thread.
         if self.killed:
             raise LimitError("ERR Script killed by user with SCRIPT KILL, and undone")
         if spent_s * 1000 > call.state.settings.script_ms_max:
@@ -51,10 +55,10 @@ class Interpreter(LuaState):
         if kind == _SHA1HEX:
             return digest_of(words[0]) if len(words) == 1 else CommandError("ERR wrong number of arguments")
         if kind == _LOG:
-            if len(words) < 2 or words[0] not in (b"0", b"1", b"2", b"3"):
+            if len(words) < 2 or words[0] not in _LOG_LEVELS:
                 return CommandError("ERR redis.log() requires a level and a message.")
-            if not self.call.lacks_rows():
-                logger.log(10 * max(int(words[0]), 1), "script: %r", b" ".join(words[1:]))
+            if not self.call.lacks_rows():  # A dry run is repeated, and would log twice.
+                logger.log(_LOG_LEVELS[words[0]], "script: %r", b" ".join(words[1:]))
             return None
         if not words:
             return CommandError("ERR Please specify at least one argument for this redis lib call")
@@ -90,7 +94,8 @@ def load(call: Call, source: bytes, *, permanent: bool) -> Script:
     On a cluster, a script that is not `permanent` shares its row with others, so that EVAL cannot fill the store."""
     script = _remember(call, digest_of(source), source)
     if call.state.has_peers and (permanent or script.generation != _generation(call)):
-        row = _rows(call, script.digest)[not permanent]
+        own_row, shared_row = _rows(call, script.digest)
+        row = own_row if permanent else shared_row
         if call.step.get(row) != source:
             call.step.put(row, source)
         _note_stored(call, script, row)
@@ -98,13 +103,16 @@ def load(call: Call, source: bytes, *, permanent: bool) -> Script:
 
 
 def find(call: Call, digest: bytes) -> Script | None:
+    """Return the script with this digest, or None. On a cluster, one in memory counts only in the present
+    generation."""
     script = call.state.scripts.get(digest)
     if script is not None and (not call.state.has_peers or script.generation == _generation(call)):
         return _remember(call, digest, script.source)
     rows = _rows(call, digest) if call.state.has_peers else []
     for row, source in zip(rows, call.step.get_many(rows), strict=True):
         if source is not None and digest_of(source) == digest:
-            _note_stored(call, script := _remember(call, digest, source), row)
+            script = _remember(call, digest, source)
+            _note_stored(call, script, row)
             return script
     return None
 

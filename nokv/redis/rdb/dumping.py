@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any
 
 from nokv._ext.redis import strings
-from nokv._ext.redis.containers import FIELDS
+from nokv._ext.redis.containers import FIELDS, MESSAGES
 from nokv._ext.redis.keyspace import Entry, Space, decode_head
 from nokv._ext.redis.ranks import ITEMS, score_of
 from nokv._ext.redis.snapshot import Scan, SnapshotRows
@@ -74,18 +74,20 @@ def _fetch_small_collections(call: Call, entries: list[Entry]) -> None:
 
 
 def stored_key(call: Call, db: int, entry: Entry) -> Key:
-    expiring = entry.field_expiry_ms and call.step.scan(*span(entry.rows + BY_TIME), limit=1)
-    size, field_expiry_ms = entry.size, entry.field_expiry_ms if expiring else 0
-    return Key(db, entry.key, entry.kind, entry.expires_ms, _items(call, entry), size, field_expiry_ms)
+    """Return one key, whose items are read when they are iterated."""
+    # The head's time may be left over from fields that no longer expire.
+    has_expiring = entry.field_expiry_ms and call.step.scan(*span(entry.rows + BY_TIME), limit=1)
+    field_expiry_ms = entry.field_expiry_ms if has_expiring else 0
+    return Key(db, entry.key, entry.kind, entry.expires_ms, _items(call, entry), entry.size, field_expiry_ms)
 
 
 def has_expiring_fields(call: Call) -> bool:
-    if call.version() == 1:
+    if call.version() < layout.EXPIRING_FIELDS_VERSION:
         return False
     for db, space in enumerate(layout.decode_catalog(call.step.get(layout.CATALOG))):
         # The index also has hashes whose expiring fields were deleted or made persistent.
         for row, _ in call.step.walk(*span(space.field_expiries)):
-            name = row[len(space.field_expiries) + 8 :]
+            name = row[len(space.field_expiries) + layout.TIME_BYTES :]
             head = call.step.get(space.heads + name)
             if head is not None and stored_key(call, db, decode_head(space, name, head)).field_expiry_ms:
                 return True
@@ -108,7 +110,7 @@ def _items(call: Call, entry: Entry) -> Iterator[Any]:
     if entry.kind == SET:
         return (member for member, _ in _rows(call, entry, ITEMS))
     if entry.kind == ZSET:
-        return ((item[8:], score_of(item)) for item, _ in _rows(call, entry, ITEMS))
+        return ((item[layout.SCORE_BYTES :], score_of(item)) for item, _ in _rows(call, entry, ITEMS))
     return _stream(call, entry)
 
 
@@ -125,7 +127,7 @@ def _rows(call: Call, entry: Entry, tag: bytes) -> Iterator[Pair]:
 
 def _stream(call: Call, entry: Entry) -> Iterator[Any]:
     stream = Stream(call, entry)
-    for id_, fields in _rows(call, entry, b"e"):
+    for id_, fields in _rows(call, entry, MESSAGES):
         yield int.from_bytes(id_), layout.unpack(MESSAGE_FIELDS, fields)
     yield Totals(stream.last, stream.last_deleted, stream.added)
     for readers in stream.groups():

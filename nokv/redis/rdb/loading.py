@@ -19,19 +19,23 @@ from nokv._ext.redis.ranks import ITEMS, SCORES, Ranked, item_of, zset_change
 from nokv.errors import Unavailable
 from nokv.redis.core.call import Call
 from nokv.redis.rdb.keys import ConsumerGroup, Key, Totals
+from nokv.redis.storage import layout
 from nokv.redis.storage.field_expiry import set_expiry
 from nokv.redis.storage.layout import DATABASES, HASH, LIST, SET, STREAM, STRING, TYPE_NAMES, ZSET
-from nokv.redis.storage.stream import Group, OpenGroup, Stream
+from nokv.redis.storage.stream import MESSAGE_ID_BYTES, Group, OpenGroup, Stream
 
 STEP_BYTES = 1 << 20
 ITEM_BYTES = 1 << 10
 """Each item counts this much more than its size, so that a step has at most about a thousand items."""
 GROWING = b"nokv-import:"
+"""The prefix of the name under which a large key grows."""
 GROWING_MS = 3_600_000
 
 
 @dataclass(slots=True)
 class Survey:
+    """The result of the first reading of a file: the number of keys of each type, and those that are not stored."""
+
     types: Counter[str] = field(default_factory=Counter)
     expired: int = 0
     left_out: dict[tuple[int, bytes], str] = field(default_factory=dict)
@@ -40,6 +44,8 @@ class Survey:
 
 @dataclass(slots=True)
 class Part:
+    """The items of one key that one step stores. A small key has one part, which is its `first` and its `last`."""
+
     key: Key
     items: list[Any]
     first: bool
@@ -59,6 +65,7 @@ def survey(keys: Iterable[Key], now_ms: int) -> Survey:
 
 
 def _obstacle(key: Key) -> str:
+    """Return why a key cannot be stored, or "". The reader knows that only when it has read the key's items."""
     if key.db >= DATABASES:
         return f"a database above {DATABASES - 1}"
     deque(key.items, maxlen=0)
@@ -66,6 +73,7 @@ def _obstacle(key: Key) -> str:
 
 
 def _item_bytes(kind: int, item: Any) -> int:
+    """Return the size of the strings in an item. `Key.items` describes the items of each kind."""
     if kind in (STRING, LIST, SET):
         return len(item)
     if kind != STREAM:
@@ -83,13 +91,15 @@ def steps(keys: Iterable[Key], found: Survey, now_ms: int, step_bytes: int = STE
         if size >= step_bytes:
             yield step
             step, size = [], 0
-        step.append(part := Part(key, [], True, True))
+        part = Part(key, [], first=True, last=True)
+        step.append(part)
         size += len(key.name) + ITEM_BYTES
         for item in _small_items(key.items) if key.kind == STREAM else key.items:
-            if size >= 2 * step_bytes and part.items:
+            if size >= 2 * step_bytes and part.items:  # With this much room, a key of up to one step is never cut.
                 part.last = False
                 yield step
-                step, size = [part := Part(key, [], False, True)], 0
+                part = Part(key, [], first=False, last=True)
+                step, size = [part], 0
             part.items.append(item)
             size += _item_bytes(key.kind, item) + ITEM_BYTES
     if step:
@@ -97,21 +107,24 @@ def steps(keys: Iterable[Key], found: Survey, now_ms: int, step_bytes: int = STE
 
 
 def _small_items(items: Iterable[Any]) -> Iterator[Any]:
-    """A group becomes one item for each pending message and each consumer, because it may have millions."""
+    """Yield a stream's items, with one for each pending message and consumer, because a group may have millions."""
     for item in items:
         if not isinstance(item, ConsumerGroup):
             yield item
             continue
-        yield (bare := replace(item, consumers={}, pending={}))
+        bare = replace(item, consumers={}, pending={})
+        yield bare
         yield from (replace(bare, pending={id_: pending}) for id_, pending in item.pending.items())
         yield from (replace(bare, consumers={name: seen_ms}) for name, seen_ms in item.consumers.items())
 
 
 def store(parts: list[Part], call: Call) -> None:
+    """Store the parts of one step."""
     growing = GROWING + call.state.name.hex().encode()
     call.step.prefetch([call.spaces[part.key.db].heads + part.key.name for part in parts])
     for part in parts:
-        key, call.step.moved_bytes = part.key, 0
+        key = part.key
+        call.step.moved_bytes = 0  # The limit for one command applies to each part by itself.
         name = key.name if part.first and part.last else growing
         call.select(key.db)
         entry = call.find(name)
@@ -120,7 +133,7 @@ def store(parts: list[Part], call: Call) -> None:
         elif entry is None:
             raise Unavailable(f"the first part of {key.name[:64]!r} was deleted meanwhile", hint="import again")
         add_items(call, entry, part.items)
-        if part.last and not part.first:
+        if part.last and not part.first:  # The key is complete, so it gets its real name.
             call.remove_head(entry)
             if old := call.find(key.name):
                 call.remove(old)
@@ -144,7 +157,7 @@ def add_items(call: Call, entry: Entry, items: list[Any]) -> None:
     elif entry.kind == HASH:
         hash_put(call, entry, tuple(word for item in items for word in item[:2]))
         for name, _, at_ms in (item for item in items if len(item) == 3):
-            call.require_version(2)
+            call.require_version(layout.EXPIRING_FIELDS_VERSION)
             set_expiry(call, entry, name, at_ms)
     else:
         stream = Stream(call, entry)
@@ -162,7 +175,9 @@ def _add_to_group(stream: Stream, group: ConsumerGroup) -> None:
     """Add consumers and pending messages. XCLAIM would not do, because a deleted message can be pending."""
     if (readers := stream.group(group.name)) is None:
         read = stream.added_until(group.delivered) if group.read is None else group.read
-        readers = OpenGroup(stream, Group(group.name, stream.new_number(), group.delivered.to_bytes(16), read))
+        readers = OpenGroup(
+            stream, Group(group.name, stream.new_number(), group.delivered.to_bytes(MESSAGE_ID_BYTES), read)
+        )
     for id_, pending in group.pending.items():
         readers.assign(id_, None, pending)
     for name, seen_ms in group.consumers.items():

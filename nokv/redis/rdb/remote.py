@@ -17,7 +17,10 @@ from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.redis.rdb.keys import Key
 from nokv.redis.rdb.writer import restore_payload
 
+DEFAULT_PORT = 6379
 LINE_BYTES_MAX = 1 << 16
+SIZE_DIGITS_MAX = 18
+INFO_SIZE_DIGITS_MAX = 7  # The reply to INFO is kept in memory, so it must be smaller than 10 MB.
 PIECE_BYTES = 1 << 20
 PIPELINE_MAX = 500
 TLS_OPTIONS = frozenset({"ssl_ca_certs", "ssl_certfile", "ssl_keyfile"})
@@ -33,11 +36,12 @@ class Remote:
     def __init__(self, url: str, password: bytes, timeout_s: float) -> None:
         try:
             self._url = parts = urlsplit(url)
-            self._address = parts.hostname or "", parts.port or 6379
+            self._address = parts.hostname or "", parts.port or DEFAULT_PORT
         except ValueError:
             raise UsageError("that is not a Redis address", hint=URL_HINT) from None
         is_unix = parts.scheme == "unix"
-        if not (parts.path if is_unix else parts.scheme in ("redis", "rediss") and parts.hostname):
+        names_server = parts.path if is_unix else (parts.scheme in ("redis", "rediss") and parts.hostname)
+        if not names_server:
             raise UsageError("that is not a Redis address", hint=URL_HINT)
         if not is_unix and parts.path.strip("/"):
             raise UsageError("all databases are copied, and keep their numbers", hint="leave the /NUMBER out")
@@ -97,6 +101,7 @@ class Remote:
         return self._line(words[0].decode())
 
     def _line(self, what: str) -> bytes:
+        """Return the next reply line without its type and its end. An error reply is raised as a refusal of `what`."""
         while (line := self._input.readline(LINE_BYTES_MAX)) == b"\n":  # Redis sends these while it makes the copy
             pass
         if not line.endswith(b"\r\n") or line[:1] not in b"+-$:":
@@ -106,14 +111,17 @@ class Remote:
         hint = "if it allows no replicas, import a backup file of it" if what == "SYNC" else ""
         if line.startswith((b"-NOAUTH", b"-WRONGPASS")):
             hint = "put its password into REDISCLI_AUTH, or into the address"
-        raise PreconditionFailed(f"Redis at {self.name} refused {what}: {repr(line[1:-2][:300])[2:-1]}", hint=hint)
+        reason = repr(line[1:-2][:300])[2:-1]  # with escapes for control characters, but without b'' around it
+        raise PreconditionFailed(f"Redis at {self.name} refused {what}: {reason}", hint=hint)
 
-    def _pieces(self, size: bytes) -> Iterator[bytes]:
-        if not size.isdigit() or len(size) > 18:
+    def _pieces(self, size: bytes, digits_max: int = SIZE_DIGITS_MAX) -> Iterator[bytes]:
+        """Yield the string whose size the last line has announced."""
+        if not size.isdigit() or len(size) > digits_max:
             raise ConnectionError("it does not answer as Redis does")
         left = int(size)
         while left:
-            yield (piece := self._piece(left))
+            piece = self._piece(left)
+            yield piece
             left -= len(piece)
 
     def _piece(self, most: int) -> bytes:
@@ -124,8 +132,8 @@ class Remote:
     def info(self) -> dict[str, str]:
         with self._typed_errors():
             size = self._call(b"INFO")
-            text = b"".join(self._pieces(size if len(size) < 8 else b"")).decode("latin-1")
-            self._input.read(2)
+            text = b"".join(self._pieces(size, INFO_SIZE_DIGITS_MAX)).decode("latin-1")
+            self._input.read(len(b"\r\n"))
         return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
 
     def full_copy(self) -> Iterator[bytes]:
@@ -139,11 +147,15 @@ class Remote:
             if not size.startswith(b"EOF:"):
                 yield from self._pieces(size)
                 return
-            mark, held = size[4:], b""  # a diskless Redis sends no size, and ends the data with this mark
-            while (end := (held := held + self._piece(PIECE_BYTES)).find(mark)) < 0:
-                yield held[: -len(mark)]
-                held = held[-len(mark) :]
-            yield held[:end]
+
+            # A diskless Redis sends no size, and ends the data with a mark. That may span two pieces, so the last
+            # bytes of each are kept back.
+            mark = size.removeprefix(b"EOF:")
+            data = self._piece(PIECE_BYTES)
+            while (end := data.find(mark)) < 0:
+                yield data[: -len(mark)]
+                data = data[-len(mark) :] + self._piece(PIECE_BYTES)
+            yield data[:end]
 
     def restore(self, keys: Iterable[Key], *, for_valkey: bool = False) -> None:
         """Send the keys with RESTORE. Each one replaces an existing key of the same name."""
@@ -173,13 +185,14 @@ class Remote:
             yield from absent
 
     def _select(self, db: int) -> None:
-        """Wait for the reply, because after a refusal the following keys would go to the wrong database."""
+        """Select a database and wait for the reply, because after a refusal keys would go to the wrong one."""
         if db != self._db:
             with self._typed_errors():
                 self._call(b"SELECT", b"%d" % db)
             self._db = db
 
     def _finish(self, names: list[bytes]) -> None:
+        """Send the buffered RESTORE commands of these keys, check their replies, and empty `names`."""
         with self._typed_errors():
             self._socket.sendall(self._output.take())
             for name in names:

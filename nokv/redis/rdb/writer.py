@@ -1,6 +1,6 @@
 """Writes keys as an RDB file of Redis 7.0, or one by one as RESTORE takes them. Pure.
 
-Collections get the plain encodings, which can be written member by member. Redis packs small ones when it loads them.
+Collections are written unpacked, which can be done member by member. Redis packs small ones when it loads them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from nokv._ext.redis.strings import STRING_BYTES_LIMIT
 from nokv.errors import NotSupported
 from nokv.redis.rdb.keys import SAME_FIELDS, Code, ConsumerGroup, Key, crc64
 from nokv.redis.storage.layout import HASH, LIST, SET, STREAM, STRING, ZSET
-from nokv.redis.storage.stream import SEQUENCE_MAX, UNKNOWN, Message
+from nokv.redis.storage.stream import MESSAGE_ID_BYTES, SEQUENCE_MAX, UNKNOWN, Message
 
 VERSION = 10
 EXPIRING_FIELDS_VERSION = 12
@@ -26,6 +26,9 @@ BUFFER_BYTES = 1 << 20
 DISPUTED_BYTES = frozenset({16_378, 2_097_146})
 """Redis 7.0 and 8.8 pack a string of such a length in different ways, and 8.8 cannot read that of 7.0."""
 _CODES = {STRING: Code.STRING, LIST: Code.LIST, SET: Code.SET, ZSET: Code.ZSET, HASH: Code.HASH, STREAM: Code.STREAM_2}
+_DUMP_TRAILER_BYTES = 10  # the version and the checksum
+_LISTPACK_HEADER = struct.Struct("<IH")  # the total size, and the number of elements
+_LISTPACK_END = b"\xff"
 _time = struct.Struct("<q").pack
 
 
@@ -34,7 +37,8 @@ def write_rdb(keys: Iterable[Key], write: Callable[[bytes], object], *, expiring
     for piece in _records(keys, EXPIRING_FIELDS_VERSION if expiring_fields else VERSION):
         buffer += piece
         if len(buffer) >= BUFFER_BYTES:
-            write(data := bytes(buffer))
+            data = bytes(buffer)
+            write(data)
             checksum = crc64(data, checksum)
             buffer.clear()
     write(_sealed(bytes(buffer), checksum))
@@ -49,7 +53,7 @@ def restore_payload(key: Key, *, for_valkey: bool = False) -> bytes:
     buffer = bytearray([code])
     for piece in pieces:
         buffer += piece
-        if len(buffer) + 10 > STRING_BYTES_LIMIT:
+        if len(buffer) + _DUMP_TRAILER_BYTES > STRING_BYTES_LIMIT:
             raise NotSupported(f"the key {key.name[:64]!r} is too large for RESTORE", hint="export to a file")
     return _sealed(bytes(buffer + struct.pack("<H", version)), 0)
 
@@ -65,6 +69,7 @@ def _code(key: Key) -> int:
 
 
 def _sealed(data: bytes, checksum: int) -> bytes:
+    """Return the last `data` with the checksum of everything, given the `checksum` of what came before."""
     return data + struct.pack("<Q", crc64(data, checksum))
 
 
@@ -73,7 +78,8 @@ def _records(keys: Iterable[Key], version: int) -> Iterator[bytes]:
     db = None
     for key in keys:
         if key.db != db:
-            yield bytes([Code.SELECT]) + _length(db := key.db)
+            db = key.db
+            yield bytes([Code.SELECT]) + _length(db)
         if key.expires_ms:
             yield bytes([Code.EXPIRY_MS]) + _time(key.expires_ms)
         yield bytes([_code(key)]) + _string(key.name)
@@ -82,6 +88,7 @@ def _records(keys: Iterable[Key], version: int) -> Iterator[bytes]:
 
 
 def _length(number: int) -> bytes:
+    """Encode a number as a length. Its first bits tell whether it has 6, 14, 32 or 64 bits."""
     if number < 1 << 6:
         return number.to_bytes(1)
     if number < 1 << 14:
@@ -104,6 +111,7 @@ def _value(key: Key) -> Iterator[bytes]:
     if key.field_expiry_ms:
         yield _time(key.field_expiry_ms) + _length(key.size)
         for field, value, *at_ms in key.items:
+            # An expiry is 0 for none, and otherwise 1 more than its distance from the earliest one.
             yield _length(at_ms[0] - key.field_expiry_ms + 1 if at_ms else 0) + _string(field) + _string(value)
         return
     yield _length(key.size)
@@ -118,12 +126,15 @@ def _value(key: Key) -> Iterator[bytes]:
 
 
 def _stream(key: Key) -> Iterator[bytes]:
-    items, starts, first = iter(key.items), range(0, key.size, NODE_MESSAGES), 0
+    items = iter(key.items)
+    starts = range(0, key.size, NODE_MESSAGES)
+    first = 0
     yield _length(len(starts))
     for start in starts:
         messages = list(islice(items, min(NODE_MESSAGES, key.size - start)))
-        first = first or messages[0][0]
-        yield _string(messages[0][0].to_bytes(16)) + _string(_node(messages))
+        base, _ = messages[0]
+        first = first or base
+        yield _string(base.to_bytes(MESSAGE_ID_BYTES)) + _string(_node(messages))
     totals, *groups = items
     yield _length(key.size) + _id(totals.last) + _id(first) + _id(totals.last_deleted) + _length(totals.added)
     yield _length(len(groups))
@@ -136,34 +147,40 @@ def _group(group: ConsumerGroup) -> Iterator[bytes]:
     yield _string(group.name) + _id(group.delivered) + _length(read & SEQUENCE_MAX) + _length(len(group.pending))
     owned: dict[bytes, list[bytes]] = {name: [] for name in group.consumers}
     for id_, pending in group.pending.items():
-        owned[pending.consumer].append(id_.to_bytes(16))
-        yield id_.to_bytes(16) + _time(pending.delivered_ms) + _length(pending.deliveries)
+        owned[pending.consumer].append(id_.to_bytes(MESSAGE_ID_BYTES))
+        yield id_.to_bytes(MESSAGE_ID_BYTES) + _time(pending.delivered_ms) + _length(pending.deliveries)
     yield _length(len(owned))
     for name, ids in owned.items():
         yield _string(name) + _time(group.consumers[name]) + _length(len(ids)) + b"".join(ids)
 
 
 def _node(messages: list[Message]) -> bytes:
-    """Encode the messages as one listpack. Each message ends with the number of its elements."""
-    base, names = messages[0][0], messages[0][1][::2]
+    """Encode the messages as one listpack. `reader._messages` reads it."""
+    # The header: the numbers of live and of deleted messages, and the first message's field names, which a 0 ends.
+    base, first_fields = messages[0]
+    names = first_fields[::2]
     elements: list[int | bytes] = [len(messages), 0, len(names), *names, 0]
     for id_, fields in messages:
-        same = fields[::2] == names
-        body: list[int | bytes] = [*fields[1::2]] if same else [len(fields) // 2, *fields]
-        elements += [SAME_FIELDS * same, (id_ >> 64) - (base >> 64), (id_ - base) & SEQUENCE_MAX, *body, len(body) + 3]
-    packed = b"".join(map(_element, elements))
-    return struct.pack("<IH", len(packed) + 7, min(len(elements), 0xFFFF)) + packed + b"\xff"
+        has_same_names = fields[::2] == names
+        start = [SAME_FIELDS if has_same_names else 0, (id_ >> 64) - (base >> 64), (id_ - base) & SEQUENCE_MAX]
+        body: list[int | bytes] = [*fields[1::2]] if has_same_names else [len(fields) // 2, *fields]
+        elements += [*start, *body, len(start) + len(body)]
+    packed = b"".join(map(_element, elements)) + _LISTPACK_END
+    count = min(len(elements), 0xFFFF)  # The highest count means that the elements have to be counted.
+    return _LISTPACK_HEADER.pack(_LISTPACK_HEADER.size + len(packed), count) + packed
 
 
 def _element(value: int | bytes) -> bytes:
-    if isinstance(value, bytes):
+    """Encode an element of a listpack. Its first bits tell its form, and it ends with its own size."""
+    if isinstance(value, bytes):  # a string with a length of 6 or 32 bits
         data = (bytes([0x80 | len(value)]) if len(value) < 64 else struct.pack("<BI", 0xF0, len(value))) + value
-    elif value < 1 << 12:
+    elif value < 1 << 12:  # a number of 7 bits, or a signed one of 13
         data = bytes([value]) if value < 128 else (0xC000 | value).to_bytes(2)
-    else:
+    else:  # a number of 64 bits
         data = struct.pack("<BQ", 0xF4, value)
     size = len(data)
     if size < 128:
         return data + bytes([size])
-    top = 7 * (back_length_bytes(size) - 1)
-    return data + bytes(size >> shift & 127 | 128 * (shift < top) for shift in range(top, -1, -7))
+    # The size is read backwards, in groups of seven bits. Each group but the first has its high bit set.
+    first, *others = ((size >> 7 * group) & 0x7F for group in reversed(range(back_length_bytes(size))))
+    return data + bytes([first, *(0x80 | bits for bits in others)])

@@ -36,9 +36,11 @@ from nokv.redis.storage.layout import (
 OUT_OF_MEMORY = "OOM command not allowed when used memory > 'maxmemory'."
 HEAD_BYTES = 32
 ROW_BYTES = 12
+"""What a head, and each other row of a key, count beside their names and values."""
 COMPARED_AT_ONCE_MAX = 4096
 PIECE_BYTES_MAX = 1 << 20
-_HEAD_HEADER_BYTES = 13
+SCANNED_SAMPLES_MAX = 16  # More samples are read in pages, because their rows may be large.
+_HEAD_HEADER_BYTES = 13  # A short string's value follows this much of its head.
 _SIZES = b"b"
 _TAGS = {HASH: FIELDS, SET: ITEMS, ZSET: ITEMS, LIST: b"", STREAM: MESSAGES}
 
@@ -117,7 +119,7 @@ def record_growth(before: Step, writes: Mapping[bytes, bytes | None], slot: byte
         rows = written[first : first + COMPARED_AT_ONCE_MAX]
         before.prefetch(rows)
         for row in rows:
-            before.moved_bytes = 0
+            before.moved_bytes = 0  # These reads are not subject to the limit for one command.
             growth[row[:SECTION_AT]] += row_bytes(row, writes[row]) - row_bytes(row, before.get(row))
     changes = {size_row(prefix, slot): change for prefix, change in growth.items() if change}
     return growth.total(), [(row, encode_size(decode_size(before.get(row)) + changes[row])) for row in changes]
@@ -142,8 +144,10 @@ def estimated_bytes(keyspace: Keyspace, entry: Entry, samples: int) -> int:
     start, end = span(entry.rows + _TAGS[entry.kind])
     total = count = 0
     step = keyspace.step
-    for row, value in step.scan(start, end, limit=samples) if 0 < samples <= 16 else step.walk(start, end):
-        total, count = total + ROW_BYTES + len(row) - len(start) + len(value), count + 1
+    rows = step.scan(start, end, limit=samples) if 0 < samples <= SCANNED_SAMPLES_MAX else step.walk(start, end)
+    for row, value in rows:
+        total += ROW_BYTES + len(row) - len(start) + len(value)
+        count += 1
         if count == samples:
             break
     rows_per_member = 2 if entry.kind == ZSET else 1

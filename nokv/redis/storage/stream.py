@@ -1,6 +1,16 @@
 """The rows of a stream: its messages, its groups, their consumers and their pending messages. Pure.
 
-An id is one integer here: the milliseconds in the upper 64 bits, and the sequence in the lower ones.
+An id is one integer here: the milliseconds in the upper 64 bits, and the sequence in the lower ones. The head has
+the last id and the counters. These rows follow the key's prefix:
+
+    e ID                     the fields of a message
+    l                        on a cluster: an id below which there is no message
+    g NAME                   a `Group`
+    r GROUP c NAME           a `Consumer`
+    r GROUP p CONSUMER ID    a `Pending` message. It is stored twice: for its consumer, and for consumer 0, the group
+
+GROUP and CONSUMER are numbers that the stream never gives out again, so the rows of a destroyed group can be left to
+the sweeper.
 """
 
 from __future__ import annotations
@@ -18,6 +28,7 @@ from nokv.redis.storage.layout import pack, span, u64, unpack
 
 SEQUENCE_MAX = (1 << 64) - 1
 ID_MAX = (1 << 128) - 1
+MESSAGE_ID_BYTES = 16
 UNKNOWN = -1
 INVALID_ID = "ERR Invalid stream ID specified as stream command argument"
 _ID = re.compile(rb"\s*\+?(\d{1,60})(?:-\+?(\d{1,60}))?")
@@ -70,7 +81,9 @@ def parse_bound(word: bytes, *, upper: bool) -> int:
     """Return the first or the last id that belongs to a range."""
     if word in (b"-", b"+"):
         return 0 if word == b"-" else ID_MAX
-    id_ = parse_id(word.removeprefix(b"("), SEQUENCE_MAX * upper) + word.startswith(b"(") * (-1 if upper else 1)
+    id_ = parse_id(word.removeprefix(b"("), SEQUENCE_MAX if upper else 0)
+    if word.startswith(b"("):  # The id itself is excluded.
+        id_ += -1 if upper else 1
     if not 0 <= id_ <= ID_MAX:
         raise CommandError(f"ERR invalid {'end' if upper else 'start'} ID for the interval")
     return id_
@@ -85,10 +98,18 @@ def shown(messages: Sequence[Message]) -> list[tuple[bytes, list[bytes]]]:
 
 
 def _bounds(prefix: bytes, first: int, last: int) -> tuple[bytes, bytes]:
-    return (prefix, prefix) if first > last else (prefix + first.to_bytes(16), prefix + last.to_bytes(16) + b"\0")
+    """Return the range of the rows with ids from `first` to `last`. It is empty if `last` is lower, such as -1."""
+    if first > last:
+        return prefix, prefix
+    return prefix + first.to_bytes(MESSAGE_ID_BYTES), prefix + last.to_bytes(MESSAGE_ID_BYTES) + b"\0"
 
 
 class Stream:
+    """One stream, with the numbers of its head unpacked. `save` stores them again.
+
+    `last` is the highest id that was ever added, `last_deleted` the highest that XDEL has removed, and `added` the
+    number of all messages that were ever added."""
+
     def __init__(self, keyspace: Keyspace, entry: Entry) -> None:
         self.keyspace = keyspace
         self.entry = entry
@@ -105,13 +126,15 @@ class Stream:
         self.keyspace.save(self.entry, event, new_version=not quietly)
 
     def new_number(self) -> int:
+        """Return an unused number for a group or a consumer."""
         self._numbers += 1
         return self._numbers
 
     def add(self, id_: int, fields: Sequence[bytes]) -> None:
         stream_append(self.keyspace, self.entry, id_ >> 64, id_ & SEQUENCE_MAX, fields)
         self._first = None
-        self.last, self.added = id_, self.added + 1
+        self.last = id_
+        self.added += 1
 
     def remove(self, id_: int) -> None:
         self._step.delete(self._row(id_))
@@ -121,7 +144,7 @@ class Stream:
     def set_floor(self, id_: int) -> None:
         """Note that no message has a lower id, so that scans on a cluster need not step over trimmed messages."""
         if self.keyspace.state.has_peers or not id_:
-            self._step.put(self.entry.rows + b"l", id_.to_bytes(16) if id_ else None)
+            self._step.put(self.entry.rows + b"l", id_.to_bytes(MESSAGE_ID_BYTES) if id_ else None)
 
     def _message_bounds(self, first: int, last: int) -> tuple[bytes, bytes]:
         if self.keyspace.state.has_peers and self.entry.size:
@@ -133,9 +156,10 @@ class Stream:
         return None if row is None else unpack(MESSAGE_FIELDS, row)
 
     def ids(self, last: int = ID_MAX) -> Iterator[int]:
-        return (int.from_bytes(row[-16:]) for row, _ in self._step.walk(*self._message_bounds(0, last)))
+        return (int.from_bytes(row[-MESSAGE_ID_BYTES:]) for row, _ in self._step.walk(*self._message_bounds(0, last)))
 
     def first(self) -> int:
+        """Return the id of the first message, or 0 if there is none."""
         if self._first is None:
             self._first = next(self.ids(), 0)
         return self._first
@@ -143,17 +167,20 @@ class Stream:
     def range(self, first: int, last: int, limit: int | None, *, reverse: bool = False) -> list[Message]:
         bounds = self._message_bounds(first, min(last, self.last))
         rows = self._step.scan(*bounds, reverse=reverse, limit=limit)
-        return [(int.from_bytes(row[-16:]), unpack(MESSAGE_FIELDS, fields)) for row, fields in rows]
+        return [(int.from_bytes(row[-MESSAGE_ID_BYTES:]), unpack(MESSAGE_FIELDS, fields)) for row, fields in rows]
 
     def has_gap_from(self, id_: int) -> bool:
         """Return True if a message from this id on may have been deleted."""
-        return self.entry.size > 0 and 0 < self.last_deleted >= id_ and self.first() <= self.last_deleted
+        if not self.entry.size or not self.last_deleted:
+            return False
+        return self.last_deleted >= id_ and self.last_deleted >= self.first()
 
     def added_until(self, id_: int) -> int:
         """Return how many messages were ever added up to this id, or UNKNOWN."""
         if not self.added or id_ == self.last or (not self.entry.size and id_ < self.last):
             return self.added
         first = self.first()
+        # The size tells how many messages came before the first one, but only if none has been deleted behind it.
         if id_ > first or self.last_deleted >= first:
             return UNKNOWN
         return self.added - self.entry.size + (id_ == first)
@@ -166,7 +193,7 @@ class Stream:
         return [OpenGroup(self, unpack(_GROUP, row)) for _, row in self._step.scan(*span(self.entry.rows + b"g"))]
 
     def _row(self, id_: int) -> bytes:
-        return self.entry.rows + MESSAGES + id_.to_bytes(16)
+        return self.entry.rows + MESSAGES + id_.to_bytes(MESSAGE_ID_BYTES)
 
 
 class OpenGroup:
@@ -182,7 +209,7 @@ class OpenGroup:
         self._consumers: dict[bytes, Consumer] = {}
 
     def save(self) -> None:
-        self.group.delivered = self.delivered.to_bytes(16)
+        self.group.delivered = self.delivered.to_bytes(MESSAGE_ID_BYTES)
         self._step.put(self._row, pack(self.group))
         for name, consumer in self._consumers.items():
             self._step.put(self._rows + b"c" + name, pack(consumer))
@@ -192,12 +219,14 @@ class OpenGroup:
         self.stream.keyspace.discard(self._rows)
 
     def lag(self) -> int | None:
+        """Return how many messages the group has yet to deliver, or None if deletions make that unknown."""
         stream, read = self.stream, self.group.read
         if not stream.added or read == UNKNOWN or stream.has_gap_from(self.delivered):
             read = stream.added_until(self.delivered)
         return None if read == UNKNOWN else stream.added - read
 
     def advance(self, id_: int) -> None:
+        """Note that the message with this id, the next one of the stream, has been delivered."""
         counted = self.group.read != UNKNOWN and not self.stream.has_gap_from(id_)
         self.group.read = self.group.read + 1 if counted else self.stream.added_until(id_)
         self.delivered = id_
@@ -225,17 +254,19 @@ class OpenGroup:
         self._step.delete(self._rows + b"c" + consumer.name)
 
     def pending(self, id_: int) -> Pending | None:
-        row = self._step.get(self._list(None) + id_.to_bytes(16))
+        row = self._step.get(self._list(None) + id_.to_bytes(MESSAGE_ID_BYTES))
         return None if row is None else unpack(_PENDING, row)
 
     def all_pending(
         self, first: int, last: int, consumer: Consumer | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[int, Pending]]:
+        """Return the pending messages with ids from `first` to `last`, of one consumer or of the whole group."""
         last = last if (consumer or self.group).pending else -1  # spares a scan over acknowledged messages
         rows = self._step.walk(*_bounds(self._list(consumer), first, last), reverse=reverse)
-        return ((int.from_bytes(row[-16:]), unpack(_PENDING, value)) for row, value in rows)
+        return ((int.from_bytes(row[-MESSAGE_ID_BYTES:]), unpack(_PENDING, value)) for row, value in rows)
 
     def assign(self, id_: int, old: Pending | None, new: Pending) -> None:
+        """Make a message pending for `new.consumer`. `old` says for whom it has been pending, if at all."""
         if old is not None:
             self.release(id_, old)
         self._write(id_, self.seen(new.consumer), pack(new), 1)
@@ -247,9 +278,10 @@ class OpenGroup:
 
     def _write(self, id_: int, consumer: Consumer, value: bytes | None, change: int) -> None:
         for owner in (None, consumer):
-            self._step.put(self._list(owner) + id_.to_bytes(16), value)
+            self._step.put(self._list(owner) + id_.to_bytes(MESSAGE_ID_BYTES), value)
         consumer.pending += change
         self.group.pending += change
 
     def _list(self, consumer: Consumer | None) -> bytes:
+        """Return the prefix of a consumer's pending messages, or for None that of the whole group's."""
         return self._rows + b"p" + u64(consumer.number if consumer else 0)
