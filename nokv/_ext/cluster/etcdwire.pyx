@@ -17,11 +17,27 @@ from nokv._ext.base.codec cimport put_varint, varint_size
 from nokv.errors import Corruption
 
 cdef enum:
+    VARINT = 0              # the wire type of numbers
     SIZED = 2               # the wire type of bytes and messages
     FIELD_MAX = 15          # a tag has one byte
-    POSITION_BYTES = 12
+
+cdef enum:                  # the tags of the fields of a KeyValue
+    KEY_TAG = 1 << 3 | SIZED
+    CREATED_TAG = 2 << 3 | VARINT
+    MODIFIED_TAG = 3 << 3 | VARINT
+    VERSION_TAG = 4 << 3 | VARINT
+    VALUE_TAG = 5 << 3 | SIZED
+    LEASE_TAG = 6 << 3 | VARINT
+
+cdef enum:                  # the layout of a head and of a record's header, as HEAD and RECORD in nokv/etcd/core/keyspace.py
+    REVISION_BYTES = 8      # a position is a revision and an index
+    POSITION_BYTES = 12     # both begin with one
+    CREATED_AT = 12
+    VERSION_AT = 20
+    LEASE_AT = 28
     HEAD_BYTES = 36
-    RECORD_BYTES = 38       # the header of a record
+    KEY_SIZE_AT = 36        # only in a record
+    RECORD_BYTES = 38
 
 
 cdef struct KeyValue:
@@ -61,6 +77,7 @@ cdef inline uint8_t* put_bytes(uint8_t* out, uint8_t tag, const uint8_t* data, s
 
 
 cdef size_t size_of(const KeyValue* kv) noexcept:
+    """Return the encoded size. The key and three numbers are always there, each with a tag of one byte."""
     cdef size_t size = 4 + varint_size(kv.key_size) + kv.key_size
     size += varint_size(kv.created) + varint_size(kv.modified) + varint_size(kv.version)
     if kv.value_size:
@@ -69,11 +86,13 @@ cdef size_t size_of(const KeyValue* kv) noexcept:
 
 
 cdef uint8_t* put_key_value(uint8_t* out, const KeyValue* kv) noexcept:
-    out = put_bytes(out, 1 << 3 | SIZED, kv.key, kv.key_size)
-    out = put_number(put_number(put_number(out, 2 << 3, kv.created), 3 << 3, kv.modified), 4 << 3, kv.version)
+    out = put_bytes(out, KEY_TAG, kv.key, kv.key_size)
+    out = put_number(out, CREATED_TAG, kv.created)
+    out = put_number(out, MODIFIED_TAG, kv.modified)
+    out = put_number(out, VERSION_TAG, kv.version)
     if kv.value_size:
-        out = put_bytes(out, 5 << 3 | SIZED, kv.value, kv.value_size)
-    return put_number(out, 6 << 3, kv.lease) if kv.lease else out
+        out = put_bytes(out, VALUE_TAG, kv.value, kv.value_size)
+    return put_number(out, LEASE_TAG, kv.lease) if kv.lease else out
 
 
 def varint(value, /):
@@ -83,10 +102,10 @@ def varint(value, /):
 
 
 def number(int field, value, /):
-    """Encode an integer, enum or bool field."""
+    """Encode an integer, enum or bool field. As in protobuf, a value of 0 is left out."""
     cdef uint8_t[11] out
     cdef uint64_t bits = PyLong_AsUnsignedLongLongMask(value)
-    return out[:put_number(out, tag_of(field, 0), bits) - out] if bits else b""
+    return out[:put_number(out, tag_of(field, VARINT), bits) - out] if bits else b""
 
 
 def nested(int field, bytes data not None, /):
@@ -126,8 +145,8 @@ def pop_key_values(int field, list heads not None, get, Py_ssize_t keys_max, siz
             if not row or head is None or len(head) != HEAD_BYTES:
                 raise Corruption("the head of a key is malformed")
             kv.key, kv.key_size, kv.value_size = data_of(row) + 1, len(row) - 1, 0
-            kv.modified, kv.created = big_endian(data_of(head), 8), big_endian(data_of(head) + 12, 8)
-            kv.version, kv.lease = big_endian(data_of(head) + 20, 8), big_endian(data_of(head) + 28, 8)
+            kv.modified, kv.created = big_endian(data_of(head), REVISION_BYTES), big_endian(data_of(head) + CREATED_AT, 8)
+            kv.version, kv.lease = big_endian(data_of(head) + VERSION_AT, 8), big_endian(data_of(head) + LEASE_AT, 8)
             if get is not None:
                 memcpy(record_key + 1, data_of(head), POSITION_BYTES)
                 record = get(record_key[:1 + POSITION_BYTES])
@@ -136,7 +155,7 @@ def pop_key_values(int field, list heads not None, get, Py_ssize_t keys_max, siz
                     raise Corruption(f"the record of revision {kv.modified} is missing")
                 kv.value, kv.value_size = data_of(record) + size, len(record) - size
             size = size_of(&kv)
-            if not reserve(&out, 11 + size):
+            if not reserve(&out, 11 + size):    # a tag and a varint precede the message
                 raise MemoryError
             out.size = put_key_value(put_number(out.data + out.size, tag, size), &kv) - out.data
         return out.data[:out.size] if out.size else b""
@@ -147,17 +166,19 @@ def pop_key_values(int field, list heads not None, get, Py_ssize_t keys_max, siz
 def change_of(bytes row not None, bytes record not None, /):
     """Return the fields of a `Change` (nokv/etcd/core/dump.py) for a record and its row key."""
     cdef const uint8_t* p = data_of(record)
-    cdef size_t size = len(record), value_at = RECORD_BYTES + (big_endian(p + 36, 2) if size >= RECORD_BYTES else 0)
+    cdef size_t size = len(record)
+    cdef size_t value_at = RECORD_BYTES + (big_endian(p + KEY_SIZE_AT, 2) if size >= RECORD_BYTES else 0)
     if len(row) != 1 + POSITION_BYTES or size < value_at:
         raise Corruption("the record of a change is malformed")
-    cdef uint64_t version = big_endian(p + 20, 8)
+    cdef const uint8_t* position = data_of(row) + 1
+    cdef uint64_t version = big_endian(p + VERSION_AT, 8)
     return (
-        big_endian(data_of(row) + 1, 8),
-        big_endian(data_of(row) + 9, 4),
+        big_endian(position, REVISION_BYTES),
+        big_endian(position + REVISION_BYTES, POSITION_BYTES - REVISION_BYTES),
         p[RECORD_BYTES:value_at],
         version == 0,
         p[value_at:size],
-        big_endian(p + 12, 8),
+        big_endian(p + CREATED_AT, 8),
         version,
-        <int64_t>big_endian(p + 28, 8),
+        <int64_t>big_endian(p + LEASE_AT, 8),
     )

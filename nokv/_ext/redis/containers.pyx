@@ -17,7 +17,14 @@ from msgspec.msgpack import encode as pack
 from nokv._ext.redis.replies import NULL_ARRAY, CommandError
 
 cdef enum:
-    TRIMMED_TOGETHER = 100
+    TRIMMED_TOGETHER = 100              # `MAXLEN ~` removes multiples of this, which is the size of a node in Redis
+    NO_LENGTH = -1
+
+cdef enum:                              # indexes into `Entry.numbers`
+    FIRST_NUMBER = 0                    # of a list: the number in the row of its first element
+    LAST_MS = 0                         # of a stream: its last id, and how many messages were ever added
+    LAST_SEQUENCE = 1
+    MESSAGES_ADDED = 4
 
 FIELDS = b"f"
 MESSAGES = b"e"
@@ -29,15 +36,20 @@ cdef object wrong_arity(Executor call):
 
 
 # -- hashes -----------------------------------------------------------------------------------------------------------
+cdef inline bytes field_row(Entry entry, bytes field):
+    return joined(entry.rows, b"f", 1, field)
+
+
 cpdef Py_ssize_t hash_put(Keyspace call, Entry entry, tuple words, bint keeps_expiries=False) except -1:
     """Store (field, value, field, value, ...) and return the number of new fields. The caller saves the entry."""
     cdef Py_ssize_t at, added = 0
     cdef bint is_new = not entry.size
     cdef bytes row
     if len(words) > 2 and call.state.has_peers and not is_new:
-        call.step.prefetch([joined(entry.rows, b"f", 1, field) for field in words[::2]])
+        call.step.prefetch([field_row(entry, field) for field in words[::2]])
     for at in range(0, len(words), 2):
-        row = joined(entry.rows, b"f", 1, words[at])
+        row = field_row(entry, words[at])
+        # A new hash has no stored rows, but these words may name a field twice.
         if (call.step.writes.get(row) if is_new else call.step.get(row)) is None:
             added += 1
         elif entry.field_expiry_ms and not keeps_expiries:
@@ -68,7 +80,7 @@ def hmset(Executor call not None, bytes key not None, *words):
 def hincrby(Keyspace call not None, bytes key not None, bytes field not None, bytes amount not None):
     cdef int64_t before = 0, change = parse_integer(amount)
     cdef Entry entry = call.open_key(key, HASH)
-    cdef bytes old = call.step.get(joined(entry.rows, b"f", 1, field)) if entry.size else None
+    cdef bytes old = call.step.get(field_row(entry, field)) if entry.size else None
     if old is not None and not read_integer(old, len(old), &before):
         raise CommandError("ERR hash value is not an integer")
     cdef object total = checked_sum(before, change)
@@ -79,7 +91,7 @@ def hincrby(Keyspace call not None, bytes key not None, bytes field not None, by
 
 def hget(Keyspace call not None, bytes key not None, bytes field not None):
     cdef Entry entry = call.lookup_key(key, HASH)
-    return None if entry is None else call.step.get(joined(entry.rows, b"f", 1, field))
+    return None if entry is None else call.step.get(field_row(entry, field))
 
 
 def hmget(Keyspace call not None, bytes key not None, *fields):
@@ -90,26 +102,28 @@ def hgetall(Keyspace call not None, bytes key not None):
     cdef Entry entry = call.lookup_key(key, HASH)
     if entry is None:
         return {}
-    cdef Py_ssize_t skip = len(entry.rows) + 1
+    cdef Py_ssize_t skip = len(entry.rows) + 1          # the prefix and the tag `f`, after which `g` ends the range
     return {after(row, skip): value for row, value in call.step.scan(entry.rows + b"f", entry.rows + b"g")}
 
 
 # -- lists ------------------------------------------------------------------------------------------------------------
 cpdef bytes list_row(Entry entry, int64_t index):
-    return numbered(entry.rows, entry.numbers[0] + index, b"")
+    return numbered(entry.rows, entry.numbers[FIRST_NUMBER] + index, b"")
 
 
 cpdef int list_extend(Keyspace call, Entry entry, values, bint right) except -1:
     """Add elements at one end. The caller saves the entry."""
     for value in values:
-        entry.numbers[0] -= not right
+        if not right:
+            entry.numbers[FIRST_NUMBER] -= 1
         call.step.put(list_row(entry, entry.size if right else 0), value)
         entry.size += 1
     return 0
 
 
 cpdef list list_slice(Keyspace call, Entry entry, int64_t start, int64_t stop):
-    if stop == start + 1:
+    """Return the elements with start <= index < stop."""
+    if stop == start + 1:               # a get is cheaper than a scan
         return [call.step.get(list_row(entry, start))]
     return call.step.scan_values(list_row(entry, start), list_row(entry, stop))
 
@@ -119,7 +133,8 @@ cpdef int list_cut(Keyspace call, Entry entry, int64_t count, bint right) except
     for _ in range(count):
         entry.size -= 1
         call.step.put(list_row(entry, entry.size if right else 0), None)
-        entry.numbers[0] += not right
+        if not right:
+            entry.numbers[FIRST_NUMBER] += 1
     return 0
 
 
@@ -157,6 +172,7 @@ cdef object push(Keyspace call, bytes key, tuple values, bint right):
 
 
 cdef object pop(Executor call, bytes key, tuple words, bint right):
+    """Run LPOP or RPOP. With a count in `words`, the reply is an array."""
     cdef int64_t count = 1
     if len(words) > 1:
         raise wrong_arity(call)
@@ -200,44 +216,50 @@ def lrange(Keyspace call not None, bytes key not None, bytes first not None, byt
 # -- streams ----------------------------------------------------------------------------------------------------------
 cpdef int stream_append(Keyspace call, Entry entry, uint64_t ms, uint64_t sequence, fields) except -1:
     """Add a message with an id above all others. The caller saves the entry."""
-    cdef char[17] name
+    cdef char[17] name                  # the tag, the milliseconds and the sequence
     name[0] = c'e'
     store_number(&name[1], ms, 8)
     store_number(&name[9], sequence, 8)
-    call.step.put(joined(entry.rows, name, 17, b""), pack(fields))
-    entry.numbers[0], entry.numbers[1] = ms, sequence
-    entry.numbers[4] += 1
+    call.step.put(joined(entry.rows, name, sizeof(name), b""), pack(fields))
+    entry.numbers[LAST_MS], entry.numbers[LAST_SEQUENCE] = ms, sequence
+    entry.numbers[MESSAGES_ADDED] += 1
     entry.size += 1
     return 0
 
 
 cdef int64_t rough_length(tuple words) except -2:
-    """Return the count if the words begin with `MAXLEN ~ count` and it is positive. Otherwise return -1."""
+    """Return the count if the words begin with `MAXLEN ~ count` and it is positive. Otherwise return NO_LENGTH."""
     cdef int64_t longest = 0
     if len(words) < 3 or not is_word(words[0], b"maxlen") or words[1] != b"~":
-        return -1
-    return longest if read_integer(<bytes?>words[2], len(words[2]), &longest) and longest > 0 else -1
+        return NO_LENGTH
+    return longest if read_integer(<bytes?>words[2], len(words[2]), &longest) and longest > 0 else NO_LENGTH
 
 
 def xadd_shortcut(Keyspace call not None, bytes key not None, *words):
     """Run `XADD key [MAXLEN ~ count] * field value ...` unless it has to trim. Return NotImplemented otherwise."""
-    cdef int64_t longest = rough_length(words) if len(words) > 5 else -1
-    cdef Py_ssize_t at = 0 if longest < 0 else 3
-    cdef char[41] text
-    if words[at] != b"*" or (len(words) - at) % 2 == 0:
+    cdef int64_t longest = rough_length(words) if len(words) > 5 else NO_LENGTH
+    cdef Py_ssize_t id_at = 0 if longest == NO_LENGTH else 3
+    if words[id_at] != b"*" or (len(words) - id_at - 1) % 2:
         return NotImplemented
     cdef Entry entry = call.open_key(key, STREAM)
-    cdef uint64_t ms = max(<uint64_t>call.step.now_ms, entry.numbers[0])
-    if entry.numbers[1] == UINT64_MAX or (at and entry.size + 1 - longest >= TRIMMED_TOGETHER):
+    cdef bint must_trim = longest != NO_LENGTH and entry.size + 1 - longest >= TRIMMED_TOGETHER
+    if must_trim or entry.numbers[LAST_SEQUENCE] == UINT64_MAX:
         return NotImplemented
-    stream_append(call, entry, ms, entry.numbers[1] + 1 if ms == entry.numbers[0] else 0, words[at + 1:])
+
+    # The id must rise even if the clock has gone back.
+    cdef uint64_t ms = max(<uint64_t>call.step.now_ms, entry.numbers[LAST_MS])
+    cdef uint64_t sequence = entry.numbers[LAST_SEQUENCE] + 1 if ms == entry.numbers[LAST_MS] else 0
+    stream_append(call, entry, ms, sequence, words[id_at + 1:])
     call.save_key(entry, b"xadd", True)
-    at = write_decimal(text, ms)
-    text[at] = c'-'
-    return text[:at + 1 + write_decimal(&text[at + 1], entry.numbers[1])]
+
+    cdef char[41] text                  # two numbers of up to 20 digits, and a hyphen
+    cdef Py_ssize_t size = write_decimal(text, ms)
+    text[size] = c'-'
+    size += 1 + write_decimal(&text[size + 1], sequence)
+    return text[:size]
 
 
 def xtrim_shortcut(Keyspace call not None, bytes key not None, *words):
     """Run `XTRIM key MAXLEN ~ count` unless it has to trim. Return NotImplemented otherwise."""
-    cdef int64_t longest = rough_length(words) if len(words) == 3 else -1
-    return 0 if longest > 0 and call.open_key(key, STREAM).size - longest < TRIMMED_TOGETHER else NotImplemented
+    cdef int64_t longest = rough_length(words) if len(words) == 3 else NO_LENGTH
+    return 0 if longest != NO_LENGTH and call.open_key(key, STREAM).size - longest < TRIMMED_TOGETHER else NotImplemented

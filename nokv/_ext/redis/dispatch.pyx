@@ -34,7 +34,8 @@ cdef extern from "Python.h":
 
 cdef enum:
     ARGUMENTS_ON_STACK = 32
-    SPELLINGS_MAX = 4096
+    SPELLINGS_MAX = 4096                # further spellings of command names are converted to lower case each time
+    OVERSIZED_ROWS_VERSION = 2          # the format version that has rows with long keys or values in parts
     OUTPUT_BYTES_MAX = 65536            # a client's turn ends when its unsent replies exceed this
     FEW_ROWS = 16                       # a batch with at most this many rows may take FEW_ROWS_REQUESTS_MAX requests
     NO_LIMIT = -1                       # as a value of `loop_ns_max`
@@ -42,7 +43,7 @@ cdef enum:
     ROW_BYTES = 64                      # what a row takes in the memtable beside its key and value
 
 cdef int64_t TURN_NS = 2000000                  # after this time, the next client gets its turn
-cdef int64_t BATCH_BYTES_MAX = 262144
+cdef int64_t BATCH_BYTES_MAX = 262144           # the pending requests are committed at this size, or at this number:
 cdef Py_ssize_t BATCH_REQUESTS_MAX = 64
 cdef Py_ssize_t FEW_ROWS_REQUESTS_MAX = 1024    # requests that rewrite the same few rows gain from a longer batch
 _KNOBS = {
@@ -162,6 +163,7 @@ cdef class Executor(Keyspace):
         return self.execute(command, words)
 
     cdef object execute(self, CommandCore command, list words):
+        """Run a command as `attempt` does. A script's commands come here while the script's own call is on the stack."""
         cdef Savepoint before = savepoint_of(self)
         cdef tuple spaces_before = self.spaces
         cdef bint is_nested = self.depth > 0
@@ -215,6 +217,7 @@ cdef class Executor(Keyspace):
             self.counts_hits = False
             self.step.loop_ns_max = NO_LIMIT
 
+        # 4. Count it.
         finished_ns = monotonic_ns()
         record_stats(self, command, words, reply, finished_ns - began_ns)
         return reply
@@ -233,7 +236,7 @@ cdef class Executor(Keyspace):
             return self.step.writes
         rows, extended = self.step.stored_writes(self.state.new_id)
         if extended:
-            rows.update(self.require_version(2))
+            rows.update(self.require_version(OVERSIZED_ROWS_VERSION))
         return rows
 
     def write_to(self, db):
@@ -266,7 +269,7 @@ cdef int64_t settle_writes(Step step, Py_ssize_t savepoint) except -1:
         if type(previous) is bytes:
             size -= len(previous)
             step.undo[at + 1] = None
-        else:
+        else:                           # the step had no value for this row yet
             size += len(key)
     return max(size, 0)
 
@@ -376,6 +379,7 @@ cdef class FastPath:
 
     cdef bint enlist(self, Session client) except -1:
         """Leave the client's new input to `serve_ready`. Return False if it needs the general path."""
+        # The general path knows why a client waits, and handles logins, transactions and subscriptions.
         if client.busy or not client.writing or not client.parser.logged_in:
             return False
         if client.queued is not None or client.topics or client.ahead:
@@ -399,6 +403,7 @@ cdef class FastPath:
             must_wait = self.observer.directory.slow_job is not None    # a command is running on a thread
             try:
                 try:
+                    # A paused client takes no turn here, and `send_replies` passes it to the general path.
                     while at < len(ready) and self.served_count < BATCH_REQUESTS_MAX:
                         client = ready[at]
                         at += 1
@@ -437,14 +442,14 @@ cdef class FastPath:
     cdef int take_turn(self, Session client) except -1:
         """Run requests of one client. Note in `client.paused` or `client.ahead` why its turn has ended."""
         try:
-            left = self.run_requests(client)
+            outcome = self.run_requests(client)
         except ProtocolError as error:
-            left = error
+            outcome = error
         finally:
             self.call.client = None
-        client.paused = left is PAUSE
-        if left is not None and not client.paused:
-            client.ahead.append(left)
+        client.paused = outcome is PAUSE
+        if outcome is not None and not client.paused:
+            client.ahead.append(outcome)
         return 0
 
     cdef object run_requests(self, Session client):
@@ -453,17 +458,22 @@ cdef class FastPath:
         cdef SharedState state = call.state
         cdef CommandCore command
         cdef list words
+        cdef bint has_input
         cdef int64_t began_ns = monotonic_ns()
         cdef int64_t now_ns = began_ns
         cdef int64_t wall_offset_ns = wall_clock_ns() - began_ns        # the wall clock is read only once per turn
         call.client = client
         call.protocol = client.output.protocol
         while (words := client.parser.take()) is not None:
+
+            # 1. Leave the request to the general path unless it can be answered at once.
             command = find_command(words)
             if command is None or not command.direct or (state.throttled and command.writes):
                 return words
             client.last_command = command
             self.served_count += 1
+
+            # 2. Prepare the executor, and note how to take this client's replies back if the commit fails.
             if not self.pending_count:  # a new batch begins, and the general path may have changed these since the last one
                 call.spaces = state.spaces
                 call.events = state.events
@@ -474,13 +484,18 @@ cdef class FastPath:
                 client.db_before = client.db
             call.use(client.db)
             call.step.set_time((wall_offset_ns + now_ns) // 1000, now_ns)
+
+            # 3. Run the request. After a failed commit, the requeued requests must run before any later one.
             if not self.run_request(client, command, words):
                 return words
             if self.needs_commit() and not self.commit():
                 return PAUSE
+
+            # 4. End a turn that has taken long or has produced much output.
             now_ns = max(now_ns, finished_ns)
             if now_ns - began_ns > TURN_NS or client.output.buffer.size > OUTPUT_BYTES_MAX:
-                return PAUSE if client.parser.at != client.parser.buffer.size else None
+                has_input = client.parser.at != client.parser.buffer.size
+                return PAUSE if has_input else None
         return None
 
     cdef bint run_request(self, Session client, CommandCore command, list words) except -1:
@@ -502,6 +517,7 @@ cdef class FastPath:
             self.observer.count_error(reply)
         client.output.add(reply)
         client.db = call.db
+        # `undo` also has the writes of earlier pending requests, so a read that may have seen them becomes pending too.
         if call.step.undo or call.messages or call.slow:
             if not client.pending:
                 self.uncommitted.append(client)
@@ -529,6 +545,7 @@ cdef class FastPath:
             return True
         if self.pending_bytes > min(<int64_t>BATCH_BYTES_MAX, self.call.state.room_bytes):
             return True
+        # While writes are refused, each delete is committed at once, because it may end the refusal.
         return self.call.refusal is not None or self.is_observed()
 
     cdef bint commit(self) except -1:

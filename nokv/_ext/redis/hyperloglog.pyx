@@ -1,7 +1,16 @@
 """HyperLogLog counters in the string format of Redis, so that values can be imported and exported.
 
-A value is a 16-byte header and 16,384 registers. They are either packed into six bits each (dense) or run-length encoded
-(sparse). The estimate follows Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
+A counter has 16,384 registers. The hash of an element chooses one, and raises it to 1 more than the number of zeros at
+the low end of the hash's other bits. The estimate follows Otmar Ertl, "New cardinality estimation algorithms for
+HyperLogLog sketches" (2017).
+
+A value begins with a header of 16 bytes: `HYLL`, the encoding, three unused bytes, and a cached estimate whose highest
+bit marks it as stale. The *dense* encoding packs the registers into six bits each, beginning with the low bits of a
+byte. The *sparse* encoding is a sequence of codes, each of which stands for a run of registers:
+
+  00xxxxxx            x + 1 registers are 0
+  01xxxxxx yyyyyyyy   xy + 1 registers are 0
+  1vvvvvxx            x + 1 registers have the value v + 1
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
@@ -16,19 +25,30 @@ from nokv._ext.redis.replies import CommandError
 cdef enum:
     INDEX_BITS = 14
     REGISTERS = 16384
+    REGISTER_BITS = 6
+    REGISTER_MASK = 63
     HEADER_BYTES = 16
+    STALE = 0x80                        # in the last byte of the header
     DENSE_BYTES = 12288
-    SPARSE_BYTES_MAX = 3000
+    SPARSE_BYTES_MAX = 3000             # Redis's default of hll-sparse-max-bytes
+    VALUE_CODE = 0x80                   # the first bits of the sparse codes
+    LONG_ZEROS_CODE = 0x40
+    SHORT_ZEROS_MAX = 64
+    VALUE_RUN_MAX = 4
     SPARSE_VALUE_MAX = 32
     SPARSE_ELEMENTS_MAX = 16            # each one searches the counter, so unpacking it is faster for more
     ESTIMATES_MAX = 512
 
-cdef bytes EMPTY_COUNTER = b"HYLL\1" + bytes(10) + b"\x80\x7f\xff"
+cdef bytes DENSE = b"HYLL\0", SPARSE = b"HYLL\1"
+cdef bytes HEADER_END = bytes(10) + b"\x80"     # it marks the cached estimate as stale
+cdef bytes EMPTY_COUNTER = SPARSE + HEADER_END + b"\x7f\xff"    # one run of 16,384 zeros
 # The last counter that PFCOUNT saw at a key, and its estimate. Redis keeps that in the value, but a read must not write.
 cdef dict estimates = {}
 
 
 cdef uint64_t murmur64a(const uint8_t* data, size_t size) noexcept nogil:
+    """Return MurmurHash64A with the seed of Redis. Another hash would count the elements of an imported counter
+    twice."""
     cdef uint64_t factor = 0xC6A4A7935BD1E995ULL, word, digest = 0xADC83B19ULL ^ (size * factor)
     cdef size_t at, start
     for start in range(0, size, 8):
@@ -47,13 +67,17 @@ cdef inline uint8_t locate(bytes element, Py_ssize_t* index) noexcept:
     """Set the index of the element's register, and return the value that the register must at least have."""
     cdef uint64_t digest = murmur64a(<const uint8_t*>PyBytes_AS_STRING(element), len(element))
     cdef uint8_t zeros = 1
-    index[0], digest = digest % REGISTERS, digest >> INDEX_BITS | <uint64_t>1 << (64 - INDEX_BITS)
+    index[0] = digest % REGISTERS
+    digest = (digest >> INDEX_BITS) | (<uint64_t>1 << (64 - INDEX_BITS))        # the extra bit ends the loop
     while not digest & 1:
-        digest, zeros = digest >> 1, zeros + 1
+        digest >>= 1
+        zeros += 1
     return zeros
 
 
 cdef double sigma(double x) noexcept nogil:
+    """Return Ertl's correction for the share `x` of registers that are 0. Its series is summed until it stops
+    changing."""
     cdef double weight = 1, total = x, before = -1
     if x == 1:
         return INFINITY
@@ -65,6 +89,8 @@ cdef double sigma(double x) noexcept nogil:
 
 
 cdef double tau(double x) noexcept nogil:
+    """Return Ertl's correction for the registers that have the highest possible value. `x` is the share of the
+    others."""
     cdef double weight = 1, total = 1 - x, before = -1
     if x == 0 or x == 1:
         return 0
@@ -74,41 +100,62 @@ cdef double tau(double x) noexcept nogil:
     return total / 3
 
 
+cdef inline Py_ssize_t code_bytes(uint8_t first) noexcept nogil:
+    return 2 if LONG_ZEROS_CODE <= first < VALUE_CODE else 1
+
+
+cdef inline uint8_t code_value(uint8_t first) noexcept nogil:
+    """Return the value of the registers for which the sparse code with this first byte stands."""
+    return ((first >> 2) & 31) + 1 if first & VALUE_CODE else 0
+
+
+cdef inline Py_ssize_t code_run(const uint8_t* code) noexcept nogil:
+    """Return the number of registers for which a sparse code stands."""
+    if code[0] & VALUE_CODE:
+        return (code[0] & 3) + 1
+    if code[0] & LONG_ZEROS_CODE:
+        return ((code[0] & 63) << 8 | code[1]) + 1
+    return code[0] + 1
+
+
 cdef class Sketch:
     """The registers of one counter, which start empty."""
 
     cdef uint8_t[REGISTERS] registers
-    cdef bint dense
+    cdef bint dense                     # as in Redis, a counter that was dense once is never stored as sparse again
 
     def merge(self, bytes value not None):
         """Add everything that a stored counter has counted. Raise CommandError if `value` is no counter."""
-        cdef const uint8_t* data = value
-        cdef Py_ssize_t size = len(value), at = HEADER_BYTES, index = 0, run, four, offset
-        cdef uint8_t code, found
-        if size < HEADER_BYTES or value[:4] != b"HYLL" or data[4] > 1 or (not data[4] and size != at + DENSE_BYTES):
+        if len(value) == HEADER_BYTES + DENSE_BYTES and value.startswith(DENSE):
+            self.merge_dense(value)
+        elif len(value) >= HEADER_BYTES and value.startswith(SPARSE):
+            self.merge_sparse(value, len(value))
+        else:
             raise CommandError("WRONGTYPE Key is not a valid HyperLogLog string value.")
-        if not data[4]:
-            self.dense = True
-            for index in range(0, REGISTERS, 4):
-                four, at = data[at] | data[at + 1] << 8 | data[at + 2] << 16, at + 3
-                for offset in range(4):
-                    self.registers[index + offset] = max(self.registers[index + offset], <uint8_t>(four >> 6 * offset & 63))
-            return
-        while at < size:
-            code, found = data[at], 0
-            if code & 0x80:
-                run, found = (code & 3) + 1, (code >> 2 & 31) + 1
-            elif code & 0x40:
-                at += 1
-                run = ((code & 63) << 8 | data[at]) + 1
-            else:
-                run = code + 1
-            if found and index + run <= REGISTERS:
-                for offset in range(index, index + run):
-                    self.registers[offset] = max(self.registers[offset], found)
-            at, index = at + 1, index + run
-        if index != REGISTERS or at != size:
+
+    cdef void merge_dense(self, const uint8_t* data) noexcept:
+        cdef Py_ssize_t at = HEADER_BYTES, first, index, packed
+        self.dense = True
+        for first in range(0, REGISTERS, 4):    # three bytes hold four registers
+            packed = data[at] | data[at + 1] << 8 | data[at + 2] << 16
+            at += 3
+            for index in range(first, first + 4):
+                self.registers[index] = max(self.registers[index], <uint8_t>(packed & REGISTER_MASK))
+                packed >>= REGISTER_BITS
+
+    cdef int merge_sparse(self, const uint8_t* data, Py_ssize_t size) except -1:
+        cdef Py_ssize_t at = HEADER_BYTES, first = 0, index, run
+        cdef uint8_t value
+        while at < size and at + code_bytes(data[at]) <= size:
+            run, value = code_run(&data[at]), code_value(data[at])
+            if value and first + run <= REGISTERS:
+                for index in range(first, first + run):
+                    self.registers[index] = max(self.registers[index], value)
+            first += run
+            at += code_bytes(data[at])
+        if first != REGISTERS or at != size:
             raise CommandError("INVALIDOBJ Corrupted HLL object detected")
+        return 0
 
     def add(self, elements):
         """Count these elements. Return True if a register has changed."""
@@ -119,11 +166,13 @@ cdef class Sketch:
         for element in elements:
             zeros = locate(element, &index)
             if zeros > self.registers[index]:
-                self.registers[index], changed = zeros, True
+                self.registers[index] = zeros
+                changed = True
         return changed
 
     def estimate(self):
-        cdef int[64] histogram
+        """Return the estimated number of distinct elements."""
+        cdef int[REGISTER_MASK + 1] histogram
         cdef int at
         cdef double size = REGISTERS
         memset(histogram, 0, sizeof(histogram))
@@ -132,40 +181,49 @@ cdef class Sketch:
         cdef double total = size * tau((size - histogram[65 - INDEX_BITS]) / size)
         for at in range(64 - INDEX_BITS, 0, -1):
             total = (total + histogram[at]) / 2
+        # The factor is 1 / (2 ln 2).
         return llround(0.721347520444481703680 * size * size / (total + size * sigma(histogram[0] / size)))
 
     def encode(self):
         """Return the string to store. Its header marks the cached estimate as stale."""
         cdef uint8_t[DENSE_BYTES + 1] body
         cdef Py_ssize_t index = 0, size = 0, run, bit
-        cdef uint8_t found
+        cdef uint8_t value
         cdef uint64_t empty = 0
+
+        # Try the sparse encoding, until a value or the size is too large for it. Zeros are skipped eight at a time.
         while not self.dense and index < REGISTERS:
-            found, run = self.registers[index], 1
-            while not found and index + run + 8 <= REGISTERS and not memcmp(&self.registers[index + run], &empty, 8):
+            value, run = self.registers[index], 1
+            while not value and index + run + 8 <= REGISTERS and not memcmp(&self.registers[index + run], &empty, 8):
                 run += 8
-            while index + run < REGISTERS and self.registers[index + run] == found and (not found or run < 4):
+            while index + run < REGISTERS and self.registers[index + run] == value and (not value or run < VALUE_RUN_MAX):
                 run += 1
-            index, size = index + run, size + write_run(&body[size], found, run)
-            self.dense = found > SPARSE_VALUE_MAX or HEADER_BYTES + size > SPARSE_BYTES_MAX
+            size += write_run(&body[size], value, run)
+            index += run
+            self.dense = value > SPARSE_VALUE_MAX or HEADER_BYTES + size > SPARSE_BYTES_MAX
+
         if self.dense:
             size = DENSE_BYTES
             memset(body, 0, sizeof(body))
-            for index in range(REGISTERS):
-                bit = 6 * index
-                body[bit // 8] |= self.registers[index] << bit % 8 & 255
+            for index in range(REGISTERS):      # a register may span two bytes, so `body` has one byte to spare
+                bit = REGISTER_BITS * index
+                body[bit // 8] |= (self.registers[index] << (bit % 8)) & 255
                 body[bit // 8 + 1] |= self.registers[index] >> (8 - bit % 8)
-        return (b"HYLL\0" if self.dense else b"HYLL\1") + bytes(10) + b"\x80" + (<char*>body)[:size]
+        return (DENSE if self.dense else SPARSE) + HEADER_END + (<char*>body)[:size]
 
 
 cdef inline Py_ssize_t write_run(uint8_t* out, uint8_t value, Py_ssize_t run) noexcept nogil:
     """Write the sparse code for `run` registers with this value, and return its size. Only zeros may run past 4."""
-    if not value and run > 64:
-        out[0], out[1] = 0x40 | (run - 1) >> 8, (run - 1) & 255
-        return 2
-    if run:
-        out[0] = 0x80 | (value - 1) << 2 | (run - 1) if value else run - 1
-    return run > 0
+    if run == 0:
+        return 0
+    if value:
+        out[0] = VALUE_CODE | (value - 1) << 2 | (run - 1)
+    elif run <= SHORT_ZEROS_MAX:
+        out[0] = run - 1
+    else:
+        out[0] = LONG_ZEROS_CODE | (run - 1) >> 8
+        out[1] = (run - 1) & 255
+    return code_bytes(out[0])
 
 
 cdef Py_ssize_t raise_sparse(uint8_t* data, Py_ssize_t size, Py_ssize_t index, uint8_t zeros) noexcept nogil:
@@ -174,34 +232,40 @@ cdef Py_ssize_t raise_sparse(uint8_t* data, Py_ssize_t size, Py_ssize_t index, u
     Return the new size, 0 if the register is high enough, or -1 if the counter ends before it."""
     cdef Py_ssize_t at = HEADER_BYTES, previous = HEADER_BYTES, width = 0, run = 0, count, _step
     cdef uint8_t[5] codes
-    cdef uint8_t code = 0, found
+    cdef uint8_t value
+
+    # 1. Find the code whose run has the register. `index` becomes its position in that run.
     while index >= run:
-        previous, at, index = at, at + width, index - run
-        if at >= size:
+        index -= run
+        previous = at
+        at += width
+        if at >= size or at + code_bytes(data[at]) > size:
             return -1
-        code = data[at]
-        width = 2 if code >> 6 == 1 else 1
-        if at + width > size:
-            return -1
-        run = 1 + (code & 3 if code & 0x80 else (code & 63) << 8 | data[at + 1] if width == 2 else code)
-    if (found := (code >> 2 & 31) + 1 if code & 0x80 else 0) >= zeros:
+        width, run = code_bytes(data[at]), code_run(&data[at])
+    value = code_value(data[at])
+    if value >= zeros:
         return 0
-    count = write_run(codes, found, index)
+
+    # 2. Replace the code by up to three: for the registers before this one, for this one, and for those after it.
+    count = write_run(codes, value, index)
     count += write_run(&codes[count], zeros, 1)
-    count += write_run(&codes[count], found, run - index - 1)
+    count += write_run(&codes[count], value, run - index - 1)
     memmove(data + at + count, data + at + width, size - at - width)
     memcpy(data + at, codes, count)
-    at, size = previous, size + count - width
-    for _step in range(5):              # Join neighbouring runs of one value, so that the size is the one in Redis.
+    size += count - width
+
+    # 3. Join neighbouring runs of one value. Like Redis, look at five codes from the previous one on, so that the size is the same.
+    at = previous
+    for _step in range(5):
         if at + 1 >= size:
             break
-        code = data[at]
-        if code & 0x80 and code >> 2 == data[at + 1] >> 2 and (code & 3) + (data[at + 1] & 3) < 3:
-            data[at + 1] += (code & 3) + 1
+        value = code_value(data[at])
+        if value and value == code_value(data[at + 1]) and code_run(&data[at]) + code_run(&data[at + 1]) <= VALUE_RUN_MAX:
+            data[at + 1] += code_run(&data[at])
             size -= 1
             memmove(data + at, data + at + 1, size - at)
         else:
-            at += 2 if code >> 6 == 1 else 1
+            at += code_bytes(data[at])
     return size
 
 
@@ -222,7 +286,7 @@ cdef int add_sparse(Entry entry, tuple elements) except -2:
         if new_size:
             size, changed = new_size, True
     if changed:
-        data[HEADER_BYTES - 1] |= 0x80  # The estimate in the header is stale.
+        data[HEADER_BYTES - 1] |= STALE
         entry.value, entry.size = PyBytes_FromStringAndSize(<char*>data, size), size
     return changed
 
@@ -235,13 +299,15 @@ cdef int add_dense(Entry entry, tuple elements) except -1:
     cdef bint changed = False
     for element in elements:
         zeros = locate(<bytes?>element, &index)
-        at, shift = HEADER_BYTES + 6 * index // 8, 6 * index % 8
+        at = HEADER_BYTES + REGISTER_BITS * index // 8
+        shift = REGISTER_BITS * index % 8
         pair = data[at] | data[at + 1] << 8     # The last register includes the zero byte that ends every bytes object.
-        if zeros > pair >> shift & 63:
-            pair, changed = pair & ~(63u << shift) | zeros << shift, True
+        if zeros > (pair >> shift) & REGISTER_MASK:
+            pair = (pair & ~(<unsigned int>REGISTER_MASK << shift)) | (zeros << shift)
             data[at], data[at + 1] = pair & 255, pair >> 8
+            changed = True
     if changed:
-        data[HEADER_BYTES - 1] |= 0x80
+        data[HEADER_BYTES - 1] |= STALE
     return changed
 
 
@@ -253,9 +319,9 @@ def pfadd_shortcut(Keyspace call not None, bytes key not None, *elements):
     if is_new:
         entry = call.replace_key(key, STRING, None)
         entry.value, entry.size = EMPTY_COUNTER, len(EMPTY_COUNTER)
-    if len(entry.value) > HEADER_BYTES and entry.value.startswith(b"HYLL\1"):
+    if len(entry.value) > HEADER_BYTES and entry.value.startswith(SPARSE):
         changed = add_sparse(entry, elements)
-    elif len(entry.value) == HEADER_BYTES + DENSE_BYTES and entry.value.startswith(b"HYLL\0"):
+    elif len(entry.value) == HEADER_BYTES + DENSE_BYTES and entry.value.startswith(DENSE):
         changed = add_dense(entry, elements)
     if changed < 0:
         return NotImplemented
@@ -273,11 +339,12 @@ def pfcount_shortcut(Keyspace call not None, bytes key not None, *more):
         return 0
     if entry.rows:
         return NotImplemented
-    known = estimates.get(hash(key))
-    if known is None or known[0] != entry.value:
+    counter, estimate = estimates.get(hash(key), (None, 0))
+    if counter != entry.value:
         sketch = Sketch()
         sketch.merge(entry.value)
+        estimate = sketch.estimate()
         if len(estimates) >= ESTIMATES_MAX:
             estimates.clear()
-        known = estimates[hash(key)] = entry.value, sketch.estimate()
-    return known[1]
+        estimates[hash(key)] = entry.value, estimate
+    return estimate

@@ -1,8 +1,19 @@
 # cython: boundscheck=True, wraparound=True
 """The keys of the databases within one step: their heads, expiry, counts and events.
 
-A command finds an `Entry`, changes it and its rows, and saves it. Every change of a key writes its head, so two
-gateways that change the same key always conflict. docs/internals/formats/redis.md describes the rows.
+The store has only ordered keys and values, which are called *rows* here to tell them from the keys of Redis. Each Redis
+key has one row, its *head*. A short string is stored in its head. A collection or a long string has further rows, under
+a prefix that ends with an id which is never used again. So RENAME moves only the head, and DEL can leave the rows of a
+large key to the sweeper.
+
+A command finds an `Entry`, which is the decoded head, changes it and its rows, and saves it. Every change of a key
+writes its head, so two gateways that change the same key always conflict. Saving or removing a head also updates the
+expiry indexes and the counts of its database, in the same step.
+
+A head has these bytes, with numbers in big-endian order. docs/internals/formats/redis.md describes all rows.
+
+  short string    kind (1)  expiry (8)  version token (4)  value
+  other kinds     kind (1)  expiry (8)  version token (4)  id (12)  size (8)  up to six fields (8 each)
 """
 
 cimport cython
@@ -20,30 +31,39 @@ from nokv._ext.redis.text cimport read_integer
 from nokv._ext.redis.replies import CommandError
 from nokv.errors import Corruption
 
+cdef enum:
+    NUMBER_BYTES = 8
+    VERSION_TOKEN_BYTES = 4
+    ID_BYTES = 12
+    COUNTS_BYTES = 2 * NUMBER_BYTES     # a counter row has the number of keys, and then that of expiring keys
+    KIND_MASK = 7                       # Python code can set `Entry.kind`, so it is masked before it is used as an index
+
 cdef enum:                              # the layout of a head, whose first byte is its kind
     EXPIRY_AT = 1
-    VERSION_TOKEN_AT = 9
-    HEAD_BYTES = 13                     # A short string's value follows. Other kinds continue with the id of their rows.
-    ID_BYTES = 12
-    SIZE_AT = 25
-    FIELDS_AT = 33
+    VERSION_TOKEN_AT = EXPIRY_AT + NUMBER_BYTES
+    HEAD_BYTES = VERSION_TOKEN_AT + VERSION_TOKEN_BYTES     # the part that all kinds have; the value or the id follows
+    SIZE_AT = HEAD_BYTES + ID_BYTES
+    FIELDS_AT = SIZE_AT + NUMBER_BYTES
     FIELDS_MAX = 6
 
-cdef enum:                              # the layout of a sorted set's row of bounds, which begins with a version token
-    LOWEST_SIZE_AT = 4
-    LOWEST_AT = 5                       # the highest bound follows the lowest
+cdef enum:                              # a sorted set's row of bounds: version token, size of the lowest bound, both bounds
+    LOWEST_SIZE_AT = VERSION_TOKEN_BYTES
+    LOWEST_AT = LOWEST_SIZE_AT + 1
 
-cdef enum:
+cdef enum:                              # a slot of a UseTable has a time in ms above a count of USES_BITS
+    USES_BITS = 8
+    USES_MASK = 0xFF
+    RANK_MAX = 255
     NEW_USES = 1                        # the count of a key that has just been created
     USES_LOG_FACTOR = 10                # Redis's default of lfu-log-factor
-    USES_MAX = 31
-    USE_DECAY_MS = 60000
+    USES_MAX = 31                       # a rank has five bits for the count
+    USE_DECAY_MS = 60000                # Redis's default of lfu-decay-time
 
-cdef int64_t DELETED_AT_ONCE_MAX = 32
+cdef int64_t DELETED_AT_ONCE_MAX = 32   # a key with more members or chunks leaves its rows to the sweeper
 _KNOBS = {"DELETED_AT_ONCE_MAX": <size_t>&DELETED_AT_ONCE_MAX}
 
 cdef int[8] FIELD_COUNTS = [0, 0, 0, 1, 1, 1, 6, 1]     # by stored kind
-cdef tuple EVENT_CLASSES = tuple("$$hszlt")             # by kind
+cdef tuple EVENT_CLASSES = tuple("$$hszlt")             # by kind: its letter in notify-keyspace-events
 
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 SPACES = b"\xffRd"
@@ -103,9 +123,11 @@ cdef class Entry:
     """The head of one Redis key.
 
     A short string has its `value` here. Everything else has rows under the prefix `rows`. `size` counts the bytes of a
-    string or the members of a collection. `version_token` changes with every write. `expires_ms` is 0 if the key never expires,
-    and no field of a hash expires before `field_expiry_ms` (0: none does). The `stored_` attributes are what the stored
-    head says; `stored_expiry` is -1 if there is no stored head."""
+    string or the members of a collection. `version_token` changes with every write that WATCH must notice. `expires_ms`
+    is 0 if the key never expires, and no field of a hash expires before `field_expiry_ms` (0: none does).
+
+    The `stored_` attributes are what the stored head says, so that a save knows which index rows to remove.
+    `stored_expiry` is NOT_STORED if there is no stored head."""
 
     def __init__(self, bytes key not None, int kind, bytes rows not None):
         if not STRING <= kind <= STREAM:
@@ -115,7 +137,7 @@ cdef class Entry:
     @property
     def fields(self):
         """The numbers that this kind of key keeps in its head."""
-        return [self.numbers[at] for at in range(FIELD_COUNTS[self.kind & 7])]
+        return [self.numbers[at] for at in range(FIELD_COUNTS[self.kind & KIND_MASK])]
 
     @fields.setter
     def fields(self, values):
@@ -134,36 +156,37 @@ cdef inline void initialize(Entry entry, bytes key, int kind, bytes rows) noexce
 
 
 cdef inline int stored_kind(Entry entry) except -1:
+    """Return the first byte of the entry's head. Strings and hashes each have two stored forms."""
     if not len(entry.rows):
         return SHORT_STRING
     if entry.field_expiry_ms:
         return EXPIRING_HASH
-    return entry.kind & 7               # Python code can set `kind`, and it is an index into FIELD_COUNTS
+    return entry.kind & KIND_MASK
 
 
 cdef inline Py_ssize_t field_offset(int index) noexcept:
-    return FIELDS_AT + 8 * index
+    return FIELDS_AT + NUMBER_BYTES * index
 
 
 cpdef bytes encode_head(Entry entry):
-    cdef char[FIELDS_AT + 8 * FIELDS_MAX] head
+    cdef char[FIELDS_AT + NUMBER_BYTES * FIELDS_MAX] head
     cdef int kind = stored_kind(entry)
     cdef int at
     head[0] = kind
-    store_number(&head[EXPIRY_AT], entry.expires_ms, 8)
-    store_number(&head[VERSION_TOKEN_AT], entry.version_token, 4)
+    store_number(&head[EXPIRY_AT], entry.expires_ms, NUMBER_BYTES)
+    store_number(&head[VERSION_TOKEN_AT], entry.version_token, VERSION_TOKEN_BYTES)
     if kind == SHORT_STRING:
         return joined(b"", head, HEAD_BYTES, entry.value)
     cdef Py_ssize_t id_at = len(entry.rows) - ID_BYTES
     if id_at < 0:
         raise ValueError("the prefix of a key's rows must end with an id")
     memcpy(&head[HEAD_BYTES], PyBytes_AS_STRING(entry.rows) + id_at, ID_BYTES)
-    store_number(&head[SIZE_AT], entry.size, 8)
+    store_number(&head[SIZE_AT], entry.size, NUMBER_BYTES)
     if kind == EXPIRING_HASH:
-        store_number(&head[FIELDS_AT], entry.field_expiry_ms, 8)
+        store_number(&head[FIELDS_AT], entry.field_expiry_ms, NUMBER_BYTES)
     else:
         for at in range(FIELD_COUNTS[kind]):
-            store_number(&head[field_offset(at)], entry.numbers[at], 8)
+            store_number(&head[field_offset(at)], entry.numbers[at], NUMBER_BYTES)
     return PyBytes_FromStringAndSize(head, field_offset(FIELD_COUNTS[kind]))
 
 
@@ -174,8 +197,8 @@ cpdef Entry decode_head(Space space, bytes key, bytes head):
     cdef const char* data = PyBytes_AS_STRING(head)
     cdef Entry entry = Entry.__new__(Entry)
     entry.key = key
-    entry.version_token = load_number(data + VERSION_TOKEN_AT, 4)
-    entry.expires_ms = load_number(data + EXPIRY_AT, 8)
+    entry.version_token = load_number(data + VERSION_TOKEN_AT, VERSION_TOKEN_BYTES)
+    entry.expires_ms = load_number(data + EXPIRY_AT, NUMBER_BYTES)
     if entry.expires_ms < 0:
         damaged_head(key)
     entry.stored_expiry = entry.expires_ms
@@ -198,11 +221,11 @@ cdef inline int decode_head_with_rows(Entry entry, Space space, const char* head
     entry.kind = kind
     entry.value = b""
     entry.rows = joined(space.members, head + HEAD_BYTES, ID_BYTES, b"")
-    entry.size = load_number(head + SIZE_AT, 8)
+    entry.size = load_number(head + SIZE_AT, NUMBER_BYTES)
     if entry.size < 0:
         damaged_head(entry.key)
     for at in range(FIELD_COUNTS[kind]):
-        entry.numbers[at] = load_number(head + field_offset(at), 8)
+        entry.numbers[at] = load_number(head + field_offset(at), NUMBER_BYTES)
     if kind == EXPIRING_HASH:
         entry.kind = HASH
         entry.field_expiry_ms = entry.numbers[0]
@@ -221,15 +244,16 @@ cdef inline bytes bounds_row(Entry entry):
 
 
 cdef bytes encode_bounds(Entry entry):
+    """Return the value of a sorted set's row of bounds. `Keyspace.load_bounds` explains their purpose."""
     cdef char[LOWEST_AT] header
-    store_number(header, entry.version_token, 4)
+    store_number(header, entry.version_token, VERSION_TOKEN_BYTES)
     header[LOWEST_SIZE_AT] = <char>len(entry.lowest)
     return joined(b"", header, LOWEST_AT, entry.lowest + entry.highest)
 
 
 cdef int decode_bounds(Entry entry, bytes bounds) except -1:
     """Set the entry's bounds, unless they were written for another version of its head."""
-    if len(bounds) <= LOWEST_AT or load_number(bounds, 4) != entry.version_token:
+    if len(bounds) <= LOWEST_AT or load_number(bounds, VERSION_TOKEN_BYTES) != entry.version_token:
         return 0
     cdef const uint8_t* header = bounds
     cdef Py_ssize_t highest_at = LOWEST_AT + header[LOWEST_SIZE_AT]
@@ -270,17 +294,17 @@ cdef class Stats:
 
 cdef inline uint64_t new_slot(int64_t used_ms, uint64_t uses) noexcept nogil:
     """Return a slot of a UseTable. The time is in the high bits, so an older slot is a smaller number."""
-    return <uint64_t>used_ms << 8 | uses
+    return <uint64_t>used_ms << USES_BITS | uses
 
 
 cdef inline int64_t idle_ms(uint64_t slot, int64_t now_ms) noexcept nogil:
-    cdef int64_t used_ms = slot >> 8
+    cdef int64_t used_ms = slot >> USES_BITS
     return max(now_ms - used_ms, 0)
 
 
 cdef inline uint64_t decayed_uses(uint64_t slot, int64_t now_ms) noexcept nogil:
     """Return the slot's count, less one for each USE_DECAY_MS since its last use."""
-    cdef int64_t uses = slot & 255
+    cdef int64_t uses = slot & USES_MASK
     cdef int64_t decay = idle_ms(slot, now_ms) // USE_DECAY_MS
     return max(uses - decay, 0)
 
@@ -310,14 +334,15 @@ cdef inline uint64_t digest_of(bytes head_row) except? 0:
 
 
 cdef inline int duration_rank(int64_t ms) noexcept nogil:
-    """Return a number from 0 to 255 that grows with the logarithm of a duration."""
-    return <int>min(7 * log2(1.0 + max(ms, 0)), 255.0)
+    """Return a number up to RANK_MAX that grows by 7 when a duration doubles. It reaches that after about three years."""
+    return <int>min(7 * log2(1.0 + max(ms, 0)), <double>RANK_MAX)
 
 
 cdef inline int slot_rank(uint64_t slot, int64_t now_ms, bint by_count) noexcept nogil:
+    """Return a number up to RANK_MAX that is higher for a more recent use, or with `by_count` for more uses."""
     if not slot:
         return 0
-    cdef int recency = 255 - duration_rank(idle_ms(slot, now_ms))
+    cdef int recency = RANK_MAX - duration_rank(idle_ms(slot, now_ms))
     if by_count:                        # five bits of the count, and three of the recency to break ties
         return decayed_uses(slot, now_ms) * 8 + recency // 32
     return recency
@@ -336,11 +361,11 @@ cdef class UseTable:
     """When and how often keys were used, in a fixed amount of memory. Reads therefore write nothing to the disk.
 
     A key has two slots, each with a time and a logarithmic count. Keys share slots, so the older slot is the better
-    estimate: a key can look more recently used than it is, but never less."""
+    estimate: a key can look more recently used than it is, but never less. This is a count-min sketch of times."""
 
     def __cinit__(self, unsigned int bits):
         self.mask = (<uint64_t>1 << min(bits, 30u)) - 1
-        self.random = 0x9E3779B97F4A7C15
+        self.random = 0x9E3779B97F4A7C15        # any seed will do
         self.slots = <uint64_t*>calloc(self.mask + 1, sizeof(uint64_t))
         if self.slots == NULL:
             raise MemoryError()
@@ -361,8 +386,10 @@ cdef class UseTable:
         cdef uint64_t digest = digest_of(head_row)
         cdef uint64_t uses = max(decayed_uses(self.last_use(digest), now_ms), <uint64_t>NEW_USES)
         cdef uint64_t one_in = 1 + USES_LOG_FACTOR * (uses - NEW_USES)
+        # This is Knuth's linear congruential generator. Its high half, which is the more random one, is scaled to `one_in`.
         self.random = self.random * 6364136223846793005ULL + 1442695040888963407ULL
-        if ((self.random >> 32) * one_in) >> 32 == 0 and uses < USES_MAX:
+        cdef uint64_t draw = ((self.random >> 32) * one_in) >> 32
+        if draw == 0 and uses < USES_MAX:
             uses += 1
         record_key_use(self, digest, now_ms, uses)
         return 0
@@ -373,7 +400,7 @@ cdef class UseTable:
         cdef uint64_t* first = &self.slots[first_index(digest, self.mask)]
         cdef uint64_t* second = &self.slots[second_index(digest, self.mask)]
         if first[0] == second[0]:
-            first[0] = second[0] = new_slot(first[0] >> 8, 0)
+            first[0] = second[0] = new_slot(first[0] >> USES_BITS, 0)
 
     def key_ranks(self, list head_rows not None, int64_t now_ms, bint by_count, peer_ranks):
         """Return the rank of each key. It is a number from 0 to 255, and lower ones are evicted first.
@@ -480,11 +507,14 @@ cdef class Keyspace:
         cdef bytes row = joined(self.space.heads, b"", 0, key)
         cdef bytes head = self.step.get(row)
         cdef Entry entry = None if head is None else decode_head(self.space, key, head)
+        # A call that notes its heads is validated at its commit, so it ignores held keys. Any other must not change one
+        # of them. `counts_hits` is set exactly while a command runs that only reads.
         if self.heads_read is not None:
             if row not in self.step.writes:
                 self.heads_read[row] = head
         elif self.state.held_keys is not None and not self.counts_hits and key in self.state.held_keys:
             raise KeyHeld
+
         if entry is not None and (entry.expires_ms or entry.field_expiry_ms):
             entry = without_expired(self, entry)
         if entry is None:
@@ -493,6 +523,7 @@ cdef class Keyspace:
             return None
         if self.counts_hits:
             self.stats.hits += 1
+
         if self.state.uses is not None:
             self.state.uses.touch(row, self.step.now_ms)
         if kind != ANY_KIND and entry.kind != kind:
@@ -523,8 +554,8 @@ cdef class Keyspace:
         """Load the prefixes of the lowest and the highest item of a sorted set. They are empty if unknown.
 
         A cluster keeps deleted rows for a while, and a scan has to step over them. The bounds let the scan of a queue
-        skip its finished jobs. They count only if their row has the version token of the head, because a directory and a gateway
-        of release 0.2.0 change the set without updating them."""
+        skip its finished jobs. They count only if their row has the version token of the head, because a directory and a
+        gateway of release 0.2.0 change the set without updating them."""
         if entry.lowest is not None:
             return 0
         entry.lowest = entry.highest = b""
@@ -555,11 +586,13 @@ cdef class Keyspace:
         return new_prefix(self)
 
     def save(self, Entry entry not None, bytes event not None=b"", *, bint new_version=True):
-        """Write the head and send the event. A hash, set, sorted set or list that has become empty is removed."""
+        """Write the head and send the event. A hash, set, sorted set or list that has become empty is removed.
+
+        Without `new_version` the version token stays, so WATCH does not notice the write."""
         self.save_key(entry, event, new_version)
 
     cdef int save_key(self, Entry entry, bytes event, bint new_version) except -1:
-        cdef bint emptied = not entry.size and STRING < entry.kind < STREAM
+        cdef bint emptied = not entry.size and STRING < entry.kind < STREAM     # a string or a stream may be empty
         cdef bint bounded = entry.kind == ZSET and self.state.has_peers
         if bounded:
             self.load_bounds(entry)
@@ -572,6 +605,7 @@ cdef class Keyspace:
                 self.step.put(bounds_row(entry), encode_bounds(entry))
         if self.events and event:
             self.emit(EVENT_CLASSES[entry.kind], event, entry.key)
+        # As in Redis, the event `del` follows that of the command which has emptied the key.
         if emptied and entry.stored_expiry != NOT_STORED:
             if bounded:
                 self.step.put(bounds_row(entry), None)
@@ -604,12 +638,13 @@ cdef class Keyspace:
         return self.account(entry, NOT_STORED)
 
     cdef int free_rows(self, Entry entry) except -1:
+        """Delete the rows of a key if they are few, and otherwise leave them to the sweeper."""
         if not entry.rows:
             return 0
         if entry.kind == STRING and entry.size <= DELETED_AT_ONCE_MAX * CHUNK_BYTES:
             for number in range((entry.size + CHUNK_BYTES - 1) // CHUNK_BYTES):
                 self.step.put(numbered(entry.rows, number, b""), None)
-        elif entry.size > DELETED_AT_ONCE_MAX or entry.kind == STREAM:
+        elif entry.size > DELETED_AT_ONCE_MAX or entry.kind == STREAM:     # a stream's size leaves out its groups
             self.discard(entry.rows)
         else:
             for row, _ in self.step.scan(entry.rows, entry.rows + b"\xff"):     # no tag or number begins with 0xFF
@@ -639,6 +674,7 @@ cdef class Keyspace:
         return 0
 
     cdef int index_field_expiry(self, Entry entry, int64_t expiry) except -1:
+        """Move the hash to this time in the index of expiring fields, or remove it from the index if `expiry` is 0."""
         if entry.stored_field_expiry:
             self.step.put(numbered(self.space.field_expiries, entry.stored_field_expiry, entry.key), None)
         if expiry:
@@ -652,6 +688,7 @@ cdef class Keyspace:
 
     cdef int emit(self, str event_class, bytes event, bytes key) except -1:
         if self.events and event_class in self.events:
+            # The first byte of a topic, `c`, says that it is a channel.
             if "K" in self.events:
                 self.publish(b"c__keyspace@%d__:%b" % (self.db, key), event)
             if "E" in self.events:
@@ -661,6 +698,7 @@ cdef class Keyspace:
 
 # -- the private steps of a Keyspace ----------------------------------------------------------------------------------
 cdef bytes new_prefix(Keyspace keyspace):
+    """Return an unused prefix for the rows of a key, and tell a cluster's snapshot that it has no such rows."""
     cdef bytes prefix = keyspace.space.members + keyspace.state.next_id()
     if keyspace.step.source_prefetch is not None:       # Each dry run draws another id, so fetching its rows would never end.
         keyspace.step.source.unused_prefixes.add(prefix)
@@ -707,15 +745,15 @@ cdef inline int expiring_count(int64_t stored_expiry) noexcept:
 cdef inline int add_to_counts(Keyspace keyspace, int added_keys, int added_expiring) except -1:
     """Change the numbers of keys and of expiring keys in this step's counter row. They wrap around below zero."""
     cdef bytes row = joined(keyspace.space.counters, b"", 0, keyspace.slot)
-    cdef bytes old = keyspace.step.get(row) or bytes(16)
-    if len(old) != 16:
+    cdef bytes old = keyspace.step.get(row) or bytes(COUNTS_BYTES)
+    if len(old) != COUNTS_BYTES:
         raise Corruption("the key count of a Redis database is damaged")
-    cdef uint64_t keys = load_number(old, 8)
-    cdef uint64_t expiring = load_number(PyBytes_AS_STRING(old) + 8, 8)
-    cdef char[16] counts
-    store_number(counts, keys + added_keys, 8)
-    store_number(&counts[8], expiring + added_expiring, 8)
-    keyspace.step.put(row, PyBytes_FromStringAndSize(counts, 16))
+    cdef uint64_t keys = load_number(old, NUMBER_BYTES)
+    cdef uint64_t expiring = load_number(PyBytes_AS_STRING(old) + NUMBER_BYTES, NUMBER_BYTES)
+    cdef char[COUNTS_BYTES] counts
+    store_number(counts, keys + added_keys, NUMBER_BYTES)
+    store_number(&counts[NUMBER_BYTES], expiring + added_expiring, NUMBER_BYTES)
+    keyspace.step.put(row, PyBytes_FromStringAndSize(counts, COUNTS_BYTES))
     return 0
 
 

@@ -97,13 +97,19 @@ static const char* load_lua(const char* path) {
 }
 
 enum { RUNNING, STOPPED_BY_HOST, OUT_OF_MEMORY };
-enum { HOOK_INSTRUCTIONS = 200, CHECK_INTERVAL_NS = 2000000, LARGE_BLOCK_BYTES = 1 << 16 };
+enum { CHECK_INTERVAL_NS = 2000000, LARGE_BLOCK_BYTES = 1 << 16, HUGE_BLOCK_BYTES = 1 << 22 };
+/* How many instructions Lua runs between two polls: at first, and once the script has allocated a large or huge block. */
+enum { HOOK_INSTRUCTIONS = 200, LARGE_HOOK_INSTRUCTIONS = 24, HUGE_HOOK_INSTRUCTIONS = 4 };
+enum { ERROR_FRAMES_MAX = 12 }; /* how far up the call stack an error looks for a line of the script */
 
 typedef struct Sandbox {
     lua_State* L;
-    size_t used, limit;
-    int enforcing, stopped, error_line, hook_instructions;
-    int64_t next_check_ns;
+    size_t used, limit;    /* the bytes that Lua has allocated, and their maximum */
+    int enforcing;         /* an allocation beyond the limit is refused */
+    int stopped;           /* RUNNING, or the reason why the script must stop */
+    int error_line;        /* the line of the script at its last error */
+    int hook_instructions; /* the present number of instructions between two polls */
+    int64_t next_check_ns; /* when `check` is due; 0 before the script's first poll */
     void* host;
     int (*check)(void* host);                      /* nonzero stops the script */
     int (*call)(void* host, lua_State*, int kind); /* pushes a result: 0 return it, 1 raise it, -1 stop the script */
@@ -112,11 +118,14 @@ typedef struct Sandbox {
     size_t floor, size, room;
 } Sandbox;
 
+/* Returns the sandbox of a state. Lua keeps it as the argument of the allocator. */
 static Sandbox* sandbox_of(lua_State* L) {
     void* sandbox;
     lua_getallocf(L, &sandbox);
     return sandbox;
 }
+
+static void pop(lua_State* L, int count) { lua_settop(L, -count - 1); }
 
 static void on_instructions(lua_State* L, lua_Debug* where);
 
@@ -140,6 +149,7 @@ static void poll_limits(Sandbox* s) {
 
 static void on_instructions(lua_State* L, lua_Debug* where) { poll_limits(sandbox_of(L)); }
 
+/* Lua's allocator, which counts the bytes in use. A size of 0 frees the block. */
 static void* allocate(void* sandbox, void* block, size_t old_size, size_t size) {
     Sandbox* s = sandbox;
     if (!size) {
@@ -153,14 +163,18 @@ static void* allocate(void* sandbox, void* block, size_t old_size, size_t size) 
         return NULL;
     }
     /* One instruction on a large value can take milliseconds, so the clock is read more often from now on. */
-    int instructions = size >= 64 * LARGE_BLOCK_BYTES ? 4 : 24;
-    if (size >= LARGE_BLOCK_BYTES && instructions < s->hook_instructions && !s->stopped) /* this restarts Lua's count */
-        lua_sethook(s->L, on_instructions, LUA_MASKCOUNT, s->hook_instructions = instructions);
-    if ((block = realloc(block, size))) s->used += size - old_size;
+    int instructions = size >= HUGE_BLOCK_BYTES ? HUGE_HOOK_INSTRUCTIONS : LARGE_HOOK_INSTRUCTIONS;
+    if (size >= LARGE_BLOCK_BYTES && instructions < s->hook_instructions && !s->stopped) {
+        s->hook_instructions = instructions; /* Setting the hook restarts Lua's count, so it is only done for a change. */
+        lua_sethook(s->L, on_instructions, LUA_MASKCOUNT, instructions);
+    }
+    block = realloc(block, size);
+    if (block) s->used += size - old_size;
     return block;
 }
 
 /* -- output of library functions ---------------------------------------------------------------------------------- */
+/* Starts the output of a library function. The text below `floor` belongs to a `string.gsub` that has called it. */
 static Sandbox* begin_text(lua_State* L) {
     Sandbox* s = sandbox_of(L);
     s->size = s->floor;
@@ -172,9 +186,13 @@ static char* extend_text(Sandbox* s, size_t more) {
     if (!s->text || more > s->room - s->size) {
         size_t room = s->size + more + (s->size >> 1) + 256;
         char* text = more < s->limit && s->size + more < s->limit ? realloc(s->text, room) : NULL;
-        if (!text) s->stopped = OUT_OF_MEMORY;
-        else s->text = text, s->room = room;
-        poll_limits(s);
+        if (text) {
+            s->text = text;
+            s->room = room;
+        } else {
+            s->stopped = OUT_OF_MEMORY;
+        }
+        poll_limits(s); /* If there is no room, this raises an error and does not return. */
     }
     s->size += more;
     return s->text + s->size - more;
@@ -183,6 +201,7 @@ static char* extend_text(Sandbox* s, size_t more) {
 static void add_text(Sandbox* s, const char* data, size_t size) { memcpy(extend_text(s, size), data, size); }
 static void add_byte(Sandbox* s, int byte) { *extend_text(s, 1) = (char)byte; }
 
+/* Pushes the output as a string. Returns 1, the number of results of the library function. */
 static int push_text(Sandbox* s) {
     lua_pushlstring(s->L, s->text ? s->text + s->floor : "", s->size - s->floor);
     s->size = s->floor;
@@ -190,6 +209,7 @@ static int push_text(Sandbox* s) {
 }
 
 /* -- scripts ------------------------------------------------------------------------------------------------------ */
+/* Implements the functions of the table `redis`. Its upvalue tells the host which one was called. */
 static int call_host(lua_State* L) {
     Sandbox* s = sandbox_of(L);
     s->enforcing = 0;
@@ -203,7 +223,7 @@ static int call_host(lua_State* L) {
 /* The message handler of a script. It notes the line and leaves the error as it is. */
 static int note_error_line(lua_State* L) {
     lua_Debug frame;
-    for (int level = 1; level < 12 && lua_getstack(L, level, &frame); level++) {
+    for (int level = 1; level < ERROR_FRAMES_MAX && lua_getstack(L, level, &frame); level++) {
         if (lua_getinfo(L, "Sl", &frame) && !strcmp(frame.source, "@user_script")) {
             sandbox_of(L)->error_line = frame.currentline;
             break;
@@ -217,9 +237,11 @@ static void begin_script(Sandbox* s) {
     s->error_line = 0;
     s->next_check_ns = 0;
     s->floor = s->size = 0;
-    lua_sethook(s->L, on_instructions, LUA_MASKCOUNT, s->hook_instructions = HOOK_INSTRUCTIONS);
+    s->hook_instructions = HOOK_INSTRUCTIONS;
+    lua_sethook(s->L, on_instructions, LUA_MASKCOUNT, HOOK_INSTRUCTIONS);
 }
 
+/* Frees what a large script has left behind, so that it does not count against the next one. */
 static void end_script(Sandbox* s) {
     if (s->room > LARGE_BLOCK_BYTES) {
         free(s->text);

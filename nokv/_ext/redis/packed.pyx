@@ -12,6 +12,7 @@ cdef enum:
     LZF_RATIO_MAX = 88              # three bytes stand for at most 264
     ELEMENTS_MAX = 1 << 22          # Redis packs a few thousand at most, unless it is told otherwise
     END = 0xFF
+    UNKNOWN_COUNT = 0xFFFF          # the header's count of a value with this many elements or more
 
 cdef struct Input:
     const uint8_t* at
@@ -50,12 +51,18 @@ cdef bytes decimal(uint64_t value, int bits):
 
 
 cdef list checked(Input* source, list items, uint64_t count):
-    if source.left or (count != 0xFFFF and count != <uint64_t>len(items)):
+    """Return the items of a value whose end has been read, after comparing them with the `count` in its header."""
+    if source.left or (count != UNKNOWN_COUNT and count != <uint64_t>len(items)):
         raise ValueError("a packed value has another size than it says")
     return items
 
 
 def lzf_decompress(bytes data not None, uint64_t size):
+    """Return the `size` bytes that `data` stands for.
+
+    Each run begins with a control byte. Below 32, it announces 1 more literal bytes than its value. Otherwise its high
+    three bits are the length of a copy, which a further byte extends if all are set, and its low five bits begin the
+    copy's distance."""
     cdef Input source = input_of(data)
     cdef uint64_t made = 0, control, length, distance, i
     if size > source.left * LZF_RATIO_MAX:
@@ -85,30 +92,32 @@ def lzf_decompress(bytes data not None, uint64_t size):
 
 cpdef int back_length_bytes(uint64_t size) noexcept:
     """Return the length of the size field that follows a listpack element, by the rule of Redis 7.0."""
-    return 1 if size <= 127 else 2 if size < 16383 else 3 if size < 2097151 else 4 if size < 268435455 else 5
+    # Each byte holds seven bits. From two bytes on, the largest size that would fit gets one byte more.
+    return 1 + <int>(size > 127) + <int>(size >= 16383) + <int>(size >= 2097151) + <int>(size >= 268435455)
 
 
 def read_listpack(bytes data not None):
+    """Return the elements of a listpack. The first bits of each tell its form, and it ends with its own size."""
     cdef Input source = input_of(data)
     cdef list items = []
     cdef uint64_t count, first, before
     cdef int size
-    take(&source, 4)
+    take(&source, 4)                                # the total size
     count = little(&source, 2)
     while len(items) <= ELEMENTS_MAX:
         before = source.left
         first = little(&source, 1)
-        if first < 0x80:
+        if first < 0x80:                            # a number of 7 bits
             items.append(decimal(first, 64))
-        elif first < 0xC0:
+        elif first < 0xC0:                          # a string with a length of 6 bits
             items.append(text(&source, first & 0x3F))
-        elif first < 0xE0:
+        elif first < 0xE0:                          # a signed number of 13 bits
             items.append(decimal((first & 0x1F) << 8 | little(&source, 1), 13))
-        elif first < 0xF0:
+        elif first < 0xF0:                          # a string with a length of 12 bits
             items.append(text(&source, (first & 0x0F) << 8 | little(&source, 1)))
-        elif first == 0xF0:
+        elif first == 0xF0:                         # a string with a length of 32 bits
             items.append(text(&source, little(&source, 4)))
-        elif first <= 0xF4:
+        elif first <= 0xF4:                         # a signed number of 2, 3, 4 or 8 bytes
             size = 8 if first == 0xF4 else <int>first - 0xEF
             items.append(decimal(little(&source, size), 8 * size))
         elif first == END:
@@ -122,30 +131,34 @@ def read_listpack(bytes data not None):
     raise ValueError(f"a listpack has more than {ELEMENTS_MAX} elements")
 
 
+cdef dict ZIPLIST_NUMBER_BYTES = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}    # by the first byte of a signed number
+
+
 def read_ziplist(bytes data not None):
+    """Return the elements of a ziplist, which Redis used before 7.0. Each begins with the size of the one before."""
     cdef Input source = input_of(data)
     cdef list items = []
     cdef uint64_t count, first
     cdef int size
-    take(&source, 8)
+    take(&source, 8)                                # the total size, and the offset of the last element
     count = little(&source, 2)
     while len(items) <= ELEMENTS_MAX:
         first = little(&source, 1)                  # the size of the element before
         if first == END:
             return checked(&source, items, count)
-        if first == 0xFE:
+        if first == 0xFE:                           # that size has four more bytes
             take(&source, 4)
         first = little(&source, 1)
-        size = 1 if first == 0xFE else 2 if first == 0xC0 else 3 if first == 0xF0 else 4 if first == 0xD0 else 8 * (first == 0xE0)
+        size = ZIPLIST_NUMBER_BYTES.get(first, 0)
         if size:
             items.append(decimal(little(&source, size), 8 * size))
-        elif first < 0x40:
+        elif first < 0x40:                          # strings with a length of 6, 14 or 32 bits
             items.append(text(&source, first))
         elif first < 0x80:
             items.append(text(&source, (first & 0x3F) << 8 | little(&source, 1)))
         elif first < 0xC0:
             items.append(text(&source, int.from_bytes(text(&source, 4), "big")))
-        elif 0xF1 <= first <= 0xFD:
+        elif 0xF1 <= first <= 0xFD:                 # the numbers from 0 to 12
             items.append(decimal(first - 0xF1, 64))
         else:
             raise ValueError("a ziplist has an unknown encoding")

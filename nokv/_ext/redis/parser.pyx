@@ -50,6 +50,7 @@ cdef class Parser:
         return self.buffer.size - self.at
 
     cpdef feed(self, bytes data):
+        # The parsed bytes are dropped once they are half of the buffer, so moving the others costs linear time in all.
         if self.at and self.at >= self.buffer.size - self.at:
             self.buffer.size -= self.at
             memmove(self.buffer.data, self.buffer.data + self.at, self.buffer.size)
@@ -89,15 +90,16 @@ cdef class Parser:
         return found
 
     cdef void release(self) noexcept:
+        """Free a large buffer that is empty, so that an idle client takes little memory."""
         if self.at == self.buffer.size and self.buffer.room > IDLE_BYTES_MAX:
             free(self.buffer.data)
             self.buffer = Buffer(NULL, 0, 0)
             self.at = 0
 
     cdef Py_ssize_t line(self, uint8_t last, str what) except -2:
-        """Return the number of bytes before `last`, or -1 if the line is incomplete. A CR must be followed by one more
-        byte.
-        """
+        """Return the number of bytes before `last`, or -1 if the line is incomplete. `what` names the line in an error.
+
+        A CR must be followed by one more byte. `searched` keeps a line that arrives slowly from being searched again."""
         cdef const uint8_t* start = self.buffer.data + self.at
         cdef size_t left = self.buffer.size - self.at
         cdef const uint8_t* end = <const uint8_t*>memchr(start + self.searched, last, left - self.searched)
@@ -111,6 +113,7 @@ cdef class Parser:
         return size
 
     cdef bint begin_request(self) except -1:
+        """Read an array's header, or a whole inline request. Return False if that has not arrived yet."""
         if self.at == self.buffer.size:
             return False
         cdef const uint8_t* start = self.buffer.data + self.at
@@ -131,6 +134,8 @@ cdef class Parser:
         return True
 
     cdef bint read_word(self) except -1:
+        """Read `$size CRLF bytes CRLF`. Return False if it is incomplete. `word_bytes` is -1 until the size has been
+        read."""
         if self.at == self.buffer.size:
             return False
         cdef const uint8_t* start = self.buffer.data + self.at
@@ -166,6 +171,7 @@ def _unescaped(found):
 
 
 cdef list split_inline(bytes line):
+    """Split a request that is one line of words, with the quotes and escapes of redis-cli."""
     cdef list words = []
     cdef Py_ssize_t at = 0
     while at < len(line):

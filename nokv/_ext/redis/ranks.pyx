@@ -9,6 +9,13 @@ costs one path through the tree and a scan of one run. Nodes are split when they
 A node is the MessagePack array [separators, counts, children]. Lookups and count updates work on these bytes directly.
 Child `i` holds `counts[i]` items, from `separators[i - 1]` up to but excluding `separators[i]`. A leaf lists no children.
 `Ranked.check` states the invariants.
+
+Redis finds ranks with the spans of a skip list. This is the same idea as a counted B-tree, whose nodes are rows. The items
+themselves stay out of the tree, so a lookup of a member and a range by score never read it. These rows follow a key's prefix:
+
+    o ITEM      empty               one for each item
+    s MEMBER    the encoded score   only in a sorted set
+    n NUMBER    a node              the root has the number 1
 """
 
 cimport cython
@@ -32,8 +39,11 @@ from nokv.errors import Corruption, InvariantError
 
 cdef enum:
     ROOT = 1
-    DEPTH_MAX = 32
-    BOUND_BYTES = 255
+    NO_NODE = 0                         # the child of a leaf, and the root of a set without a tree
+    DEPTH_MAX = 32                      # only a damaged tree, such as one with a cycle, is deeper
+    RUN_ITEMS_MAX = 128
+    CHILDREN_MAX = 48
+    BOUND_BYTES = 255                   # a bound keeps this much of its item, so that its length fits into one byte
     SCORE_BYTES = 8
     LAST_NODE = 0                       # `Entry.numbers[LAST_NODE]` is the number of the newest node, or 0 without a tree
 
@@ -54,20 +64,23 @@ cdef uint64_t SIGN_BIT = 1ULL << 63
 ITEMS = b"o"
 SCORES = b"s"
 
-cdef struct Reader:
+cdef struct Reader:                     # a position in an encoded node
     const uint8_t* start
     const uint8_t* at
     const uint8_t* end
 
 cdef struct Branch:                     # the child of a node that a path takes
-    uint64_t node, child                # `child` is 0 in a leaf
-    Py_ssize_t index
+    uint64_t node, child                # the numbers of the node and of the child, which is NO_NODE in a leaf
+    Py_ssize_t index                    # the position of the child in the node
     int64_t before, count               # the items in earlier children, and in this one
     Py_ssize_t count_start, count_end   # where `count` is encoded in the node
     Py_ssize_t low_start, low_end       # where the separator before this child is; both 0 for the first child
 
 cdef struct ZaddOptions:
-    bint nx, xx, gt, lt, ch, incr
+    bint nx, xx                         # only add new members; only update existing ones
+    bint gt, lt                         # update only to a greater score; only to a lower one
+    bint ch                             # the reply also counts the updated members
+    bint incr                           # add to the score, and reply with the result
 
 
 # -- encoded nodes ----------------------------------------------------------------------------------------------------
@@ -75,80 +88,83 @@ cdef int damaged() except -1:
     raise Corruption("a node in the index of a Redis set is missing or damaged")
 
 
-cdef inline uint64_t read_number(Reader* r, int size) except? 0xFFFFFFFFFFFFFFFF:
-    if r.end - r.at < size:
+cdef inline uint64_t read_number(Reader* reader, int size) except? 0xFFFFFFFFFFFFFFFF:
+    """Move past a big-endian number of `size` bytes and return it."""
+    if reader.end - reader.at < size:
         damaged()
-    r.at += size
-    return load_number(<const char*>r.at - size, size)
+    reader.at += size
+    return load_number(<const char*>reader.at - size, size)
 
 
-cdef inline Py_ssize_t read_array(Reader* r) except -1:
+cdef inline Py_ssize_t read_array(Reader* reader) except -1:
     """Move past the header of an array and return its length."""
-    cdef uint64_t first = read_number(r, 1)
+    cdef uint64_t first = read_number(reader, 1)
     if first & 0xF0 == FIXARRAY:
         return first & 0x0F
     if first != ARRAY16:
         damaged()
-    return read_number(r, 2)
+    return read_number(reader, 2)
 
 
-cdef inline int expect_array(Reader* r, Py_ssize_t length) except -1:
-    if read_array(r) != length:
+cdef inline int expect_array(Reader* reader, Py_ssize_t length) except -1:
+    if read_array(reader) != length:
         damaged()
     return 0
 
 
-cdef inline int64_t read_count(Reader* r) except -1:
-    cdef uint64_t first = read_number(r, 1)
+cdef inline int64_t read_count(Reader* reader) except -1:
+    """Move past an unsigned MessagePack integer and return it."""
+    cdef uint64_t first = read_number(reader, 1)
     if first <= FIXINT_MAX:
         return first
     if first < UINT8 or first > UINT64:
         damaged()
-    return read_number(r, 1 << (first - UINT8)) & COUNT_MASK
+    return read_number(reader, 1 << (first - UINT8)) & COUNT_MASK
 
 
-cdef inline Py_ssize_t skip_bytes(Reader* r) except -1:
+cdef inline Py_ssize_t skip_bytes(Reader* reader) except -1:
     """Move past a byte string and return its length."""
-    cdef uint64_t first = read_number(r, 1)
+    cdef uint64_t first = read_number(reader, 1)
     if first < BIN8 or first > BIN32:
         damaged()
-    cdef Py_ssize_t size = read_number(r, 1 << (first - BIN8))
-    if r.end - r.at < size:
+    cdef Py_ssize_t size = read_number(reader, 1 << (first - BIN8))
+    if reader.end - reader.at < size:
         damaged()
-    r.at += size
+    reader.at += size
     return size
 
 
-cdef inline Py_ssize_t open_node(Reader* r, bytes node) except -1:
+cdef inline Py_ssize_t open_node(Reader* reader, bytes node) except -1:
     """Point the reader at the node's first separator, and return the number of separators."""
-    r.start = <const uint8_t*>PyBytes_AS_STRING(node)
-    r.at = r.start
-    r.end = r.start + len(node)
-    expect_array(r, 3)
-    return read_array(r)
+    reader.start = <const uint8_t*>PyBytes_AS_STRING(node)
+    reader.at = reader.start
+    reader.end = reader.start + len(node)
+    expect_array(reader, 3)             # separators, counts and children
+    return read_array(reader)
 
 
 cdef int branch_of_item(bytes node, bytes item, Branch* branch) except -1:
     """Describe the child that holds `item` in `branch`, which must be zeroed."""
-    cdef Reader r
-    cdef Py_ssize_t separator_count = open_node(&r, node)
+    cdef Reader reader
+    cdef Py_ssize_t separator_count = open_node(&reader, node)
     cdef Py_ssize_t unread = separator_count
     cdef Py_ssize_t size, _
     while unread:
-        size = skip_bytes(&r)
+        size = skip_bytes(&reader)
         unread -= 1
-        if sorts_after(r.at - size, size, item):
+        if sorts_after(reader.at - size, size, item):
             break
-        pass_separator(branch, &r, size)
-    for _ in range(unread):
-        skip_bytes(&r)
-    return read_child(&r, separator_count + 1, branch)
+        pass_separator(branch, &reader, size)
+    for _ in range(unread):             # the counts follow the last separator
+        skip_bytes(&reader)
+    return read_child(&reader, separator_count + 1, branch)
 
 
 cdef int branch_of_rank(bytes node, int64_t rank, Branch* branch) except -1:
     """Describe the child that holds the node's item with this rank in `branch`, which must be zeroed."""
     cdef Reader separators
     cdef Py_ssize_t separator_count = open_node(&separators, node)
+    # The counts decide which child it is, but they are stored behind the separators. So a second reader goes ahead.
     cdef Reader counts = separators
     cdef Py_ssize_t size, _
     for _ in range(separator_count):
@@ -168,10 +184,10 @@ cdef inline bint sorts_after(const uint8_t* separator, Py_ssize_t size, bytes it
     return order > 0
 
 
-cdef inline void pass_separator(Branch* branch, const Reader* r, Py_ssize_t size) noexcept:
+cdef inline void pass_separator(Branch* branch, const Reader* reader, Py_ssize_t size) noexcept:
     """Move `branch` to the next child. The reader has just passed the `size` bytes of the separator before that child."""
     branch.index += 1
-    branch.low_end = r.at - r.start
+    branch.low_end = reader.at - reader.start
     branch.low_start = branch.low_end - size
 
 
@@ -187,23 +203,24 @@ cdef inline Py_ssize_t index_of_rank(Reader counts, Py_ssize_t child_count, int6
     return child_count - 1
 
 
-cdef inline int read_child(Reader* r, Py_ssize_t child_count, Branch* branch) except -1:
+cdef inline int read_child(Reader* reader, Py_ssize_t child_count, Branch* branch) except -1:
     """Fill in the counts and the node number of the child `branch.index`. The reader is at the array of counts."""
     cdef Py_ssize_t _
-    expect_array(r, child_count)
+    expect_array(reader, child_count)
     for _ in range(branch.index):
-        branch.before += read_count(r)
-    branch.count_start = r.at - r.start
-    branch.count = read_count(r)
-    branch.count_end = r.at - r.start
+        branch.before += read_count(reader)
+    branch.count_start = reader.at - reader.start
+    branch.count = read_count(reader)
+    branch.count_end = reader.at - reader.start
     for _ in range(branch.index + 1, child_count):
-        read_count(r)
-    cdef bint is_leaf = read_array(r) == 0
+        read_count(reader)
+
+    cdef bint is_leaf = read_array(reader) == 0
     if is_leaf:
         return 0
     for _ in range(branch.index):
-        read_count(r)
-    branch.child = read_count(r)
+        read_count(reader)
+    branch.child = read_count(reader)
     return 0
 
 
@@ -246,7 +263,7 @@ cdef bytes without_child(bytes node, Py_ssize_t index):
     del counts[index]
     if not counts:
         return None
-    del separators[max(index - 1, 0)]
+    del separators[max(index - 1, 0)]   # the one before the child, or for the first child the one after it
     if children:
         del children[index]
     return pack([separators, counts, children])
@@ -283,17 +300,17 @@ cdef class Ranked:
     cdef bytes prefix
     cdef dict changed                   # nodes that `change` has not written yet, by number; None is a removed one
     cdef bint bounded                   # the entry keeps bounds of its items; see Keyspace.load_bounds
-    cdef Branch[DEPTH_MAX] path
-    cdef int depth
+    cdef Branch[DEPTH_MAX] path         # the branches that the last `descend` has taken, beginning at the root
+    cdef int depth                      # their number
     cdef bytes low                      # the lower bound of the run at the end of the path
-    cdef public Py_ssize_t run_max, children_max
+    cdef public Py_ssize_t run_max, children_max        # tests lower them to get deep trees
 
     def __cinit__(self, Keyspace call not None, Entry entry not None):
         self.step = call.step
         self.entry = entry
         self.prefix = joined(entry.rows, b"o", 1, b"")
-        self.run_max = 128
-        self.children_max = 48
+        self.run_max = RUN_ITEMS_MAX
+        self.children_max = CHILDREN_MAX
         self.bounded = entry.kind == ZSET and call.state.has_peers
         if self.bounded:
             call.load_bounds(entry)
@@ -307,7 +324,7 @@ cdef class Ranked:
             end = joined(self.entry.rows, b"p", 1, b"")     # the tag after that of the items
         else:
             end = self.prefix + high
-        if self.bounded and self.entry.highest:
+        if self.bounded and self.entry.highest:         # an empty `highest` means that the bounds are unknown
             low = max(low, self.entry.lowest)
             end = min(end, prefix_end(self.prefix + self.entry.highest))
         return self.step.scan_names(self.prefix + low, end, reverse, limit, len(self.prefix) + skip)
@@ -322,6 +339,7 @@ cdef class Ranked:
         cdef int64_t count = stop - start
         if count <= 0:
             return []
+        # A slice at either end needs no tree. Any other is read from the beginning of the run in which it starts.
         if not start:
             return self.between(b"", None, False, count, skip)
         if stop == self.entry.size:
@@ -332,6 +350,7 @@ cdef class Ranked:
 
     def pick(self, ranks):
         """Return the items with these ranks."""
+        # Each rank costs a scan of half a run on average, so for many ranks one scan of all items is cheaper.
         if len(ranks) * self.run_max // 2 > self.entry.size:
             items = self.between()
             return [items[rank] for rank in ranks]
@@ -366,20 +385,22 @@ cdef class Ranked:
         return 0
 
     cdef int add(self, bytes item) except -1:
+        """Store an item that is new, count it in the tree, and split its run if that is full."""
         cdef Entry entry = self.entry
         if self.bounded and entry.highest:
             entry.lowest = min(entry.lowest, item[:BOUND_BYTES])
             entry.highest = max(entry.highest, item[:BOUND_BYTES])
         if entry.size == self.run_max and not self.has_tree():
-            self.new_node([[], [entry.size], []])
+            self.new_node([[], [entry.size], []])       # the root, as a leaf that counts all items as one run
         self.step.put(joined(self.prefix, b"", 0, item), b"")
         entry.size += 1
         self.descend(item, 0, 1)
-        if self.depth and self.path[self.depth - 1].count >= self.run_max:
+        if self.depth and self.path[self.depth - 1].count >= self.run_max:      # this count is without the new item
             self.split_run(&self.path[self.depth - 1])
         return 0
 
     cdef int remove(self, bytes item) except -1:
+        """Delete an item that exists, subtract it in the tree, and remove the children that have become empty."""
         cdef Branch* branch
         cdef int level
         self.step.put(joined(self.prefix, b"", 0, item), None)
@@ -389,7 +410,7 @@ cdef class Ranked:
             branch = &self.path[level]
             if branch.count == 1:       # the item was the child's last one
                 self.changed[branch.node] = without_child(self.changed[branch.node], branch.index)
-        if not self.entry.size:
+        if not self.entry.size:         # the root is gone too, so a new tree would begin with the number ROOT
             self.entry.numbers[LAST_NODE] = 0
         return 0
 
@@ -397,13 +418,13 @@ cdef class Ranked:
         """Set `path` and `low` for the run of `item`, or of `rank` if `item` is None. Return the number of items before it.
 
         `change` is added to the counts in the nodes. `path` has the counts from before."""
-        cdef uint64_t number = ROOT if self.has_tree() else 0
+        cdef uint64_t number = ROOT if self.has_tree() else NO_NODE
         cdef int64_t before = 0
         cdef Branch* branch
         cdef bytes node
         self.depth = 0
         self.low = b""
-        while number:
+        while number != NO_NODE:
             node = self.read_node(number)
             if node is None and change and self.is_dry_run():
                 self.depth = 0          # its result is discarded anyway, and an exception costs more than the command
@@ -417,7 +438,7 @@ cdef class Ranked:
                 branch_of_rank(node, rank - before, branch)
             else:
                 branch_of_item(node, item, branch)
-            if branch.index:
+            if branch.index:            # a first child has the lower bound of its parent
                 self.low = part(node, branch.low_start, branch.low_end)
             if change:
                 self.changed[number] = with_count(node, branch, branch.count + change)
@@ -437,6 +458,8 @@ cdef class Ranked:
         return node
 
     cdef bint is_dry_run(self) except -1:
+        """Return True if this is a cluster's dry run that has lacked a row, so that a missing node may only be
+        unfetched."""
         return self.step.source_prefetch is not None and self.step.source.lacks_rows
 
     cdef int split_run(self, Branch* branch) except -1:
@@ -444,6 +467,7 @@ cdef class Ranked:
         cdef int64_t size = branch.count + 1
         cdef int64_t half = size // 2
         last_left, first_right = self.between(self.low, None, False, half + 1)[-2:]
+        # The shortest prefix of the right item that is above the left one keeps the nodes small.
         separator = first_right[:shared_length(last_left, first_right) + 1]
         separators, counts, children = unpack(self.changed[branch.node])
         separators.insert(branch.index, separator)
@@ -477,7 +501,8 @@ cdef class Ranked:
         return self.store_or_split(level - 1, parent_separators, parent_counts, parent_children)
 
     cdef bytes row(self, uint64_t number):
-        cdef char[9] name
+        """Return the key of the row that holds this node."""
+        cdef char[9] name               # the tag and the number
         name[0] = c'n'
         store_number(&name[1], number, 8)
         return joined(self.entry.rows, name, 9, b"")
@@ -532,6 +557,8 @@ cpdef bytes item_of(double score, bytes member):
     cdef uint64_t bits = 0
     if score != 0:                      # -0 is stored as 0
         memcpy(&bits, &score, SCORE_BYTES)
+    # A double is a sign and a magnitude. Setting the sign bit moves the positive scores above the negative ones, and
+    # inverting a negative score puts the larger magnitudes first.
     if bits & SIGN_BIT:
         bits = ~bits
     else:
@@ -540,6 +567,7 @@ cpdef bytes item_of(double score, bytes member):
 
 
 cpdef double score_of(bytes item) except? -1:
+    """Return the score with which an item begins. This undoes the encoding of `item_of`."""
     cdef double score
     if len(item) < SCORE_BYTES:
         raise Corruption("a score of a Redis sorted set is damaged")
@@ -575,7 +603,7 @@ cpdef int zset_change(Keyspace call, Entry entry, list added, list removed) exce
 # -- commands ---------------------------------------------------------------------------------------------------------
 def sadd(Keyspace call not None, bytes key not None, *members):
     cdef Entry entry = call.open_key(key, SET)
-    if len(members) == 1:
+    if len(members) == 1:               # the usual case builds no set and no dict
         new = members
         if entry.size and call.step.get(joined(entry.rows, b"o", 1, members[0])) is not None:
             return 0
@@ -621,6 +649,7 @@ cdef Py_ssize_t parse_zadd_options(tuple words, ZaddOptions* options) except -1:
 
 
 cdef inline bint may_replace(const ZaddOptions* options, double old, double score) noexcept:
+    """Return True unless GT or LT forbids this change of a score."""
     if options.gt:
         return score > old
     if options.lt:
@@ -634,6 +663,8 @@ def zadd(Keyspace call not None, bytes key not None, *words):
     cdef Py_ssize_t at, added = 0, updated = 0
     cdef double score, old
     cdef bytes member, current
+
+    # 1. Parse all scores, so that an invalid one is reported before a wrong type of key.
     cdef list scores = []
     for at in range(first, len(words), 2):
         scores.append(to_float(words[at]))
@@ -644,6 +675,7 @@ def zadd(Keyspace call not None, bytes key not None, *words):
     if len(scores) > 1 and entry.size and call.state.has_peers:
         call.step.prefetch([score_row(entry, member) for member in words[first + 1::2]])
 
+    # 2. Decide for each member whether it is added, moved or left alone. `current` begins with its encoded score.
     cdef dict new = {}                  # the items to add, by member; a member may be named twice
     cdef list removed = []
     accepted_score = None
@@ -670,11 +702,12 @@ def zadd(Keyspace call not None, bytes key not None, *words):
             continue
         accepted_score = score
         if score != old:
-            if member not in new:
+            if member not in new:       # otherwise `current` is an item of this command, which is not stored yet
                 removed.append(current + member)
             new[member] = item_of(score, member)
             updated += 1
 
+    # 3. Store the changes together, so that each node of the tree is written once.
     if new:
         zset_change(call, entry, list(new.values()), removed)
         call.save_key(entry, b"zincr" if options.incr else b"zadd", True)

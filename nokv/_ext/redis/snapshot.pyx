@@ -15,7 +15,9 @@ from nokv._ext.redis.rows cimport part
 
 cdef enum:
     CACHE_BYTES_MAX = 67108864
-    ROW_BYTES = 200
+    ROW_BYTES = 200                     # what a cached row is assumed to take beside its key and value
+    CREDIT_PER_GET = 8                  # each get allows reading this many rows ahead, which bounds the waste to a constant factor
+    BYTES_PER_CREDIT = 1024             # reading this much ahead costs as much as one more row
     SECTION_BYTES = 8                   # rows that share this many first bytes are of one sort, such as the heads of a database
     COLLECTION_BYTES = 20               # a section and an id
 
@@ -39,8 +41,9 @@ cdef bytes section_end(bytes key):
 
 @cython.final
 cdef class SnapshotRows:
-    """`fetch(keys, scans)` fetches rows and adds them before it returns. It is None during a dry run.
+    """A cache of a snapshot's rows, which knows the single keys and the ranges that it has.
 
+    `fetch(keys, scans)` fetches rows and adds them before it returns. It is None during a dry run.
     `unused_prefixes` are those of new collections, of which the snapshot has no rows."""
 
     cdef public object fetch
@@ -55,7 +58,8 @@ cdef class SnapshotRows:
 
     def __cinit__(self):
         self.missing_keys, self.missing_scans, self.incomplete = {}, {}, set()
-        self.read_ahead_credit, self.unused_prefixes = 4 * READ_AHEAD_ROWS, set()
+        self.unused_prefixes = set()
+        self.read_ahead_credit = 4 * READ_AHEAD_ROWS
         self.forget()
 
     cdef int forget(self) except -1:
@@ -74,7 +78,7 @@ cdef class SnapshotRows:
         return missing
 
     def get(self, bytes key not None):
-        self.read_ahead_credit += 8     # so reading ahead costs at most a constant factor
+        self.read_ahead_credit += CREDIT_PER_GET
         if (value := self.values.get(key, UNKNOWN)) is not UNKNOWN:
             return value
         self.prefetch((key,))
@@ -89,6 +93,7 @@ cdef class SnapshotRows:
         return [self.values.get(key) for key in keys]
 
     cpdef prefetch(self, keys):
+        """Fetch those of these keys that are not known yet, or in a dry run note them as missing."""
         self.make_room()
         cdef list missing = [key for key in keys if key not in self.values and not self.is_scanned(key) and not self.is_unused(key)]
         cdef Py_ssize_t before = self.size_bytes
@@ -103,15 +108,17 @@ cdef class SnapshotRows:
                 return
             # A script that reads many keys one by one often needs their neighbours, too.
             self.fetch([], [Scan(missing[0], section_end(missing[0]), False, READ_AHEAD_ROWS)])
-            self.read_ahead_credit -= READ_AHEAD_ROWS + (self.size_bytes - before) // 1024
+            self.read_ahead_credit -= READ_AHEAD_ROWS + (self.size_bytes - before) // BYTES_PER_CREDIT
 
     cdef bint is_scanned(self, bytes key) except -1:
+        """Return True if the key is in a known range. An odd position in `bounds` is between a start and its end."""
         return len(self.bounds) > 0 and <Py_ssize_t>bisect_right(self.bounds, key) % 2
 
     cdef bint is_unused(self, bytes key) except -1:
         return len(self.unused_prefixes) > 0 and part(key, 0, COLLECTION_BYTES) in self.unused_prefixes
 
     def scan(self, bytes start not None, bytes end not None, *, bint reverse, Py_ssize_t limit):
+        """Return the first rows of a range. A dry run raises RowsMissing unless the known rows suffice."""
         cdef Py_ssize_t at, first, last, count, known
         cdef bytes low, high
         cdef list keys
@@ -121,15 +128,17 @@ cdef class SnapshotRows:
         while True:
             at = bisect_left(self.bounds, end) if reverse else bisect_right(self.bounds, start)
             wanted = start, end, reverse, limit
-            if at % 2:
+            if at % 2:                  # the scan begins in a known range
                 low, high = self.bounds[at - 1], self.bounds[at]
                 first, last = bisect_left(self.scanned, max(low, start)), bisect_left(self.scanned, min(high, end))
                 if last - first >= limit or (low <= start and end <= high):
                     count = min(limit, last - first)
                     keys = self.scanned[last - count:last][::-1] if reverse else self.scanned[first:first + count]
                     return [(key, self.values[key] or b"") for key in keys]
+
+                # Ask for the rows behind that range. Many pops of one queue extend it often, so it grows geometrically.
                 known = bisect_left(self.scanned, high) - bisect_left(self.scanned, low)
-                count = max(limit - (last - first), min(8 * known, <Py_ssize_t>READ_AHEAD_ROWS))    # many pops of one queue
+                count = max(limit - (last - first), min(8 * known, <Py_ssize_t>READ_AHEAD_ROWS))
                 wanted = (start, low, True, count) if reverse else (high, end, False, count)
             if self.fetch is None:
                 # A missing row of the same collection may hold bounds that make this scan much cheaper.
@@ -151,6 +160,8 @@ cdef class SnapshotRows:
         if not complete:
             low, high = (rows[-1][0], high) if scan.reverse else (low, rows[-1][0] + b"\0")
         keys[bisect_left(keys, low):bisect_left(keys, high)] = sorted([key for key, _ in rows])
+
+        # Merge the range into `bounds`. Each of its ends is a new bound only if it is outside the known ranges.
         first, last = bisect_left(self.bounds, low), bisect_right(self.bounds, high)
         self.bounds[first:last] = [low] * (first % 2 == 0) + [high] * (last % 2 == 0)
 
@@ -162,4 +173,7 @@ cdef class SnapshotRows:
         return 0
 
     cdef int make_room(self) except -1:
-        return self.forget() if self.fetch is not None and self.size_bytes > CACHE_BYTES_MAX else 0
+        """Empty a full cache. A dry run keeps it, because it could not fetch the rows again."""
+        if self.fetch is not None and self.size_bytes > CACHE_BYTES_MAX:
+            self.forget()
+        return 0

@@ -1,9 +1,17 @@
 # cython: boundscheck=True, wraparound=True
 """One atomic step over ordered rows. It reads a snapshot plus its own writes, and can roll writes back.
 
-Callers may use keys and values of any length. A row that is too large for the store is *oversized*: its key is cut
-and completed by a digest, and its value is split into parts. Only this module sees that stored form, which
-docs/internals/formats/redis.md describes.
+A step is a small transaction buffer, like RocksDB's WriteBatchWithIndex. `writes` has the latest value of each written
+row, and `undo` lists each write with the value that it replaced, so a savepoint is a length of that list. Most commands
+never scan after a write, so the written keys are only sorted when a scan needs them.
+
+Callers may use keys and values of any length. A row that is too large for the store is *oversized*, and is stored in
+another form, which only this module sees. docs/internals/formats/redis.md describes it too.
+
+  a long key      is cut to KEY_BYTES_MAX and completed by its SHA-256. The value then begins with the length of the
+                  key's tail (4 bytes) and that tail.
+  a large value   is split into rows of PART_BYTES. Its own row holds a *pointer*: POINTER_MARK (16 bytes), the id of the
+                  parts (12) and their number (4). A value that looks like a pointer is stored in this way as well.
 """
 
 from bisect import bisect_left, insort
@@ -22,13 +30,19 @@ cdef enum:
     KEY_BYTES_MAX = 56064
     VALUE_BYTES_MAX = 8000000
     PART_BYTES = 1048576
+    MOVED_BYTES_MAX = 1073741824        # a step cannot have more rows than this either, so it also serves as "no limit"
+    NUMBER_BYTES = 4                    # of the length of a key's tail, and of the number of a part
+    POINTER_ID_AT = 16
+    POINTER_COUNT_AT = 28
     POINTER_BYTES = 32
-    MOVED_BYTES_MAX = 1073741824
+    WALK_FIRST_ROWS = 16                # the first page of `walk` is small, because many callers need only a few rows
+    PAGE_GROWTH = 4
+    PAGE_CUT_FACTOR = 16                # a page of large values ends early at this many times PAGE_BYTES
 
 cdef Py_ssize_t PAGE_ROWS = 1000
-cdef Py_ssize_t PAGE_BYTES = 1048576
+cdef Py_ssize_t PAGE_BYTES = 1048576    # the pages of a scan grow until one has PAGE_ROWS rows, or this size
 cdef Py_ssize_t EMPTY_RANGES_MAX = 16
-cdef Py_ssize_t ROWS_PER_CHECK = 2048
+cdef Py_ssize_t ROWS_PER_CHECK = 2048   # the clock is read once for this many rows
 _KNOBS = {
     "PAGE_ROWS": <size_t>&PAGE_ROWS,
     "PAGE_BYTES": <size_t>&PAGE_BYTES,
@@ -39,8 +53,8 @@ _KNOBS = {
 PARTS = b"\xffRx"
 PART_OWNERS = b"\xffRo"
 cdef bytes POINTER_MARK = bytes.fromhex("9be1c4d07a3f58e26d0b91f4a7c3852e")
-cdef bytes AFTER_DIGESTS = b"\xff" * 33
-cdef object UNWRITTEN = object()
+cdef bytes AFTER_DIGESTS = b"\xff" * 33          # appended to a cut key, it sorts after every digest of 32 bytes
+cdef object UNWRITTEN = object()                # stands for a row that the step has not written; None is a deletion
 
 
 class LongCommand(Exception):
@@ -56,13 +70,17 @@ cdef bytes stored_key(bytes key):
 
 
 cdef inline Py_ssize_t tail_end(bytes value) except -1:
-    """Return the offset at which the rest of a long key ends in its row's value."""
-    return 4 + int.from_bytes(value[:4], "big")
+    """Return the offset at which the tail of a long key ends in its row's value."""
+    return NUMBER_BYTES + int.from_bytes(value[:NUMBER_BYTES], "big")
+
+
+cdef inline bytes encoded_number(number):
+    return number.to_bytes(NUMBER_BYTES, "big")
 
 
 def points_to(bytes stored_value, bytes parts_id not None):
     """Return True if this value, as the store holds it, refers to the parts with this id."""
-    return stored_value is not None and is_pointer(stored_value) and stored_value[16:28] == parts_id
+    return stored_value is not None and is_pointer(stored_value) and stored_value[POINTER_ID_AT:POINTER_COUNT_AT] == parts_id
 
 
 @cython.final
@@ -78,22 +96,28 @@ cdef class Step:
     """
 
     def __cinit__(self, source, int64_t now_us):
-        self.source, self.source_get, self.source_scan = source, source.get, source.scan
+        self.source = source
+        self.source_get, self.source_scan = source.get, source.scan
         self.source_prefetch = getattr(source, "prefetch", None)
         self.writes, self.undo, self.ordered = {}, [], []
-        # Ranges without rows, by the bound at which a scan began. Many pops of one queue skip the earlier ones.
+        # The (start, end) of ranges in which the step has deleted all rows, by the bound at which a scan began and its
+        # direction. Without them, each of many pops from one queue would step over the rows of all earlier pops.
         self.empty_ranges = {}
-        self.missed_rows, self.loop_ns_max = [], -1
+        self.missed_rows = []
+        self.loop_ns_max = -1
         self.set_time(now_us, monotonic_ns())
 
     cdef void set_time(self, int64_t now_us, int64_t began_ns) noexcept:
-        self.now_us, self.now_ms, self.began_ns = now_us, now_us // 1000, began_ns
+        """Set the Unix time at which commands run, and the monotonic time that corresponds to it."""
+        self.now_us, self.now_ms = now_us, now_us // 1000
+        self.began_ns = began_ns
 
     def clock_us(self):
         """Return the current time. Unlike `now_us`, it advances while the step runs."""
         return self.now_us + (monotonic_ns() - self.began_ns) // 1000
 
     cdef int clear(self) except -1:
+        """Forget all writes, so that the fast path can use this step for its next batch."""
         self.moved_bytes = 0
         if self.undo:
             self.writes.clear()
@@ -106,6 +130,7 @@ cdef class Step:
 
     # -- reads --------------------------------------------------------------------------------------------------------
     cpdef bytes get(self, bytes key):
+        """Return the value of a row, or None if it does not exist."""
         cdef object written = self.writes.get(key, UNWRITTEN) if self.undo else UNWRITTEN
         cdef bytes value
         if written is not UNWRITTEN:
@@ -134,6 +159,7 @@ cdef class Step:
         try:
             return [self.get(key) for key in keys]
         except NotInMemory:
+            # The later keys are likely to need the disk too, so they are loaded together.
             self.missed_rows += [stored_key(key) for key in keys]
             raise
 
@@ -143,13 +169,15 @@ cdef class Step:
             self.source_prefetch([stored_key(key) for key in keys if key not in self.writes])
 
     cdef bytes decoded(self, bytes stored):
+        """Return the value for which a stored one stands. A pointer is replaced by its joined parts."""
         if stored is None or not is_pointer(stored):
             return stored
-        cdef Py_ssize_t count = int.from_bytes(stored[28:], "big")
+        cdef Py_ssize_t count = int.from_bytes(stored[POINTER_COUNT_AT:], "big")
         if count > MOVED_BYTES_MAX // PART_BYTES + 1:
             raise Corruption("a large Redis value has an impossible number of parts")
-        cdef bytes prefix = PARTS + stored[16:28]
-        cdef list parts, rows = [prefix + number.to_bytes(4, "big") for number in list(range(count))]
+        cdef bytes prefix = PARTS + stored[POINTER_ID_AT:POINTER_COUNT_AT]
+        cdef list rows = [prefix + encoded_number(number) for number in range(count)]
+        cdef list parts
         try:
             parts = self.source.get_many(rows)
         except NotInMemory:
@@ -161,20 +189,21 @@ cdef class Step:
 
     cpdef list scan(self, bytes start, bytes end, bint reverse=False, limit=None):
         """Return the rows with start <= key < end as (key, value) pairs."""
-        cdef Py_ssize_t most = -1 if limit is None or limit > MOVED_BYTES_MAX else limit
+        cdef bint is_limited = limit is not None and 0 <= limit <= MOVED_BYTES_MAX
+        cdef Py_ssize_t rows_max = limit if is_limited else MOVED_BYTES_MAX
         cdef list rows = [], page
-        if most == 0:
+        if rows_max == 0:
             return rows
         cdef Pages pages = Pages.__new__(Pages)
-        pages.open(self, start, end, reverse, most if 0 < most < PAGE_ROWS else PAGE_ROWS)
-        while (page := pages.next_page(most - len(rows) if most > 0 else None)) is not None:
+        pages.open(self, start, end, reverse, min(rows_max, PAGE_ROWS))
+        while (page := pages.next_page(rows_max - len(rows) if is_limited else None)) is not None:
             self.count_bytes(pages.page_bytes)
             if rows:
                 rows += page
             else:
-                rows = page
-            if 0 < most <= len(rows):
-                del rows[most:]
+                rows = page             # most scans have one page, which is not copied
+            if len(rows) >= rows_max:
+                del rows[rows_max:]
                 break
         return rows
 
@@ -194,7 +223,7 @@ cdef class Step:
 
     cdef list stored_names(self, scan, Py_ssize_t skip):
         """Return the keys of a scan of the source without their first `skip` bytes, or None if one may be oversized."""
-        cdef bint trimmed = trim_keys(scan, skip)
+        cdef bint trimmed = trim_keys(scan, skip)       # a scan of the engine can drop these bytes itself
         cdef list chunk, names = None
         while (chunk := next_chunk(scan)) is not None:
             if not trimmed:
@@ -220,7 +249,8 @@ cdef class Step:
             scan = iter(self.source_scan(start, end, keys=False))
             while (chunk := next_chunk(scan)) is not None:
                 for at in range(len(chunk)):
-                    if is_pointer(value := chunk[at]):
+                    value = chunk[at]
+                    if is_pointer(value):
                         chunk[at] = value = self.decoded(value)
                     self.count_bytes(len(value))
                 self.count_rows(len(chunk))
@@ -239,7 +269,7 @@ cdef class Step:
     def walk(self, bytes start not None, bytes end not None, *, bint reverse=False):
         """Iterate like `scan`, with one page in memory at a time. The caller may change rows that it has received."""
         cdef Pages pages = Pages.__new__(Pages)
-        pages.open(self, start, end, reverse, 16)
+        pages.open(self, start, end, reverse, WALK_FIRST_ROWS)
         while (page := pages.next_page(PAGE_ROWS)) is not None:
             yield from page
 
@@ -247,7 +277,9 @@ cdef class Step:
         """Return the first (or last) written keys of the range, in ascending order."""
         cdef list ordered = self.ordered, undo = self.undo
         cdef Py_ssize_t at, low, high
-        cdef bint many = len(undo) - self.ordered_until > 2 * PAGE_ROWS
+
+        # Add the keys that were first written since the last call. Each write has two elements in `undo`.
+        cdef bint many = len(undo) - self.ordered_until > 2 * PAGE_ROWS         # one sort is then cheaper than insertions
         for at in range(self.ordered_until, len(undo), 2):
             if undo[at + 1] is not UNWRITTEN:
                 continue
@@ -258,6 +290,7 @@ cdef class Step:
         if many:
             ordered.sort()
         self.ordered_until = len(undo)
+
         low, high = bisect_left(ordered, start), bisect_left(ordered, end)
         return ordered[max(low, high - limit):high] if reverse else ordered[low:min(high, low + limit)]
 
@@ -271,9 +304,9 @@ cdef class Step:
         if value is not None:
             self.count_bytes(len(value))
             self.has_oversized |= len(value) > VALUE_BYTES_MAX or is_pointer(value)
-            if self.empty_ranges:
+            if self.empty_ranges:       # a range that gets a row is no longer empty
                 self.empty_ranges = {
-                    origin: span for origin, span in self.empty_ranges.items() if not span[0] <= key < span[1]
+                    origin: (start, end) for origin, (start, end) in self.empty_ranges.items() if not start <= key < end
                 }
         self.undo.append(key)
         self.undo.append(self.writes.get(key, UNWRITTEN))
@@ -305,7 +338,8 @@ cdef class Step:
         return len(self.undo)
 
     cpdef int roll_back(self, Py_ssize_t savepoint) except -1:
-        if len(self.undo) > savepoint:
+        """Undo all writes since `savepoint`."""
+        if len(self.undo) > savepoint:  # deleted rows may come back
             self.empty_ranges.clear()
         if self.ordered_until - savepoint > 2 * PAGE_ROWS:      # sorting again is cheaper than removing them one by one
             self.ordered, self.ordered_until = [], 0
@@ -316,7 +350,7 @@ cdef class Step:
                 self.writes[key] = previous
                 continue
             del self.writes[key]
-            if len(self.undo) < self.ordered_until:
+            if len(self.undo) < self.ordered_until:     # this write has put the key into `ordered`
                 del self.ordered[bisect_left(self.ordered, key)]
         self.ordered_until = min(self.ordered_until, len(self.undo))
         return 0
@@ -329,14 +363,18 @@ cdef class Step:
         for key, value in self.writes.items():
             if len(key) > KEY_BYTES_MAX:
                 if value is not None:
-                    value, extended = len(key[KEY_BYTES_MAX:]).to_bytes(4, "big") + key[KEY_BYTES_MAX:] + value, True
+                    tail = key[KEY_BYTES_MAX:]
+                    value = encoded_number(len(tail)) + tail + value
+                    extended = True
                 key = stored_key(key)
             if value is not None and (len(value) > VALUE_BYTES_MAX or is_pointer(value)):
-                parts_id, starts, extended = new_id(), range(0, len(value), PART_BYTES), True
+                parts_id = new_id()
+                starts = range(0, len(value), PART_BYTES)
                 for number, start in enumerate(starts):
-                    rows[PARTS + parts_id + int(number).to_bytes(4, "big")] = value[start:start + PART_BYTES]
-                rows[PART_OWNERS + parts_id] = key
-                value = POINTER_MARK + parts_id + len(starts).to_bytes(4, "big")
+                    rows[PARTS + parts_id + encoded_number(number)] = value[start:start + PART_BYTES]
+                rows[PART_OWNERS + parts_id] = key      # the sweeper removes the parts when this row no longer points to them
+                value = POINTER_MARK + parts_id + encoded_number(len(starts))
+                extended = True
             rows[key] = value
         return rows, extended
 
@@ -344,20 +382,32 @@ cdef class Step:
 @cython.final
 @cython.freelist(4)
 cdef class Pages:
-    """The pages of one scan, with the step's own writes merged in."""
+    """The pages of one scan, with the step's own writes merged in.
+
+    Each page has *all* rows of the range from `low` to `high`. That range begins as everything which is left. It shrinks
+    if the source has more rows than fit into the page, and again if the step has written more. The next page goes on
+    from there, so a row is neither skipped nor repeated."""
 
     cdef Step step
     cdef bytes start, end               # the range that is left
     cdef bytes low, high                # the range that the current page covers
-    cdef bytes origin
-    cdef bint reverse, found
-    cdef Py_ssize_t rows, page_bytes
+    cdef bytes origin                   # the bound at which the scan began
+    cdef bint reverse
+    cdef bint has_found_rows            # on an earlier page
+    cdef Py_ssize_t rows                # how many rows the next page asks for
+    cdef Py_ssize_t page_bytes          # the size of the stored values in the current page
 
     cdef int open(self, Step step, bytes start, bytes end, bint reverse, Py_ssize_t rows) except -1:
-        self.step, self.start, self.end, self.reverse, self.rows = step, start, end, reverse, rows
+        self.step = step
+        self.start, self.end, self.reverse = start, end, reverse
+        self.rows = rows
         self.origin = end if reverse else start
         if step.empty_ranges and (empty := step.empty_ranges.get((self.origin, reverse))):
-            self.start, self.end = (start, empty[0]) if reverse else (empty[1], end)
+            empty_start, empty_end = empty
+            if reverse:
+                self.end = empty_start
+            else:
+                self.start = empty_end
         return 0
 
     cdef list next_page(self, rows_wanted):
@@ -368,25 +418,32 @@ cdef class Pages:
         try:
             page = self.stored_page()
         except NotInMemory:
-            self.step.missed_scan = self.start, self.end, self.reverse, None if rows_wanted is None else max(rows_wanted, self.rows)
+            limit = None if rows_wanted is None else max(rows_wanted, self.rows)
+            self.step.missed_scan = self.start, self.end, self.reverse, limit
             raise
         self.step.count_rows(len(page))
         if self.step.undo:
             page = self.with_own_writes(page)
-        self.found |= len(page) > 0
-        self.start, self.end = (self.start, self.low) if self.reverse else (self.high, self.end)
+        self.has_found_rows |= len(page) > 0
+        if self.reverse:
+            self.end = self.low
+        else:
+            self.start = self.high
         if self.page_bytes < PAGE_BYTES:
-            self.rows = min(self.rows * 4, <Py_ssize_t>PAGE_ROWS)
+            self.rows = min(self.rows * PAGE_GROWTH, <Py_ssize_t>PAGE_ROWS)
         return page
 
     cdef list stored_page(self):
+        """Read the next page from the source, and set `low`, `high` and `page_bytes` for it."""
         cdef bytes start = self.start, end = self.end, key = None, value
         cdef bint oversized = len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX
         cdef list page = []
-        self.low, self.high, self.page_bytes = start, end, 0
-        if oversized:
+        self.low, self.high = start, end
+        self.page_bytes = 0
+        if oversized:                   # read all keys that begin like a long bound; `with_whole_keys` drops the wrong ones
             start = start[:KEY_BYTES_MAX]
             end = end if len(end) <= KEY_BYTES_MAX else end[:KEY_BYTES_MAX] + AFTER_DIGESTS
+
         for pair in self.step.source_scan(start, end, reverse=self.reverse, limit=self.rows):
             key, value = pair
             if is_pointer(value):
@@ -395,23 +452,25 @@ cdef class Pages:
             page.append(pair)
             oversized |= len(key) >= KEY_BYTES_MAX
             self.page_bytes += len(value)
-            if self.page_bytes > 16 * PAGE_BYTES:
+            if self.page_bytes > PAGE_CUT_FACTOR * PAGE_BYTES:
                 self.rows = len(page)
                 break
+
+        # A full page covers the range only up to its last key, because more rows may follow.
         if len(page) == self.rows:
             if len(key) >= KEY_BYTES_MAX:
-                page = self.with_whole_group(page, key[:KEY_BYTES_MAX])
+                page = self.with_all_of_prefix(page, key[:KEY_BYTES_MAX])
             elif self.reverse:
                 self.low = key
             else:
                 self.high = key + b"\0"
         return self.with_whole_keys(page) if oversized else page
 
-    cdef list with_whole_group(self, list page, bytes prefix):
-        """Extend the page to all long keys with this stored prefix, because they are stored in the order of their
-        digests.
-        """
-        page = [pair for pair in page if not pair[0].startswith(prefix)]
+    cdef list with_all_of_prefix(self, list page, bytes prefix):
+        """Extend the page to all long keys with this stored prefix, and let it cover the range up to their end.
+
+        These keys are stored in the order of their digests, so they can only be sorted together."""
+        page = [(key, value) for key, value in page if not key.startswith(prefix)]
         for key, value in self.step.source_scan(prefix, prefix + AFTER_DIGESTS, reverse=False, limit=MOVED_BYTES_MAX):
             page.append((key, self.step.decoded(value)))
         if self.reverse:
@@ -422,28 +481,36 @@ cdef class Pages:
         return page
 
     cdef list with_whole_keys(self, list page):
+        """Restore the long keys of a page from their tails, and return the rows that are in the range, in order."""
         cdef list whole = []
         cdef bytes key, value
         for key, value in page:
             if len(key) > KEY_BYTES_MAX:
-                key, value = key[:KEY_BYTES_MAX] + value[4:tail_end(value)], value[tail_end(value):]
+                key = key[:KEY_BYTES_MAX] + value[NUMBER_BYTES:tail_end(value)]
+                value = value[tail_end(value):]
             if self.start <= key < self.end:
                 whole.append((key, value))
         whole.sort(reverse=self.reverse)
         return whole
 
     cdef list with_own_writes(self, list page):
+        """Return the page as the step's writes have changed it."""
         cdef dict writes = self.step.writes, empty_ranges = self.step.empty_ranges
         cdef list own = self.step.written_keys(self.low, self.high, self.reverse, self.rows)
         if not own:
             return page
-        if len(own) == self.rows:
-            self.low, self.high = (own[0], self.end) if self.reverse else (self.start, own[-1] + b"\0")
+        if len(own) == self.rows:       # more written keys may follow, so the page ends with the last of these
+            if self.reverse:
+                self.low = own[0]
+            else:
+                self.high = own[-1] + b"\0"
         page = [pair for pair in page if pair[0] not in writes and self.low <= pair[0] < self.high]
         page += [(key, writes[key]) for key in own if writes[key] is not None]
         page.sort(reverse=self.reverse)
-        if not page and not self.found:
+
+        # If the scan has found nothing so far, the next one from the same origin can begin here.
+        if not page and not self.has_found_rows:
             if len(empty_ranges) == EMPTY_RANGES_MAX:
-                del empty_ranges[next(iter(empty_ranges))]
+                del empty_ranges[next(iter(empty_ranges))]      # the oldest
             empty_ranges[self.origin, self.reverse] = (self.low, self.origin) if self.reverse else (self.origin, self.high)
         return page

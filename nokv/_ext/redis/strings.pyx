@@ -30,13 +30,16 @@ def read(Keyspace call not None, Entry entry not None, int64_t start=0, int64_t 
     cdef int64_t number, first = start // CHUNK_BYTES, last = (stop - 1) // CHUNK_BYTES
     cdef list chunks = []
     for chunk in call.step.get_many([numbered(entry.rows, number, b"") for number in range(first, last + 1)]):
-        call.step.count_bytes(CHUNK_BYTES - len(chunk or b""))
+        call.step.count_bytes(CHUNK_BYTES - len(chunk or b""))  # the zeros count too, because they take memory
         chunks.append((chunk or b"").ljust(CHUNK_BYTES, b"\0"))
     return b"".join(chunks)[start - first * CHUNK_BYTES:stop - first * CHUNK_BYTES]
 
 
 cdef inline bytes whole(Keyspace call, Entry entry):
-    return None if entry is None else read(call, entry) if entry.rows else entry.value
+    """Return the value of a string, or None for an absent key."""
+    if entry is None:
+        return None
+    return read(call, entry) if entry.rows else entry.value
 
 
 cdef bytes overwritten(bytes old, Py_ssize_t start, bytes data):
@@ -53,10 +56,12 @@ def write(Keyspace call not None, Entry entry not None, int64_t start, bytes dat
         entry.value = overwritten(entry.value, start, data)
         entry.size = len(entry.value)
         return
-    if not entry.rows:
+    if not entry.rows:                  # the string becomes a long one, so its value moves into chunks
         old = entry.value
         entry.value, entry.size, entry.rows = b"", 0, call.new_rows()
         write(call, entry, 0, old)
+
+    # `first` is the offset of each chunk in the string. A chunk is read only if it may exist and a part of it stays.
     for first in range(start - start % CHUNK_BYTES, stop, CHUNK_BYTES):
         row = numbered(entry.rows, first // CHUNK_BYTES, b"")
         part = data[max(first - start, 0):first + CHUNK_BYTES - start]
@@ -78,8 +83,9 @@ cpdef int store(Keyspace call, bytes key, Entry old, bytes value, int64_t expire
 
 cpdef int64_t expiry_of(Executor call, bytes unit, bytes amount) except -1:
     """Return the Unix time in milliseconds that the option EX, PX, EXAT or PXAT names."""
-    cdef int64_t count = parse_integer(amount), unit_ms = 1000 if unit[0] in b"eE" else 1
-    cdef int64_t base_ms = 0 if len(unit) == 4 else call.step.now_ms
+    cdef int64_t count = parse_integer(amount)
+    cdef int64_t unit_ms = 1000 if unit[0] in b"eE" else 1                      # EX and EXAT count seconds
+    cdef int64_t base_ms = 0 if len(unit) == 4 else call.step.now_ms            # EXAT and PXAT are absolute
     if count <= 0 or count > (INT64_MAX - base_ms) // unit_ms:
         raise CommandError(f"ERR invalid expire time in '{call.command.name}' command")
     return base_ms + count * unit_ms
@@ -100,6 +106,7 @@ def mget(Keyspace call not None, *keys):
 
 
 def set_(Executor call not None, bytes key not None, bytes value not None, *words):
+    """Run SET. An option that contradicts an earlier one is a syntax error."""
     cdef bint if_absent = False, if_present = False, wants_old = False, keeps_expiry = False
     cdef bytes word, unit = None, amount = None
     cdef Py_ssize_t at = 0
@@ -122,10 +129,11 @@ def set_(Executor call not None, bytes key not None, bytes value not None, *word
             at += 1
         else:
             raise CommandError("ERR syntax error")
+
     cdef int64_t expires_ms = 0 if unit is None else expiry_of(call, unit, amount)
     cdef Entry old = call.lookup_key(key, STRING if wants_old else ANY_KIND)
     old_value = whole(call, old) if wants_old else None
-    if if_present if old is None else if_absent:
+    if (if_present and old is None) or (if_absent and old is not None):
         return old_value
     store(call, key, old, value, old.expires_ms if keeps_expiry and old is not None else expires_ms, b"set")
     if expires_ms:
@@ -149,6 +157,7 @@ def decrby(Keyspace call not None, bytes key not None, bytes amount not None=b"1
 
 
 cdef object add(Keyspace call, bytes key, int64_t change):
+    """Add to the number in a string, and keep its expiry. A long string has an empty `value`, which is no number."""
     cdef Entry old = call.lookup_key(key, STRING)
     cdef object total = checked_sum(0 if old is None else parse_integer(old.value), change)
     store(call, key, old, b"%d" % total, 0 if old is None else old.expires_ms, b"incrby")
