@@ -43,7 +43,9 @@ __all__ = ["EtcdConfig", "EtcdServer"]
 log = logging.getLogger("nokv.etcd")
 
 HAND_OVER_S = 1.0
+"""How long a leader that stops waits for its successor."""
 GRACE_S = 0.2
+"""How long the calls that are running get to finish when a port is closed."""
 WILDCARDS = "0.0.0.0", "::"
 
 
@@ -76,12 +78,10 @@ class EtcdServer:
         self._ports = ports if ports is not None else ServerPorts()
         self._serves_clients = serves_clients
         self._vitals = vitals
-        self._parts = AsyncExitStack()
+        self._parts = AsyncExitStack()  # It stops the parts in the reverse order of their start.
 
     async def start(self) -> None:
-        """Start the member. A sole member serves requests on return, but one of several may still wait for
-        the others.
-        """
+        """Start the member. A sole member serves requests on return, but one of several may wait for the others."""
         try:
             await self._start()
         except BaseException:
@@ -93,14 +93,19 @@ class EtcdServer:
         await self._parts.aclose()
 
     async def _start(self) -> None:
-        config, ports, parts, loop = self.config, self._ports, self._parts, asyncio.get_running_loop()
+        config, ports, parts = self.config, self._ports, self._parts
+        loop = asyncio.get_running_loop()
         ask_s = ASK_S * config.timeout_scale
+
+        # 1. Open the directory. With etcd's own options (`urls`), the member first has to find out its id.
         if config.urls is not None:
             await identify(config, config.urls, ports.files, PeerCalls(ports, config.urls, ask_s).ask_at)
         directory = Directory(config.workdir, config.node_id, ports.files, ports.executor, config.engine_options)
         parts.callback(directory.close)
         directory.db._clean_up_by_itself()
         directory.refuse_ignored_restore()
+
+        # 2. Bind the ports, and settle who the members are.
         roster = directory.machine.roster
         listening = self._listen(roster) if config.urls is None else self._listen_at(config.urls)
         server, peer_server, peer_address, client_address = listening
@@ -114,6 +119,8 @@ class EtcdServer:
             if members - {config.node_id} or (roster.cluster_id and not directory.has_log):
                 log.warning("--force-new-cluster: member %d founds a new cluster with its data", config.node_id)
                 directory.leave_cluster(config.node_id)
+
+        # 3. Build the parts: first Raft and its transport, then the replica, and then the services on top of it.
         peers = Peers(directory, config, ports, ask_s)
         transport = ports.open_transport(config.node_id, peers.resolve, config.timeout_scale)
         parts.push_async_callback(transport.close)
@@ -151,6 +158,8 @@ class EtcdServer:
             self.pages = await serve_clients(server, self.services, self._vitals)
         if config.checks_hashes:
             await questions.compare_hashes()
+
+        # 4. Start Raft. A sole member elects itself, and founds its cluster if it is new, before it takes requests.
         host.start()
         if not membership.others:
             await membership.step()
@@ -158,6 +167,8 @@ class EtcdServer:
             if self.refusal is not None:
                 raise self.refusal
             await membership.step()
+
+        # 5. Take requests, and keep the membership up to date from now on.
         await server.start()
         if peer_server is not server:
             await peer_server.start()
@@ -171,9 +182,9 @@ class EtcdServer:
         parts.push_async_callback(self._resign, task)
 
     def _listen(self, roster: Roster) -> tuple[Any, Any, str, str]:
-        """Open the ports, and return (client server, peer server, advertised peer address, advertised
-        client address).
-        """
+        """Open the ports for the options of NoKV. Members and clients share one, unless the peer address has another.
+
+        Return the servers for clients and for members, and the addresses to advertise to members and to clients."""
         config = self.config
         server, self.address = self._open_server(config.address)
         host, _, port = self.address.rpartition(":")
@@ -189,6 +200,7 @@ class EtcdServer:
         return server, peer_server, peer_address, f"{peer_host}:{port}" if everywhere else self.address
 
     def _listen_at(self, urls: Urls) -> tuple[Any, Any, str, str]:
+        """Like `_listen`, for the options of etcd."""
         server, peer_server = self._ports.open_server(), self._ports.open_server()
         self.address = self._bind_all(server, urls.clients)
         self._bind_all(peer_server, urls.peers)
@@ -200,12 +212,13 @@ class EtcdServer:
         As in etcd, either wildcard means IPv4 and IPv6, and replaces other addresses with the same port and TLS.
         """
         self._parts.push_async_callback(server.stop, GRACE_S)
-        places = [(*split_address(one.address), one.tls) for one in listeners]
-        wide = dict.fromkeys((port, tls) for host, port, tls in places if host in WILDCARDS)
-        addresses = [bind(server, f"*:{port}", tls, f"0.0.0.0:{port}") for port, tls in wide]
-        for one in dict.fromkeys(listeners):
-            if (split_address(one.address)[1], one.tls) not in wide:
-                addresses.append(bind(server, one.address, one.tls))
+        places = [(*split_address(listener.address), listener.tls) for listener in listeners]
+        wildcards = dict.fromkeys((port, tls) for host, port, tls in places if host in WILDCARDS)
+        addresses = [bind(server, f"*:{port}", tls, f"0.0.0.0:{port}") for port, tls in wildcards]
+        for listener in dict.fromkeys(listeners):
+            _, port = split_address(listener.address)
+            if (port, listener.tls) not in wildcards:
+                addresses.append(bind(server, listener.address, listener.tls))
         return addresses[0]
 
     def _open_server(self, address: str) -> tuple[Any, str]:
@@ -218,10 +231,12 @@ class EtcdServer:
             self.refuse(task.exception())
 
     def refuse(self, error: BaseException | None) -> None:
+        """Tell the owner that this process must end. The first reason counts."""
         self.refusal = self.refusal or error
         self.refused.set()
 
     async def _resign(self, task: asyncio.Task[None]) -> None:
+        """End the task of the membership, and hand the leadership over if this member has it."""
         node = self.node
         task.cancel()
         await asyncio.wait([task])

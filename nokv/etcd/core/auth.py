@@ -58,22 +58,24 @@ class Accounts:
         if self.is_admin(name):
             return
         roles = self.users[name].roles if name in self.users else ()
-        granted = sorted(one for role in roles for one in self.roles.get(role, ()) if one.kind in (kind, READ_WRITE))
+        granted = [permission for role in roles for permission in self.roles.get(role, ())]
         covered = key  # every key of the range before this one is covered
-        for one in granted:
-            if one.key > covered:
+        for start, range_end, _ in sorted(each for each in granted if each.kind in (kind, READ_WRITE)):
+            if start > covered:  # This gap is not covered, because all later permissions begin later still.
                 break
-            covered = max(covered, one.range_end or one.key + b"\0")
-            if one.range_end == OPEN_END or (end != OPEN_END and covered > key and covered >= end):
+            covered = max(covered, range_end or start + b"\0")
+            if range_end == OPEN_END or (end != OPEN_END and covered > key and covered >= end):
                 return
         raise errors.PERMISSION_DENIED() if name else errors.USER_EMPTY()
 
     def user(self, name: str) -> User:
+        """Return a user, or raise etcd's error. Some callers only want that error."""
         if name not in self.users:
             raise errors.USER_NOT_FOUND()
         return self.users[name]
 
     def role(self, name: str) -> list[Permission]:
+        """Return the permissions of a role, or raise etcd's error."""
         if name not in self.roles:
             raise errors.ROLE_NOT_FOUND()
         return self.roles[name]
@@ -109,7 +111,7 @@ class Accounts:
 
     def grant_role(self, name: str, role: str) -> None:
         user = self.user(name)
-        if role != ROOT:
+        if role != ROOT:  # As in etcd, this role can be granted without having been added.
             self.role(role)
         user.roles = sorted({*user.roles, role})
 
@@ -135,16 +137,19 @@ class Accounts:
             user.roles = [role for role in user.roles if role != name]
 
     def grant_permission(self, name: str, key: bytes, end: bytes, kind: int) -> None:
-        others = [one for one in self.role(name) if one[:2] != (key, end)]
-        self.roles[name] = sorted([*others, Permission(key, end, kind)])
+        self.roles[name] = sorted([*self._other_permissions(name, key, end), Permission(key, end, kind)])
 
     def revoke_permission(self, name: str, key: bytes, end: bytes) -> None:
-        others = [one for one in self.role(name) if one[:2] != (key, end)]
+        others = self._other_permissions(name, key, end)
         if len(others) == len(self.roles[name]):
             raise errors.PERMISSION_NOT_GRANTED()
         self.roles[name] = others
 
+    def _other_permissions(self, role: str, key: bytes, end: bytes) -> list[Permission]:
+        return [permission for permission in self.role(role) if (permission.key, permission.range_end) != (key, end)]
+
     def _keep_root(self, name: str) -> None:
+        """Refuse to remove the user or the role `root` while authentication is enabled."""
         if self.enabled and name == ROOT:
             raise errors.INVALID_AUTH_CHANGE()
 
@@ -153,7 +158,7 @@ class Tokens:
     """The digests of the tokens that this member accepts. They exist only in memory, and expire when unused."""
 
     def __init__(self) -> None:
-        self._users: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        self._users: OrderedDict[bytes, tuple[str, float]] = OrderedDict()  # each token's user and last use
 
     def add(self, digest: bytes, name: str, now_s: float) -> None:
         self._users[digest] = name, now_s
@@ -169,4 +174,6 @@ class Tokens:
         return name
 
     def revoke(self, name: str) -> None:
-        self._users = OrderedDict(item for item in self._users.items() if item[1][0] != name)
+        self._users = OrderedDict(
+            (digest, (user, used_s)) for digest, (user, used_s) in self._users.items() if user != name
+        )

@@ -11,6 +11,9 @@ The current metadata of a key is called its head. There are five kinds of row:
 A head starts with its position, so a byte comparison shows whether it is older than a revision. Nothing is kept in
 memory per key. A compaction only advances `compacted`. Each member then removes rows at its own pace (`sweep`), and no
 response depends on its progress.
+
+etcd keeps an index of all keys and their revisions in memory, and only the records on disk. Here the `k`, `o` and `d`
+rows take the place of that index, so the number of keys is not limited by the memory and a start reads none of them.
 """
 
 from __future__ import annotations
@@ -49,17 +52,33 @@ RECORD = Struct(">12sQQqH")
 Its fields are the previous version's position, create revision, version (0 for a deletion), lease and key length.
 """
 _COUNTERS = Struct(">Qq12sQQ")
+"""The revision, the compacted revision, the position of the sweep, the number of keys and the size of the records."""
+_COUNTERS_ROW = b"mcounters"
 _LEASE = Struct(">q")
+
+# The fields that are compared or copied as bytes, without unpacking. Big-endian numbers sort like their bytes.
+_POSITION_BYTES = POSITION.size  # A head begins with its own position, and a record with that of the previous version.
+_REVISION_BYTES = 8  # A position begins with its revision.
+_CREATED = slice(12, 20)  # in a head and in a record
+_VERSION = slice(20, 28)  # in both, too
+_LEASE_OF_HEAD = slice(28, 36)
 _NO_POSITION = bytes(POSITION.size)
 _NO_VERSION = bytes(8)
 _head_of = itemgetter(1)
+
+# The protobuf fields of an Event, and those of a KeyValue that a deletion has.
+_TYPE_FIELD, _KV_FIELD, _PREVIOUS_KV_FIELD = 1, 2, 3
+_KEY_FIELD, _MOD_REVISION_FIELD = 1, 3
+_DELETE_TYPE = number(_TYPE_FIELD, 1)
 
 SLICE_KEYS = 100
 """The number of keys in one slice of a range read."""
 COUNTED_PER_UNIT = 8
 """Counting this many keys costs as much as reading one."""
 COUNTS_MAX = 256
+"""Maximum number of lists whose remaining keys are remembered for their next page."""
 DELETED_TOGETHER_MIN = 8
+"""From this many keys on, a deletion uses the compiled loop."""
 OPEN_END = b"\0"
 """The range end that means all keys from the start on. An empty end means only the start key."""
 
@@ -70,18 +89,31 @@ Heads = list[tuple[bytes, bytes]]
 
 
 def is_deletion(record: bytes) -> bool:
-    return record[20:28] == _NO_VERSION
+    return record[_VERSION] == _NO_VERSION
 
 
 def value_of(key: bytes, record: bytes) -> bytes:
     return record[RECORD.size + len(key) :]
 
 
+def _key_of(record: bytes) -> bytes:
+    _, _, _, _, key_length = RECORD.unpack_from(record)
+    return record[RECORD.size : RECORD.size + key_length]
+
+
+def _key_after(rows: list[tuple[bytes, bytes]]) -> bytes:
+    """Return the lowest key above that of the last of these `k` or `d` rows."""
+    row, _ = rows[-1]
+    return row[1:] + b"\0"
+
+
 def _bounds(kind: bytes, key: bytes, end: bytes) -> tuple[bytes, bytes]:
+    """Return the start and the end of the rows of one kind for a range of keys."""
     return kind + key, bytes([kind[0] + 1]) if end == OPEN_END else kind + end
 
 
 def _replaced(key: bytes, position: bytes) -> bytes:
+    """Return the key of the `o` row for a change. The length in it keeps the rows of each key together."""
     return b"o%b%b%b" % (len(key).to_bytes(2), key, position)
 
 
@@ -104,10 +136,10 @@ class Keyspace:
         """The number of changes in the unfinished revision."""
         self.events: list[Event] = []
         """New events for the watches. The owner removes them."""
-        self._swept = _NO_POSITION
-        # remaining keys by (key, end, revision) of a list's next page
+        self._swept = _NO_POSITION  # the sweep has processed all records before this position
+        # The number of keys that a list has left, by the (key, end, revision) of the request for its next page.
         self._counts: dict[tuple[bytes, bytes, int], int] = {}
-        self._saved = rows.get(b"mcounters")
+        self._saved = rows.get(_COUNTERS_ROW)
         if stored := self._saved:
             self.revision, self.compacted, self._swept, self.key_count, self.size_bytes = _COUNTERS.unpack(stored)
 
@@ -120,14 +152,15 @@ class Keyspace:
     def as_saved(self, source: Source) -> Keyspace:
         """Like `on`, for a snapshot of the rows as of the last `save`. It reads nothing."""
         rows = Rows(source)
-        rows.pending[b"mcounters"] = self._saved
+        rows.pending[_COUNTERS_ROW] = self._saved
         other = Keyspace(rows)
         other._counts = self._counts
         return other
 
     def save(self) -> None:
+        """Add the counters to the pending rows."""
         counters = self.revision, self.compacted, self._swept, self.key_count, self.size_bytes
-        self._saved = self.rows.pending[b"mcounters"] = _COUNTERS.pack(*counters)
+        self._saved = self.rows.pending[_COUNTERS_ROW] = _COUNTERS.pack(*counters)
 
     # -- reading ------------------------------------------------------------------------------------------------------
     def check_revision(self, revision: int) -> None:
@@ -145,6 +178,8 @@ class Keyspace:
         head = self.head(key)
         if head is not None and head < later:
             return head
+        # The first change after the revision has replaced the wanted head. If what it replaced is later too, the key
+        # was created in between.
         for _, old in self.rows.scan(_replaced(key, later), _replaced(key, b"\xff"), 1):
             return old if old < later else None
         return None
@@ -157,6 +192,7 @@ class Keyspace:
         return [] if head is None else [(b"k" + key, head)]
 
     def _is_past(self, revision: int) -> bool:
+        """Return True if there are changes after `revision`, which may be those of the unfinished revision."""
         return 0 < revision < self.revision + bool(self.changes)
 
     def slices(
@@ -179,31 +215,40 @@ class Keyspace:
             return
         size = size or SLICE_KEYS
         past = self._is_past(revision)
-        later = POSITION.pack(revision + 1, 0) if past else b""
         while True:
-            found = list(self.rows.scan(*_bounds(b"k", key, end), size))
-            following = found[-1][0][1:] + b"\0" if len(found) == size else b""
+            heads = list(self.rows.scan(*_bounds(b"k", key, end), size))
+            following = _key_after(heads) if len(heads) == size else b""  # where the next slice begins, if there is one
             if past:
+                # Keys that were deleted since have only a `d` row. If there are many, they end the slice earlier.
                 deleted = list(self.rows.scan(*_bounds(b"d", key, following or end), size))
                 if len(deleted) == size:
-                    following = deleted[-1][0][1:] + b"\0"
-                    found = [pair for pair in found if pair[0][1:] < following]
-                changed = {b"k" + row[1:] for row, position in deleted if position >= later}
-                if max(map(_head_of, found), default=b"") >= later:
-                    # A key that was created later existed at the revision only if it has been deleted in between.
-                    found = [pair for pair in found if pair[1][12:20] < later[:8]]
-                    if not names_only:
-                        changed.update(row for row, head in found if head >= later)
-                if changed:
-                    found = [pair for pair in found if pair[0] not in changed]
-                    found += [(row, old) for row in changed if (old := self.head_at(row[1:], revision))]
-                    found.sort()
-            yield found
+                    following = _key_after(deleted)
+                    heads = [(row, head) for row, head in heads if row[1:] < following]
+                heads = self._rewind(heads, deleted, revision, names_only=names_only)
+            yield heads
             if not following:
                 return
-            key, size = following, max(size, min(2 * size, size_max))
+            key = following
+            size = max(size, min(2 * size, size_max))
+
+    def _rewind(self, heads: Heads, deleted: list[tuple[bytes, bytes]], revision: int, *, names_only: bool) -> Heads:
+        """Return the heads of a slice at a past revision, given its current heads and its `d` rows."""
+        later = POSITION.pack(revision + 1, 0)
+        changed = {b"k" + row[1:] for row, position in deleted if position >= later}
+        if max(map(_head_of, heads), default=b"") >= later:
+            # A key that was created later existed at the revision only if it has been deleted in between.
+            next_revision = later[:_REVISION_BYTES]
+            heads = [(row, head) for row, head in heads if head[_CREATED] < next_revision]
+            if not names_only:
+                changed.update(row for row, head in heads if head >= later)
+        if changed:
+            heads = [(row, head) for row, head in heads if row not in changed]
+            heads += [(row, old) for row in changed if (old := self.head_at(row[1:], revision))]
+            heads.sort()
+        return heads
 
     def count(self, key: bytes, end: bytes, revision: int) -> Steps[int]:
+        """Return the number of keys in a range."""
         total, size = 0, SLICE_KEYS * COUNTED_PER_UNIT
         for heads in self.slices(key, end, revision, size=size, names_only=True):
             total += len(heads)
@@ -216,26 +261,33 @@ class Keyspace:
         Every page of a list must report how many keys remain. That number is cached for the request that continues
         after this page, so only the first page has to count.
         """
-        found: Heads = []
-        for heads in self.slices(key, end, revision, size=min(limit + 1, SLICE_KEYS) if revision <= 0 else SLICE_KEYS):
-            found += heads
-            if len(found) > limit:
+        # One key beyond the limit shows that there are more. At a past revision, a small slice might often be empty.
+        size = min(limit + 1, SLICE_KEYS) if revision <= 0 else SLICE_KEYS
+        page: Heads = []
+        for heads in self.slices(key, end, revision, size=size):
+            page += heads
+            if len(page) > limit:
                 break
             yield slice_cost(heads, revision)
         else:
-            return found, len(found)
-        del found[limit:]
-        following, at = found[-1][0][1:] + b"\0", revision if revision > 0 else self.revision + bool(self.changes)
-        count = self._counts.get((key, end, at)) or limit + (yield from self.count(following, end, revision))
-        if at <= self.revision:
-            self._counts[following, end, at] = count - limit
+            return page, len(page)
+        del page[limit:]
+
+        following = _key_after(page)
+        read_revision = revision if revision > 0 else self.revision + bool(self.changes)
+        count = self._counts.get((key, end, read_revision))
+        if not count:
+            count = limit + (yield from self.count(following, end, revision))
+        if read_revision <= self.revision:  # The unfinished revision may still change, so its count is not kept.
+            self._counts[following, end, read_revision] = count - limit
             if len(self._counts) > COUNTS_MAX:
-                self._counts.pop(next(iter(self._counts.copy())), None)  # a read on another thread may change it too
-        return found, count
+                # Drop the oldest count. A read on another thread may change the dict too, so this iterates a copy.
+                self._counts.pop(next(iter(self._counts.copy())), None)
+        return page, count
 
     def record(self, head: bytes) -> bytes:
         """Return the record at the position with which `head` starts."""
-        record = self.rows.get(b"r" + head[:12])
+        record = self.rows.get(b"r" + head[:_POSITION_BYTES])
         if record is None:
             raise Corruption(f"the record of revision {POSITION.unpack_from(head)[0]} is missing")
         return record
@@ -247,32 +299,36 @@ class Keyspace:
         return key_value(key, created, modified, version, lease, value)
 
     def encode_event(self, event: Event, *, with_previous: bool) -> bytes:
+        """Encode a change as an Event message. Its previous value is the one before its revision."""
         revision, key, record = event
         before, created, version, lease, _ = RECORD.unpack_from(record)
         if version:
-            data = nested(2, key_value(key, created, revision, version, lease, value_of(key, record)))
+            data = nested(_KV_FIELD, key_value(key, created, revision, version, lease, value_of(key, record)))
         else:
-            data = number(1, 1) + nested(2, nested(1, key) + number(3, revision))
+            data = _DELETE_TYPE + nested(_KV_FIELD, nested(_KEY_FIELD, key) + number(_MOD_REVISION_FIELD, revision))
         while with_previous and before != _NO_POSITION:
-            modified, record = POSITION.unpack(before)[0], self.record(before)
+            modified, _ = POSITION.unpack(before)
+            record = self.record(before)
             before, created, version, lease, _ = RECORD.unpack_from(record)
             if modified < revision:  # Otherwise the same transaction wrote it.
-                return data + nested(3, key_value(key, created, modified, version, lease, value_of(key, record)))
+                previous = key_value(key, created, modified, version, lease, value_of(key, record))
+                return data + nested(_PREVIOUS_KV_FIELD, previous)
         return data
 
     def history(self, start: bytes, limit: int | None = None) -> Iterator[tuple[bytes, bytes, bytes]]:
         """Yield (position, key, record) for the changes from the position `start` on."""
         for row, record in self.rows.scan(b"r" + start, b"s", limit):
-            yield row[1:], record[RECORD.size : RECORD.size + RECORD.unpack_from(record)[4]], record
+            yield row[1:], _key_of(record), record
 
     def event_at(self, position: bytes) -> Event:
         record = self.record(position)
-        return POSITION.unpack(position)[0], record[RECORD.size : RECORD.size + RECORD.unpack_from(record)[4]], record
+        revision, _ = POSITION.unpack(position)
+        return revision, _key_of(record), record
 
     def attached(self, lease: int) -> Iterator[list[bytes]]:
         """Yield the keys of a lease in slices. The caller may delete keys that were yielded."""
         start = prefix = b"a" + _LEASE.pack(lease)
-        end = (int.from_bytes(prefix) + 1).to_bytes(len(prefix))
+        end = (int.from_bytes(prefix) + 1).to_bytes(len(prefix))  # the next prefix of the same length
         while rows := list(self.rows.scan(start, end, SLICE_KEYS)):
             yield [row[len(prefix) :] for row, _ in rows]
             if len(rows) < SLICE_KEYS:
@@ -305,27 +361,36 @@ class Keyspace:
         """Record one change. Version 0 deletes the key."""
         pending, revision = self.rows.pending, self.revision + 1
         head = HEAD.pack(revision, self.changes, created, version, lease)
-        position, before = head[:12], _NO_POSITION
+        position = head[:_POSITION_BYTES]
+
+        # 1. Keep the old head for past reads, and detach the key from a lease that it leaves.
+        before = _NO_POSITION
         if old is not None:
-            before = old[:12]
+            before = old[:_POSITION_BYTES]
             pending[_replaced(key, position)] = old
-            if old[28:] != head[28:] and any(old[28:]):
-                pending[b"a" + old[28:] + key] = None
+            old_lease = old[_LEASE_OF_HEAD]
+            if old_lease != head[_LEASE_OF_HEAD] and any(old_lease):
+                pending[b"a" + old_lease + key] = None
             self.key_count -= 1
+
+        # 2. Store the new head, or the deletion.
         if version:
             pending[b"k" + key] = head
             if lease:
-                pending[b"a" + head[28:] + key] = b""
+                pending[b"a" + head[_LEASE_OF_HEAD] + key] = b""
             self.key_count += 1
         else:
             pending[b"k" + key] = None
             pending[b"d" + key] = position
+
+        # 3. Append the change to the history.
         pending[b"r" + position] = record = RECORD.pack(before, created, version, lease, len(key)) + key + value
         self.size_bytes += len(record)
         self.changes += 1
         self.events.append((revision, key, record))
 
     def finish(self) -> None:
+        """Make the unfinished revision current. A request that has changed nothing gets no revision."""
         if self.changes:
             self.revision += 1
             self.changes = 0
@@ -344,22 +409,27 @@ class Keyspace:
             pending[row] = pending[replaced] = None
             if lease:
                 pending[b"a" + _LEASE.pack(lease) + key] = None
-            if old is not None and any(old[28:]):
-                pending[b"a" + old[28:] + key] = b""
+            if old is not None and any(old[_LEASE_OF_HEAD]):
+                pending[b"a" + old[_LEASE_OF_HEAD] + key] = b""
         return len(rows)
 
     def abandon(self, key_count: int, size_bytes: int) -> Steps[None]:
         """Roll back the unfinished revision, before which the keyspace had these totals."""
         while self.changes:
-            newest = self.events[: -min(self.changes, SLICE_KEYS) - 1 : -1]
-            rows = (b"r" + POSITION.pack(self.revision + 1, self.changes - 1 - at) for at in range(len(newest)))
-            self.changes -= self.undo(zip(rows, (record for _, _, record in newest), strict=True))
-            del self.events[-len(newest) :]
-            yield len(newest)
+            # The last events are the changes of this revision, and have their records.
+            count = min(self.changes, SLICE_KEYS)
+            rows = [
+                (b"r" + POSITION.pack(self.revision + 1, index), record)
+                for index, (_, _, record) in enumerate(self.events[-count:], self.changes - count)
+            ]
+            self.changes -= self.undo(reversed(rows))
+            del self.events[-count:]
+            yield count
         self.key_count, self.size_bytes = key_count, size_bytes
 
     # -- compaction ---------------------------------------------------------------------------------------------------
     def compact(self, revision: int) -> None:
+        """Refuse reads below `revision` from now on. The rows are removed later, by `sweep`."""
         if revision <= self.compacted:
             raise errors.COMPACTED()
         self.check_revision(revision)
@@ -374,7 +444,9 @@ class Keyspace:
         """Process the next batch of compacted records, and delete the rows that no read or watch can reach.
 
         If a read raises, the call can be repeated."""
-        kept, end = POSITION.pack(max(self.compacted, 0), 0), POSITION.pack(self.compacted + 1, 0)
+        # The records of the compacted revision itself are processed but kept, because a watch may start there.
+        kept = POSITION.pack(max(self.compacted, 0), 0)
+        end = POSITION.pack(self.compacted + 1, 0)
         pending = self.rows.pending
         for count, (position, key, record) in enumerate(self.history(self._swept, records_max + 1)):
             if position >= end:
@@ -383,11 +455,15 @@ class Keyspace:
                 self._swept = position
                 return
             bytes_max -= len(record)
-            before = record[:12]
+
+            # No read can see the version that this change has replaced.
+            before = record[:_POSITION_BYTES]
             if before != _NO_POSITION:
                 pending[_replaced(key, position)] = None
                 if before < kept:
                     bytes_max -= self._remove(before)
+
+            # No later change refers to a deletion, so it removes its own record. The `d` row may be a later one's.
             if is_deletion(record) and position < kept:
                 if self.rows.get(b"d" + key) == position:
                     pending[b"d" + key] = None
@@ -395,6 +471,7 @@ class Keyspace:
         self._swept = end
 
     def _remove(self, position: bytes) -> int:
+        """Delete a record, and return its size, which is 0 if it is gone already."""
         size = len(self.rows.get(b"r" + position) or b"")
         self.rows.pending[b"r" + position] = None
         self.size_bytes -= size

@@ -28,7 +28,10 @@ DELETED_AT_ONCE_MAX = 1000
 _Plan = tuple[bool, list[tuple[str, Any]]]
 """Whether the comparisons succeeded, and the chosen operations. A nested transaction appears as its own plan."""
 
-_MODIFIED, _CREATED, _VERSION, _LEASE = 0, 2, 3, 4  # fields of a head
+_MODIFIED, _CREATED, _VERSION, _LEASE = 0, 2, 3, 4  # the positions of fields in an unpacked head
+
+# The enums of the requests, by their numbers in etcd.proto: a SortTarget, a SortOrder, a CompareTarget and a
+# CompareResult. The sort target 0 is the key, and the sort order 0 is none.
 _SORT_FIELDS = {1: _VERSION, 2: _CREATED, 3: _MODIFIED}
 _SORT_BY_VALUE, _DESCEND = 4, 2
 _COMPARED = {
@@ -39,9 +42,21 @@ _COMPARED = {
 }
 _COMPARE_VALUE = 3
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {0: operator.eq, 1: operator.gt, 2: operator.lt, 3: operator.ne}
+
+# The protobuf fields of the responses.
+_HEADER, _HEADER_REVISION = 1, 3
+_RANGE_KVS, _RANGE_MORE, _RANGE_COUNT = 2, 3, 4
+_PUT_PREVIOUS = 2
+_DELETE_COUNT, _DELETE_PREVIOUS = 2, 3
+_TXN_SUCCEEDED, _TXN_RESPONSES = 2, 3
+_OP_FIELDS = {RANGE: 1, PUT: 2, DELETE: 3, TXN: 4}  # of a ResponseOp
+_LENGTH_DELIMITED = 2  # the wire type of a nested message
+
 _ABSENT = [(b"", bytes(HEAD.size))]
+"""As in etcd, a comparison takes the numbers of an absent key to be 0."""
 PIECE_BYTES = 256 << 10
 ENCODED_KEYS_MAX, ENCODED_PER_UNIT = 200, 2
+"""A piece of a response ends at this many keys or PIECE_BYTES. Encoding ENCODED_PER_UNIT keys costs one unit."""
 SORTED_RUN_KEYS = 2000
 
 
@@ -57,8 +72,10 @@ class KeyValues:
             keyspace.check_revision(revision)
         heads = keyspace.heads(request.key, b"", revision)
         if not heads or request.count_only or not _filtered(heads, request):
-            return number(4, len(heads))
-        return nested(2, keyspace.encode(request.key, heads[0][1], keys_only=request.keys_only)) + number(4, 1)
+            return number(_RANGE_COUNT, len(heads))
+        [(_, head)] = heads
+        key_value = keyspace.encode(request.key, head, keys_only=request.keys_only)
+        return nested(_RANGE_KVS, key_value) + number(_RANGE_COUNT, 1)
 
     def range(self, request: pb.RangeRequest) -> Steps[list[bytes]]:
         keyspace, revision, limit = self._keyspace, request.revision, max(request.limit, 0)
@@ -70,7 +87,9 @@ class KeyValues:
         if revision > 0:
             keyspace.check_revision(revision)
         if request.count_only:
-            return [number(4, (yield from keyspace.count(key, end, revision)))]
+            return [number(_RANGE_COUNT, (yield from keyspace.count(key, end, revision)))]
+
+        # The usual list wants the first keys in their own order. Any other may have to read the whole range.
         if limit and not target and order != _DESCEND and not _has_filters(request):
             heads, count = yield from keyspace.page(key, end, revision, limit)
             more = count > limit
@@ -91,8 +110,8 @@ class KeyValues:
                 heads.reverse()
             if more:
                 del heads[limit:]
-        parts = yield from self._encode(2, heads, keys_only=request.keys_only)
-        return [*parts, number(3, more) + number(4, count)]
+        parts = yield from self._encode(_RANGE_KVS, heads, keys_only=request.keys_only)
+        return [*parts, number(_RANGE_MORE, more) + number(_RANGE_COUNT, count)]
 
     def _encode(self, field: int, heads: Heads, *, keys_only: bool = False) -> Steps[list[bytes]]:
         """Encode `heads` as a repeated field.
@@ -102,8 +121,8 @@ class KeyValues:
         rows, parts = self._keyspace.rows, []
         heads.reverse()
         while left := len(heads):
-            get = None if keys_only else rows.get if rows.pending else rows.source.get
-            parts.append(pop_key_values(field, heads, get, ENCODED_KEYS_MAX, PIECE_BYTES))
+            get = rows.get if rows.pending else rows.source.get  # The source's own method saves a call for each key.
+            parts.append(pop_key_values(field, heads, None if keys_only else get, ENCODED_KEYS_MAX, PIECE_BYTES))
             yield (left - len(heads)) // ENCODED_PER_UNIT + 1 + len(parts[-1]) // BYTES_PER_UNIT
         return parts
 
@@ -114,10 +133,12 @@ class KeyValues:
             run: list[tuple[Any, tuple[bytes, bytes]]] = []
             for pair in heads[start : start + SORTED_RUN_KEYS]:
                 if target == _SORT_BY_VALUE:
-                    run.append((self._value(pair), pair))
-                    yield 1 + len(run[-1][0]) // BYTES_PER_UNIT
+                    value = self._value(pair)
+                    run.append((value, pair))
+                    yield 1 + len(value) // BYTES_PER_UNIT
                 else:
-                    run.append((HEAD.unpack(pair[1])[_SORT_FIELDS[target]], pair))
+                    _, head = pair
+                    run.append((HEAD.unpack(head)[_SORT_FIELDS[target]], pair))
             runs.append(sorted(run, key=first, reverse=reverse)[:limit])
             yield len(run) // 4
         merged = islice(heapq.merge(*runs, key=first, reverse=reverse), min(limit, len(heads)))
@@ -128,7 +149,8 @@ class KeyValues:
         return result
 
     def _value(self, pair: tuple[bytes, bytes]) -> bytes:
-        return value_of(pair[0][1:], self._keyspace.record(pair[1]))
+        row, head = pair
+        return value_of(row[1:], self._keyspace.record(head))
 
     def put(self, request: pb.PutRequest) -> bytes:
         keyspace, key, value, lease = self._keyspace, request.key, request.value, request.lease
@@ -145,7 +167,7 @@ class KeyValues:
             if request.ignore_lease:
                 lease = HEAD.unpack(kept)[_LEASE]
         keyspace.put(key, value, lease, old)
-        return nested(2, keyspace.encode(key, old)) if old is not None and request.prev_kv else b""
+        return nested(_PUT_PREVIOUS, keyspace.encode(key, old)) if old is not None and request.prev_kv else b""
 
     def delete(self, request: pb.DeleteRangeRequest, *, answers: bool = True) -> Steps[list[bytes]]:
         keyspace, count = self._keyspace, 0
@@ -155,12 +177,15 @@ class KeyValues:
             count += len(heads)
             yield len(heads)
             if answers and request.prev_kv:
-                previous += yield from self._encode(3, heads)
-        return [number(2, count), *previous]
+                previous += yield from self._encode(_DELETE_PREVIOUS, heads)
+        return [number(_DELETE_COUNT, count), *previous]
 
     def txn(self, request: pb.TxnRequest, *, answers: bool = True) -> Steps[list[bytes]]:
         """Run a transaction. If `answers` is false, only make its changes, because another member has the client."""
-        keyspace, plan = self._keyspace, (yield from self._plan(request))
+        keyspace = self._keyspace
+        plan = yield from self._plan(request)
+
+        # Raise every error before the first change. Like etcd, report those of the puts first.
         chosen = list(_leaves(plan))
         for kind, put in chosen:
             if kind == PUT:
@@ -171,6 +196,7 @@ class KeyValues:
         for kind, read in chosen:
             if kind == RANGE and read.revision:
                 keyspace.check_revision(read.revision)
+
         if answers:
             return (yield from self._run(plan))
         for kind, write in chosen:
@@ -181,6 +207,7 @@ class KeyValues:
         return []
 
     def _plan(self, txn: pb.TxnRequest) -> Steps[_Plan]:
+        """Evaluate the comparisons of a transaction and of those that it nests, and return what they choose."""
         succeeded = True
         # Slices, because iterating over a repeated field ends with an IndexError, which is slow.
         for compare in txn.compare[:]:
@@ -197,6 +224,7 @@ class KeyValues:
         return succeeded, chosen
 
     def _holds_for_range(self, compare: pb.Compare) -> Steps[bool]:
+        """Return True if a comparison holds for every key of its range. An empty range counts as one absent key."""
         empty = True
         for heads in self._keyspace.slices(compare.key, compare.range_end):
             if heads and not self._holds(compare, heads):
@@ -214,32 +242,38 @@ class KeyValues:
         return all(relation(HEAD.unpack(head)[field], expected) for _, head in heads or _ABSENT)
 
     def _run(self, plan: _Plan) -> Steps[list[bytes]]:
+        """Run the chosen operations, and return the TxnResponse."""
         keyspace = self._keyspace
-        parts = [number(2, plan[0])]
-        for kind, request in plan[1]:
+        succeeded, chosen = plan
+        parts = [number(_TXN_SUCCEEDED, succeeded)]
+        for kind, request in chosen:
             if kind == PUT:
-                field, body = 2, [self.put(request)]
+                body = [self.put(request)]
             elif kind == RANGE:
-                field, body = 1, (yield from self.range(request))
+                body = yield from self.range(request)
             elif kind == DELETE:
-                field, body = 3, (yield from self.delete(request))
+                body = yield from self.delete(request)
             else:
-                field, body = 4, (yield from self._run(request))
-            header = nested(1, b"" if kind == TXN else number(3, keyspace.revision + bool(keyspace.changes)))
+                body = yield from self._run(request)
+            # As in etcd, an inner header has only the revision so far, and that of a nested transaction is empty.
+            revision = keyspace.revision + bool(keyspace.changes)
+            header = nested(_HEADER, b"" if kind == TXN else number(_HEADER_REVISION, revision))
             if len(body) == 1:
-                parts.append(nested(3, nested(field, header + body[0])))
+                parts.append(nested(_TXN_RESPONSES, nested(_OP_FIELDS[kind], header + body[0])))
             else:
-                parts += _nested_parts(3, _nested_parts(field, [header, *body]))
+                parts += _nested_parts(_TXN_RESPONSES, _nested_parts(_OP_FIELDS[kind], [header, *body]))
         return parts
 
 
 def _nested_parts(field: int, parts: list[bytes]) -> list[bytes]:
     """Like `nested`, for a message that is a list of pieces and too large to copy."""
-    return [varint(field << 3 | 2) + varint(sum(map(len, parts))), *parts]
+    return [varint(field << 3 | _LENGTH_DELIMITED) + varint(sum(map(len, parts))), *parts]
 
 
 def _leaves(plan: _Plan) -> Iterator[tuple[str, Any]]:
-    for kind, request in plan[1]:
+    """Yield the chosen operations, with those of a nested transaction in its place."""
+    _, chosen = plan
+    for kind, request in chosen:
         if kind == TXN:
             yield from _leaves(request)
         else:
@@ -264,4 +298,4 @@ def _filtered(heads: Heads, request: pb.RangeRequest) -> Heads:
 
 def _between(heads: Heads, field: int, lowest: int, highest: int) -> Heads:
     """Keep the heads whose `field` is within the bounds. A bound of 0 is ignored."""
-    return [pair for pair in heads if lowest <= HEAD.unpack(pair[1])[field] <= (highest or 1 << 63)]
+    return [(row, head) for row, head in heads if lowest <= HEAD.unpack(head)[field] <= (highest or 1 << 63)]

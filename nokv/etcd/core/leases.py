@@ -31,12 +31,14 @@ RETRY_S = 1.0
 """An expiry that has not been applied after this time is proposed again."""
 UNCONFIRMED_S = 0.5
 """A leader may go on renewing for this long after its term has ended. All members must assume the same number."""
-_KEY = Struct(">cq")
-_ROW = Struct(">qQ")
+_KEY = Struct(">cq")  # the letter l and the lease id
+_ROW = Struct(">qQ")  # the TTL, and the index of the last logged renewal
 
 
 @dataclass(slots=True)
 class _Term:
+    """One Raft term. All leases that were kept alive in it share this object, so ending it prolongs them at once."""
+
     ended_s: float = -math.inf
 
 
@@ -70,7 +72,8 @@ class Leases:
         self._queue: list[tuple[float, int]] = []  # a heap of (time of the next check, lease id)
         for key, row in keyspace.rows.scan(b"l", b"m"):
             ttl_s, renewed_index = _ROW.unpack(row)
-            self.live[_KEY.unpack(key)[1]] = Lease(ttl_s, renewed_index, 0.0, self._term, restarted=True)
+            _, lease_id = _KEY.unpack(key)
+            self.live[lease_id] = Lease(ttl_s, renewed_index, 0.0, self._term, restarted=True)
         self._rebuild_queue()
 
     def _rebuild_queue(self) -> None:
@@ -92,7 +95,7 @@ class Leases:
         lease = self.live.get(lease_id)
         if lease is None:
             return 0
-        lease.renewed_s = max(self.now_s, lease.deadline_s - lease.ttl_s)
+        lease.renewed_s = max(self.now_s, lease.deadline_s - lease.ttl_s)  # A renewal never shortens a lease.
         lease.renewed_index, lease.kept_in = index, self._term
         lease.restarted = lease.expiring = False
         self._keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = _ROW.pack(lease.ttl_s, index)
@@ -118,7 +121,8 @@ class Leases:
             lease.spared_s = self.now_s
 
     def end_term(self) -> None:
-        self._term.ended_s, self._term = self.now_s, _Term()
+        self._term.ended_s = self.now_s
+        self._term = _Term()
 
     def revoke(self, lease_id: int) -> Steps[None]:
         if lease_id not in self.live:
@@ -130,10 +134,11 @@ class Leases:
             yield len(keys)
         del self.live[lease_id]
         keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = None
-        if len(self._queue) > 2 * len(self.live) + 64:
+        if len(self._queue) > 2 * len(self.live) + 64:  # Most of the heap is revoked leases.
             self._rebuild_queue()
 
     def expire(self, lease_id: int, renewed_index: int) -> Steps[None]:
+        """Revoke a lease, unless it has been renewed since the renewal that ran out."""
         lease = self.live.get(lease_id)
         if lease is None or lease.renewed_index != renewed_index:
             raise errors.LEASE_NOT_FOUND()

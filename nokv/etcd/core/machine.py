@@ -1,4 +1,8 @@
-"""The replicated state machine, which turns committed proposals into responses and changed rows."""
+"""The replicated state machine, which turns committed proposals into responses and changed rows.
+
+Every member must reach the same state and the same outcomes from the same entries. So a command checks permissions and
+alarms again here, against the replicated state, and its error is an outcome like any other.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +63,7 @@ _ACCOUNT_CHANGES: _Changes = {
 }
 _LEASE_CHANGES = frozenset({Op.GRANT, Op.REVOKE, Op.RENEW, Op.EXPIRE})
 _PUT, _TXN = Op.PUT, Op.TXN  # A module global is faster to look up than an enum member.
+_LEASE_ID_FIELD, _TTL_FIELD = 2, 3  # of the responses to a grant and to a renewal
 
 
 @dataclass(slots=True)
@@ -72,6 +77,8 @@ class Applied:
 
 
 class Machine:
+    """The replicated state of one member. Its changes gather in `rows` until the owner takes and writes them."""
+
     def __init__(self, source: Source, parsers: Parsers) -> None:
         self.rows = rows = Rows(source)
         self.applied_row = rows.get(APPLIED_ROW) or encode(Applied())
@@ -104,7 +111,7 @@ class Machine:
     def advance(self, index: int, term: int) -> None:
         """Move the applied position to the entry that is about to be applied."""
         applied = self.applied
-        if term != applied.term:
+        if term != applied.term:  # A proposal counts only in its own term, so the earlier sequences are not needed.
             applied.sequences.clear()
             self.leases.end_term()
         applied.index, applied.term = index, term
@@ -122,14 +129,17 @@ class Machine:
         if proposal.term != applied.term or proposal.sequence <= applied.sequences.get(proposal.session, 0):
             return None
         applied.sequences[proposal.session] = proposal.sequence
+
+        # A command that needs the disk gets no outcome, so the loop comes back to it.
         outcomes: list[Outcome] = []
         while len(outcomes) < len(proposal.commands):
-            op, user, data = proposal.commands[done := len(outcomes)]
+            done = len(outcomes)
+            op, user, data = proposal.commands[done]
             key_count, size_bytes = keyspace.key_count, keyspace.size_bytes
             try:
                 if op is _PUT:
                     body = self.kv.put(self._checked(op, user, data))
-                elif op <= _TXN:
+                elif op <= _TXN:  # DELETE or TXN
                     run = self.kv.txn if op is _TXN else self.kv.delete
                     body = b"".join((yield from run(self._checked(op, user, data), answers=answers)))
                 elif op in _LEASE_CHANGES:
@@ -149,7 +159,7 @@ class Machine:
                 outcomes.append((keyspace.revision, body))
                 if changes > 1:  # An entry has a bounded number of commands, so single changes need no pause.
                     yield changes
-            if self.needs_disk and len(outcomes) > done:
+            if self.needs_disk and len(outcomes) > done:  # It has finished on a thread, so return to the event loop.
                 self.needs_disk = False
                 yield NEEDS_DISK
         return outcomes
@@ -185,6 +195,7 @@ class Machine:
             raise errors.NO_SPACE()
 
     def _checked(self, op: Op, user: str, data: bytes) -> Any:
+        """Parse the request of a write, and raise its error if the user or an alarm forbids it."""
         request = self._parsers[op](data)
         if self.guarded:
             self.check(user, walk(request) if op is _TXN else [(PUT if op is _PUT else DELETE, request)])
@@ -200,18 +211,19 @@ class Machine:
             self._change_accounts(op, user, data)
         elif op is Op.AUTHENTICATE:
             self._authenticate(user, *decode(data, tuple[str, bytes]))
-        else:
+        else:  # COMPACT
             self._check_alarms(grows=False)
             self.keyspace.compact(*decode(data, tuple[int]))
         return b""
 
     def _change_lease(self, op: Op, user: str, lease_id: int, argument: int) -> Steps[bytes]:
+        """Apply a command on a lease. `argument` is a grant's time to live, or the renewal that an expiry names."""
         leases, index = self.leases, self.applied.index
         if op is Op.RENEW:
-            return number(2, lease_id) + number(3, leases.renew(lease_id, index))
+            return number(_LEASE_ID_FIELD, lease_id) + number(_TTL_FIELD, leases.renew(lease_id, index))
         self._check_alarms(grows=op is Op.GRANT)
         if op is Op.GRANT:
-            return number(2, lease_id) + number(3, leases.grant(lease_id, argument, index))
+            return number(_LEASE_ID_FIELD, lease_id) + number(_TTL_FIELD, leases.grant(lease_id, argument, index))
         if op is Op.REVOKE:
             self.check_lease(user, WRITE, lease_id)
             yield from leases.revoke(lease_id)
@@ -224,7 +236,8 @@ class Machine:
         change, types = _ACCOUNT_CHANGES[op]
         given = decode(data, types)
         change(self.accounts, *given)
-        self.accounts.revision += op is not Op.ENABLE_AUTH
+        if op is not Op.ENABLE_AUTH:  # As in etcd, only this change keeps the revision of the accounts.
+            self.accounts.revision += 1
         self.save_accounts()
         if op in (Op.DELETE_USER, Op.SET_PASSWORD):
             self.tokens.revoke(given[0])

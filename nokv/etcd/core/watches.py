@@ -6,6 +6,9 @@ when its client has taken the queued responses. A slow client therefore uses bou
 
 A current watcher also falls behind if a change is very large, or if a previous value has to come from the disk. That is
 not its client's fault, so it is *excused*: a compaction does not cancel it, and the sweep waits until it has caught up.
+
+etcd's `watchableStore` calls the two kinds synced and unsynced watchers. Responses are encoded by hand here, so that
+the watchers of one range can share the encoded events.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from nokv._ext.cluster.etcdwire import nested, number
 from nokv._ext.sst.residency import NotInMemory, without_waiting
@@ -42,11 +45,24 @@ PUBLISHED_EVENTS_MAX = 5000
 WATCHERS_MAX = 100_000
 """Maximum number of watchers on one stream."""
 NO_WATCH = -1
-_NO_PUT, _NO_DELETE = 0, 1
+"""The watch id of a response that concerns no single watcher."""
+_NO_PUT, _NO_DELETE = 0, 1  # the filters of a WatchCreateRequest
+
+# The protobuf fields of a WatchResponse: the numbers of those that vary, and the encoded flags.
+_WATCH_ID_FIELD, _COMPACT_REVISION_FIELD, _CANCEL_REASON_FIELD, _EVENTS_FIELD = 2, 5, 6, 11
 _CREATED, _CANCELED, _FRAGMENT = number(3, True), number(4, True), number(7, True)
 
 _Span = tuple[bytes, bytes]
-_Shape = tuple[bool, bool, bool, bool]  # no puts, no deletes, with the previous value, fragments allowed
+"""The key and the range end of a watch. An empty end means only that key, and OPEN_END all keys from it on."""
+
+
+class _Shape(NamedTuple):
+    """The options that decide how a watcher's events are encoded. Watchers with equal ones share the bytes."""
+
+    no_puts: bool
+    no_deletes: bool
+    with_previous: bool
+    fragments: bool
 
 
 @dataclass(slots=True)
@@ -55,6 +71,7 @@ class _Bodies:
 
     fragments: bool
     finished: list[bytes] = field(default_factory=list)
+    # The events of the body that is still open, their total size, and the revision of the last one.
     parts: list[bytes] = field(default_factory=list)
     size: int = 0
     revision: int = 0
@@ -87,19 +104,21 @@ class _Watcher:
     span: _Span
     shape: _Shape
     next_revision: int
-    notifies: bool
-    idle: bool = True
-    id_field: bytes = b""
+    notifies: bool  # it has asked for progress notifications
+    idle: bool = True  # it has been sent no event since the last round of these
+    id_field: bytes = b""  # its encoded id, which each response repeats
     next_change: int = 0
     unsent: _Bodies | None = None
 
     def __post_init__(self) -> None:
-        self.id_field = number(2, self.watch_id)
+        self.id_field = number(_WATCH_ID_FIELD, self.watch_id)
 
 
 def _contains(span: _Span, key: bytes) -> bool:
     start, end = span
-    return start <= key and (key < end or end == OPEN_END) if end else start == key
+    if not end:
+        return key == start
+    return start <= key and (key < end or end == OPEN_END)
 
 
 class _Index:
@@ -108,8 +127,8 @@ class _Index:
     def __init__(self) -> None:
         self.watchers: dict[_Span, dict[_Watcher, None]] = {}
         self._prefixes: dict[bytes, _Span] = {}
-        self._lengths: Counter[int] = Counter()
-        self._ranges: dict[_Span, None] = {}
+        self._lengths: Counter[int] = Counter()  # of the prefixes; a key is looked up once for each length
+        self._ranges: dict[_Span, None] = {}  # the spans that are neither a single key nor a prefix
 
     def add(self, watcher: _Watcher) -> None:
         start, end = span = watcher.span
@@ -134,18 +153,20 @@ class _Index:
                 del self._ranges[span]
 
     def match(self, events: list[Event]) -> dict[_Span, list[Event]]:
-        found: dict[_Span, list[Event]] = {}
+        """Return the events of each watched span, in their order."""
+        matches: dict[_Span, list[Event]] = {}
         for event in events:
-            key = event[1]
+            _, key, _ = event
             if (key, b"") in self.watchers:
-                found.setdefault((key, b""), []).append(event)
+                matches.setdefault((key, b""), []).append(event)
             for length in self._lengths:
+                # A key that is shorter than `length` must not match again the prefix of its own length.
                 if (span := self._prefixes.get(key[:length])) and length <= len(key):
-                    found.setdefault(span, []).append(event)
+                    matches.setdefault(span, []).append(event)
             for span in self._ranges:
                 if _contains(span, key):
-                    found.setdefault(span, []).append(event)
-        return found
+                    matches.setdefault(span, []).append(event)
+        return matches
 
 
 class Watches:
@@ -159,7 +180,7 @@ class Watches:
         self.history = HistoryIndex()
         self.events_sent = 0
         self.excused: dict[_Watcher, None] = {}
-        """The owner must not sweep while `needs_compacted` is true, but may clear this to stop waiting."""
+        """The excused watchers. The owner does not sweep while `needs_compacted`, or clears this to stop waiting."""
 
     def needs_compacted(self) -> bool:
         """Return True if an excused watcher has yet to read history that is compacted."""
@@ -182,10 +203,11 @@ class Watches:
         header = self.header()
         matches = self._match_many(events) if len(events) > PUBLISHED_EVENTS_MAX else self.index.match(events)
         for span, matching in matches.items():
-            first = matching[0][0]
-            encoded: dict[tuple[_Shape, int], list[bytes]] = {}
+            first, _, _ = matching[0]  # the revision of the first event
+            encoded: dict[tuple[_Shape, int], list[bytes]] = {}  # the bodies for each shape and first revision
             for watcher in list(self.index.watchers[span]):
                 stream = watcher.stream
+                # A watch may begin at a future revision. This is `max` without its call, as it runs for each watcher.
                 start = first if first >= watcher.next_revision else watcher.next_revision
                 if stream.full:
                     stream.fall_behind(watcher, start)
@@ -207,22 +229,28 @@ class Watches:
 
     def _match_many(self, events: list[Event]) -> dict[_Span, list[Event]]:
         """Return the events of the spans that have few. Only the watchers of the other spans fall behind."""
+        # 1. Sort the events by key, and find the run of each span in that order.
         keys = list(map(itemgetter(1), events))
         order = sorted(range(len(keys)), key=keys.__getitem__)  # A deletion has its keys in order already.
-        places = []
+        runs = []
         for start, end in self.index.watchers:
             first = bisect_left(order, start, key=keys.__getitem__)
-            last = len(keys) if end == OPEN_END else bisect_left(order, end or start + b"\0", key=keys.__getitem__)
-            if first < last:
-                places.append((last - first, first, (start, end)))
-        found, room = {}, PUBLISHED_EVENTS_MAX
-        for count, first, span in sorted(places):
-            if (room := room - count) >= 0:
-                found[span] = [events[at] for at in sorted(order[first : first + count])]
+            stop = len(keys) if end == OPEN_END else bisect_left(order, end or start + b"\0", key=keys.__getitem__)
+            if first < stop:
+                runs.append((stop - first, first, (start, end)))
+
+        # 2. Serve the spans with the fewest events, as long as the budget lasts.
+        first_revision, _, _ = events[0]
+        matches = {}
+        events_left = PUBLISHED_EVENTS_MAX
+        for count, first, span in sorted(runs):
+            events_left -= count
+            if events_left >= 0:
+                matches[span] = [events[at] for at in sorted(order[first : first + count])]
             else:
                 self.excused.update(self.index.watchers[span])
-                self._fall_behind(span, events[0][0])
-        return found
+                self._fall_behind(span, first_revision)
+        return matches
 
     def replace(self, keyspace: Keyspace) -> None:
         """Switch to the state from a snapshot. Every watcher reads what it missed from the new history."""
@@ -236,7 +264,7 @@ class Watches:
             watcher.stream.fall_behind(watcher, max(watcher.next_revision, revision))
 
     def _encode_all(self, events: list[Event], shape: _Shape) -> list[bytes]:
-        bodies = _Bodies(shape[3])
+        bodies = _Bodies(shape.fragments)
         for event in events:
             self.encode(event, shape, 0, bodies)
         bodies.close()
@@ -249,18 +277,21 @@ class Watches:
         """
         no_puts, no_deletes, with_previous, _ = shape
         revision, _, record = event
-        if no_deletes if is_deletion(record) else no_puts:
+        is_filtered = no_deletes if is_deletion(record) else no_puts
+        if is_filtered:
             return len(record)
-        data = nested(11, self.keyspace.encode_event(event, with_previous=with_previous and revision > compacted))
+        encoded = self.keyspace.encode_event(event, with_previous=with_previous and revision > compacted)
+        data = nested(_EVENTS_FIELD, encoded)
         bodies.add(revision, data)
         return len(data)
 
 
 def _load_history(watcher: _Watcher, start: bytes, compacted: int, keyspace: Keyspace) -> None:
     """Read the next events of a watcher, which brings them into memory. Any thread may do that."""
-    for position in HistoryIndex().find(keyspace, *watcher.span, start)[0][:CATCH_UP_COST]:
-        event = keyspace.event_at(position)
-        keyspace.encode_event(event, with_previous=watcher.shape[2] and event[0] > compacted)
+    positions, _, _ = HistoryIndex().find(keyspace, *watcher.span, start)  # The shared index belongs to the event loop.
+    for position in positions[:CATCH_UP_COST]:
+        revision, _, _ = event = keyspace.event_at(position)
+        keyspace.encode_event(event, with_previous=watcher.shape.with_previous and revision > compacted)
 
 
 class WatchStream:
@@ -272,7 +303,7 @@ class WatchStream:
 
     def __init__(self, watches: Watches, wake: Callable[[], None], push: Callable[[bytes], bool] | None = None) -> None:
         self.watchers: dict[int, _Watcher] = {}
-        self.behind: dict[int, _Watcher] = {}
+        self.behind: dict[int, _Watcher] = {}  # in the order in which they get to read the history
         self.full = False  # not a property, because it is read for each event of each watcher
         self.missed: Callable[[Keyspace], None] | None = None
         """If the last `catch_up` met NotInMemory, this reads what it needs from a snapshot of the keyspace."""
@@ -281,7 +312,7 @@ class WatchStream:
         self._push = push
         self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
-        self._taken: set[int] = set()  # As in etcd, a compacted watcher keeps its id until the client cancels it.
+        self._used_ids: set[int] = set()  # As in etcd, a compacted watcher keeps its id until the client cancels it.
         self._next_id = 0
         self._owes_progress = False
         watches.streams[self] = None
@@ -293,23 +324,26 @@ class WatchStream:
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def create(self, request: pb.WatchCreateRequest) -> None:
+        """Add a watcher and confirm it, or send the reason why it is refused."""
         key, end, watch_id = request.key or b"\0", request.range_end, request.watch_id
         if end and end != OPEN_END and key >= end:
             return self.refuse("mvcc: watcher range is empty")
-        if watch_id and watch_id in self._taken:
+        if watch_id and watch_id in self._used_ids:
             return self.refuse("mvcc: duplicate watch ID provided on the WatchStream")
         if len(self.watchers) >= WATCHERS_MAX:
             return self.refuse(f"etcdserver: a stream has at most {WATCHERS_MAX} watchers")
-        if not watch_id:
-            while self._next_id in self._taken:
+
+        if not watch_id:  # The client leaves the choice to the server.
+            while self._next_id in self._used_ids:
                 self._next_id += 1
             watch_id, self._next_id = self._next_id, self._next_id + 1
-        if len(self._taken) > 2 * WATCHERS_MAX:
-            self._taken = set(self.watchers)
-        self._taken.add(watch_id)
+        if len(self._used_ids) > 2 * WATCHERS_MAX:  # A client that never cancels must not make this set grow forever.
+            self._used_ids = set(self.watchers)
+        self._used_ids.add(watch_id)
+
         following = self._watches.keyspace.revision + 1
         filters: list[int] = list(request.filters)
-        shape = _NO_PUT in filters, _NO_DELETE in filters, request.prev_kv, request.fragment
+        shape = _Shape(_NO_PUT in filters, _NO_DELETE in filters, request.prev_kv, request.fragment)
         start = max(request.start_revision or following, 0)
         watcher = self.watchers[watch_id] = _Watcher(self, watch_id, (key, end), shape, start, request.progress_notify)
         if start < following:
@@ -320,15 +354,15 @@ class WatchStream:
         self._respond(watch_id, _CREATED)
 
     def refuse(self, reason: str) -> None:
-        self._respond(NO_WATCH, _CREATED + _CANCELED + nested(6, reason.encode()))
+        self._respond(NO_WATCH, _CREATED + _CANCELED + nested(_CANCEL_REASON_FIELD, reason.encode()))
 
     def cancel(self, watch_id: int) -> None:
         if watch_id in self.watchers:
             self._remove(self.watchers[watch_id])
-        if watch_id in self._taken:
-            self._taken.remove(watch_id)
+        if watch_id in self._used_ids:
+            self._used_ids.remove(watch_id)
             self._respond(watch_id, _CANCELED)
-            self._report_progress()
+            self._report_progress()  # This watcher may have been the last one that was behind.
 
     def request_progress(self) -> None:
         """Send a progress response once all watchers have caught up, since it promises that no event is outstanding."""
@@ -357,6 +391,7 @@ class WatchStream:
 
     # -- responses ----------------------------------------------------------------------------------------------------
     def take(self) -> bytes | None:
+        """Remove and return the next queued response, or None."""
         if not self._waiting:
             return None
         response = self._waiting.popleft()
@@ -369,18 +404,20 @@ class WatchStream:
         self.missed = None
         if not self.behind:
             return
-        self._wake()
-        watches, keyspace, budget = self._watches, self._watches.keyspace, CATCH_UP_COST
+        self._wake()  # This call may leave work for another.
+        watches, keyspace = self._watches, self._watches.keyspace
+        budget = CATCH_UP_COST
         while self.behind and budget > 0 and not self.full and self.missed is None:
             watcher = next(iter(self.behind.values()))
             if watcher.next_revision < watches.compacted_for(watcher):
                 self._remove(watcher)
-                self._respond(watcher.watch_id, _CANCELED + number(5, keyspace.compacted))
+                self._respond(watcher.watch_id, _CANCELED + number(_COMPACT_REVISION_FIELD, keyspace.compacted))
                 budget -= 1
                 continue
             budget -= self._read_history(watcher, budget)
             if watcher.unsent is not None:
                 break  # It stays first, so that a stream holds only one unfinished revision.
+            # The watcher becomes current if it has read everything, and otherwise moves to the end of the line.
             del self.behind[watcher.watch_id]
             if watcher.next_revision > keyspace.revision:
                 watches.index.add(watcher)
@@ -392,47 +429,54 @@ class WatchStream:
     def _read_history(self, watcher: _Watcher, budget: int) -> int:
         """Advance the watcher by about `budget`, send it the complete revisions, and return the cost."""
         watches, keyspace = self._watches, self._watches.keyspace
-        bodies = watcher.unsent or _Bodies(watcher.shape[3])
-        at, end = POSITION.pack(watcher.next_revision, watcher.next_change), POSITION.pack(keyspace.revision + 1, 0)
-        cost, compacted = 1, watches.compacted_for(watcher)
+        bodies = watcher.unsent or _Bodies(watcher.shape.fragments)
+        compacted = watches.compacted_for(watcher)
+
+        # 1. Encode events. However this ends, `position` is that of the first change which has not been handled.
+        position = POSITION.pack(watcher.next_revision, watcher.next_change)
+        end = POSITION.pack(keyspace.revision + 1, 0)
+        cost = 1
         try:
-            while at < end and cost <= budget:
-                positions, following, searching = watches.history.find(keyspace, *watcher.span, at)
-                cost += searching
-                encoding = 0
-                for at in positions:
-                    if encoding > budget:
+            while position < end and cost <= budget:
+                positions, following, search_cost = watches.history.find(keyspace, *watcher.span, position)
+                cost += search_cost
+                encoding_cost = 0
+                for position in positions:
+                    if encoding_cost > budget:
                         break
-                    size = watches.encode(keyspace.event_at(at), watcher.shape, compacted, bodies)
-                    encoding += 1 + size // BYTES_PER_UNIT
+                    size = watches.encode(keyspace.event_at(position), watcher.shape, compacted, bodies)
+                    encoding_cost += 1 + size // BYTES_PER_UNIT
                     watches.events_sent += 1
                 else:
-                    at = following
-                cost += encoding
+                    position = following
+                cost += encoding_cost
         except NotInMemory:
-            self.missed = partial(_load_history, watcher, at, compacted)
-        watcher.next_revision, watcher.next_change = POSITION.unpack(at)
+            self.missed = partial(_load_history, watcher, position, compacted)
+        watcher.next_revision, watcher.next_change = POSITION.unpack(position)
+
+        # 2. Send the revisions that are complete.
         if watcher.next_revision > bodies.revision:
             bodies.close()
         # Clients concatenate all responses after a fragment, so a revision's fragments must be sent together.
-        whole = len(bodies.finished)
-        while whole and bodies.finished[whole - 1].startswith(_FRAGMENT):
-            whole -= 1
-        for body in bodies.finished[:whole]:
+        sendable = len(bodies.finished)
+        while sendable and bodies.finished[sendable - 1].startswith(_FRAGMENT):
+            sendable -= 1
+        for body in bodies.finished[:sendable]:
             watcher.idle = False
             self._respond(watcher.watch_id, body)
-        del bodies.finished[:whole]
+        del bodies.finished[:sendable]
         watcher.unsent = bodies if bodies.parts else None
         return cost
 
     def fall_behind(self, watcher: _Watcher, next_revision: int) -> None:
+        """Take a current watcher out of the index. It will read the history from `next_revision` on."""
         self._watches.index.remove(watcher)
         watcher.next_revision = next_revision
         self.behind[watcher.watch_id] = watcher
         self._wake()
 
     def _respond(self, watch_id: int, body: bytes) -> None:
-        self.send(self._watches.header() + number(2, watch_id) + body)
+        self.send(self._watches.header() + number(_WATCH_ID_FIELD, watch_id) + body)
 
     def send(self, response: bytes) -> None:
         if self._push is not None and not self._waiting and self._push(response):

@@ -7,10 +7,11 @@ Existing files are never modified.
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
-from typing import IO
+from typing import IO, NamedTuple
 
 from nokv.errors import Corruption, InvariantError
 
@@ -35,7 +36,18 @@ _META = struct.Struct("<IIIIQQQQQ")  # magic, version, page size, flags, root, s
 _LEAF = struct.Struct("<IIII")  # flags, offset of the key, key size, value size
 _BRANCH = struct.Struct("<IIQ")  # offset of the key, key size, child page
 _BUCKET = struct.Struct("<QQ")  # root page (0 if an inline leaf follows), sequence
-_ELEMENT_BYTES = 16
+_ELEMENT_BYTES = 16  # of a leaf and of a branch. The offset of an element's key counts from the element itself.
+_CHECKSUM_BYTES = 8
+_META_PAGES = 2
+
+
+class _Meta(NamedTuple):
+    """A meta page. The file begins with two, and the valid one with the higher transaction is current."""
+
+    transaction: int
+    page_bytes: int
+    root: int
+    pages: int
 
 
 def _checksum(data: bytes) -> bytes:
@@ -43,7 +55,7 @@ def _checksum(data: bytes) -> bytes:
     value = 0xCBF29CE484222325
     for byte in data:
         value = (value ^ byte) * 0x100000001B3 & 0xFFFFFFFFFFFFFFFF
-    return value.to_bytes(8, "little")
+    return value.to_bytes(_CHECKSUM_BYTES, "little")
 
 
 class Database:
@@ -52,8 +64,10 @@ class Database:
     def __init__(self, read: Callable[[int, int], bytes], size: int, path: str) -> None:
         self._read = read
         self._path = path
+        # The second meta page begins at the page size. If the first one is damaged, every size has to be tried.
         first = self._meta(0)
-        second = next(filter(None, map(self._meta, PAGE_SIZES if first is None else first[1:2])), None)
+        page_sizes = PAGE_SIZES if first is None else [first.page_bytes]
+        second = next(filter(None, map(self._meta, page_sizes)), None)
         if first is None and second is None:
             raise Corruption("it is not a bbolt database", path=path, hint="etcdctl snapshot save FILE makes one")
         _, self._page_bytes, root, self._pages = max(filter(None, (first, second)))
@@ -75,19 +89,19 @@ class Database:
             previous = key
             yield key, value
 
-    def _meta(self, offset: int) -> tuple[int, int, int, int] | None:
-        """Return (transaction, page size, root, page count) of the meta page at `offset`, or None if it is invalid."""
-        data = self._read(_META.size + 8, offset + _PAGE.size)
+    def _meta(self, offset: int) -> _Meta | None:
+        """Return the meta page at `offset`, or None if it is invalid."""
+        data = self._read(_META.size + _CHECKSUM_BYTES, offset + _PAGE.size)
         if _checksum(data[: _META.size]) != data[_META.size :]:
             return None
         magic, version, page_bytes, _, root, _, _, pages, transaction = _META.unpack_from(data)
         if (magic, version) != (MAGIC, VERSION) or page_bytes not in PAGE_SIZES:
             return None
-        return transaction, page_bytes, root, pages
+        return _Meta(transaction, page_bytes, root, pages)
 
     def _node(self, number: int, seen: set[int]) -> bytes:
         """Read a page and its overflow pages. No page may be read twice, which bounds the work for a damaged file."""
-        page = self._read(self._page_bytes, number * self._page_bytes) if 2 <= number < self._pages else b""
+        page = self._read(self._page_bytes, number * self._page_bytes) if _META_PAGES <= number < self._pages else b""
         if len(page) < self._page_bytes:
             raise self._damaged(f"page {number} is outside the file", 0)
         own, _, _, further = _PAGE.unpack_from(page)
@@ -100,10 +114,12 @@ class Database:
         return self._read(len(numbers) * self._page_bytes, number * self._page_bytes) if further else page
 
     def _walk(self, number: int, seen: set[int], depth: int) -> Iterator[tuple[bytes, bytes, int]]:
+        """Yield (key, value, flags) for each pair of the tree below a page."""
         if depth >= DEPTH_MAX:
             raise self._damaged(f"a tree is deeper than {DEPTH_MAX} pages", number)
         node = self._node(number, seen)
-        if node[8:10] != BRANCH.to_bytes(2, "little"):
+        _, kind, _, _ = _PAGE.unpack_from(node)
+        if kind != BRANCH:
             yield from self._leaf(node, number)
             return
         for _, _, child in _BRANCH.iter_unpack(self._elements(node, BRANCH, number)):
@@ -120,6 +136,7 @@ class Database:
             yield node[start : start + key_bytes], node[start + key_bytes : end], flags
 
     def _elements(self, node: bytes, kind: int, number: int) -> bytes:
+        """Return the array of elements that follows the header of a node, which must be of this kind."""
         if len(node) >= _PAGE.size:
             _, found, count, _ = _PAGE.unpack_from(node)
             end = _PAGE.size + count * _ELEMENT_BYTES
@@ -134,12 +151,12 @@ class Database:
 def write_database(file: IO[bytes], buckets: Mapping[bytes, Pairs], page_bytes: int = PAGE_BYTES) -> None:
     """Write a database to an empty, seekable file. Only one leaf and the first key of each leaf stay in memory."""
     writer = _Writer(file, page_bytes)
-    writer.page(META, 0, b"")
-    writer.page(META, 0, b"")
+    for _ in range(_META_PAGES):  # They are filled in last, when the root is known.
+        writer.page(META, 0, b"")
     freelist = writer.page(FREELIST, 0, b"")
     roots = [(name, _BUCKET.pack(writer.tree(buckets[name], 0), 0)) for name in sorted(buckets)]
     root = writer.tree(roots, IS_BUCKET)
-    for number in (0, 1):
+    for number in range(_META_PAGES):
         meta = _META.pack(MAGIC, VERSION, page_bytes, 0, root, 0, freelist, writer.pages, number)
         file.seek(number * page_bytes + _PAGE.size)
         file.write(meta + _checksum(meta))
@@ -152,7 +169,9 @@ class _Writer:
         self._page_bytes = page_bytes
 
     def page(self, kind: int, count: int, body: bytes) -> int:
-        number, span = self.pages, -(-(_PAGE.size + len(body)) // self._page_bytes)
+        """Append a node of `count` elements, with as many overflow pages as it needs, and return its page number."""
+        number = self.pages
+        span = math.ceil((_PAGE.size + len(body)) / self._page_bytes)
         self._file.write((_PAGE.pack(number, kind, count, span - 1) + body).ljust(span * self._page_bytes, b"\0"))
         self.pages += span
         return number
@@ -161,9 +180,11 @@ class _Writer:
         """Write a tree with `pairs`, and return its root page."""
         level = [self._leaf(run, flags) for run in self._runs(pairs)]
         while (size := len(level)) > 1:
-            count = -(-size // CHILDREN)  # Fill evenly, because bbolt cannot delete below a branch with one child.
+            # Fill the branches evenly, because bbolt cannot delete below a branch with one child.
+            count = math.ceil(size / CHILDREN)
             level = [self._branch(level[size * n // count : size * (n + 1) // count]) for n in range(count)]
-        return level[0][1]
+        [(_, root)] = level
+        return root
 
     def _runs(self, pairs: Pairs) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yield the pairs for each leaf page."""
@@ -173,7 +194,8 @@ class _Writer:
             if run and key <= run[-1][0]:
                 raise InvariantError(f"key {key!r} of a bucket is out of order")
             more = _ELEMENT_BYTES + len(key) + len(value)
-            if size > least_bytes and len(run) >= 2 and more > -size % self._page_bytes:
+            free_in_last_page = -size % self._page_bytes
+            if size > least_bytes and len(run) >= 2 and more > free_in_last_page:
                 yield run
                 run, size = [], _PAGE.size
             run.append((key, value))
@@ -181,6 +203,7 @@ class _Writer:
         yield run
 
     def _leaf(self, pairs: list[tuple[bytes, bytes]], flags: int) -> tuple[bytes, int]:
+        """Write a leaf, and return its first key and its page number."""
         elements, distance = [], len(pairs) * _ELEMENT_BYTES
         for key, value in pairs:
             elements.append(_LEAF.pack(flags, distance, len(key), len(value)))
@@ -188,6 +211,7 @@ class _Writer:
         return pairs[0][0] if pairs else b"", self.page(LEAF, len(pairs), b"".join(chain(elements, *pairs)))
 
     def _branch(self, children: list[tuple[bytes, int]]) -> tuple[bytes, int]:
+        """Write a branch over (first key, page number) pairs, and return its own such pair."""
         elements, data = bytearray(), bytearray()
         for index, (key, child) in enumerate(children):
             elements += _BRANCH.pack((len(children) - index) * _ELEMENT_BYTES + len(data), len(key), child)

@@ -60,15 +60,18 @@ PARSERS: Parsers = {
 }
 SHARED_ROWS = [("plain", b"a", b"z")]
 """The rows that a snapshot transfers. Later rows are local to this directory."""
-_INSTALLING_ROW, _IMPORTED_ROW = b"zinstalling", b"zimported"
+_INSTALLING_ROW = b"zinstalling"
+"""Holds the index of the last snapshot whose installation has begun."""
+_IMPORTED_ROW = b"zimported"
+"""Marks a finished import. It holds the fingerprint of the restored folder, or nothing for an imported file."""
 _UNFINISHED = b"\2"
 """The format byte of `mapplied` while an entry is partly written. Release 0.2.0 refuses such a directory."""
 _WRITTEN_LAST = b"lm"
-"""The prefixes of lease and metadata rows. They cannot be rolled back, so they are written with an entry's
-last part.
-"""
+"""The prefixes of lease and metadata rows. They cannot be rolled back, so they wait for an entry's last part."""
 _IDENTITY_FILES = INCARNATIONS_FILE, MEMBER_FILE, HOME_FILE
 REPLAY_SLICE_COST = 2000
+"""At a start, a long entry is written in parts of this cost (`core/steps.py`), which bounds the memory."""
+_DEFAULT_FAMILY_ID = 0
 _NO_MEMBER = 0  # the member id of an imported directory until its first start
 
 
@@ -77,6 +80,7 @@ def _has_folder_of_etcd(workdir: str, files: Files) -> bool:
 
 
 def _directory_of_etcd(workdir: str) -> PreconditionFailed:
+    """Return the error for a directory on which etcd itself has run."""
     stored = shlex.quote(f"{workdir}/{restored.DATABASE}")
     return PreconditionFailed(
         f"{workdir} is a data directory of etcd, which has to be imported; nothing in it was changed",
@@ -100,6 +104,7 @@ def import_restored(workdir: str) -> None:
 
 
 def _open_database(workdir: str, node_id: int, files: Files, executor: Executor | None, options: Options) -> nokv.DB:
+    """Open a member's database. Claim a directory that is unused, and refuse one that belongs to something else."""
     files.makedirs(workdir)
     record = read_mode(workdir, files)
     if record.mode == STANDALONE:  # Installers keep their own files in the directory, so only stores are refused.
@@ -120,15 +125,18 @@ def _open_database(workdir: str, node_id: int, files: Files, executor: Executor 
     return nokv.open(workdir, mode="cluster", files=files, executor=executor, **options)
 
 
-def _applied_of(row: bytes) -> Applied:
-    return decode(bytes([FORMAT]) + row[1:] if row.startswith(_UNFINISHED) else row, Applied)
+def _as_finished(applied_row: bytes) -> bytes:
+    """Return the row of the applied index without the mark of an unfinished entry."""
+    return bytes([FORMAT]) + applied_row[1:] if applied_row.startswith(_UNFINISHED) else applied_row
 
 
 def _write_rows(db: nokv.DB, rows: dict[bytes, bytes | None], files: Files) -> None:
+    """Write rows atomically, without logging them. A value of None deletes its row."""
     if rows_bytes(rows) > BATCH_BYTES_MAX:
         # A few large entries can exceed the engine's batch limit. Ingesting a table is also atomic, and has no limit.
         path = f"{db.path}/{PARTIAL}large-batch"
-        write_external(files, path, [(0, *row) for row in sorted(rows.items())], families=db.families())
+        entries = [(_DEFAULT_FAMILY_ID, key, value) for key, value in sorted(rows.items())]
+        write_external(files, path, entries, families=db.families())
         db.ingest_sst([path])
         files.remove(path)
         return
@@ -145,7 +153,7 @@ class Directory:
         with typed_os_errors(workdir, "opened"):
             self.db = _open_database(workdir, node_id, files, executor, options)
         try:
-            if read_mode(workdir, files).store_id == _NO_MEMBER:
+            if read_mode(workdir, files).store_id == _NO_MEMBER:  # The first member to start claims imported data.
                 if self.db.get(_IMPORTED_ROW) is None:
                     raise PreconditionFailed(f"the import into {workdir} did not finish", hint="run it again")
                 write_mode(workdir, ModeRecord(CLUSTER, node_id, role=ROLE), files)
@@ -154,7 +162,7 @@ class Directory:
             self.machine = Machine(self.db, PARSERS)
             self.keyspace = self.machine.keyspace
             """The keyspace for readers: the machine's own, or a snapshot while an entry is partly written."""
-            self._before: nokv.Snapshot | None = None
+            self._before: nokv.Snapshot | None = None  # the rows before the entry that is partly written, if any
             if self.has_log:
                 self._replay(node_id)
         except BaseException:
@@ -178,13 +186,18 @@ class Directory:
 
         Its uncommitted entries count, because they may have been acknowledged. An interrupted call can be repeated.
         """
+        # 1. Make the data durable without the log, and then remove the log.
         if self.has_log:
             self._replay(node_id, whole=True)
             self.db.flush()
             self.raftlog.remove(GROUP_ID)
+
+        # 2. Remove the member's identity.
         for path in filter(self._files.exists, (f"{self.db.path}/{name}" for name in _IDENTITY_FILES)):
             self._files.remove(path)
             self._files.sync_dir(path.rpartition("/")[0])
+
+        # 3. Forget the cluster.
         self.machine.roster, self.machine.applied = Roster(), Applied()
         self.machine.save_roster()
         self.machine.rows.pending[_INSTALLING_ROW] = None
@@ -200,15 +213,18 @@ class Directory:
         return self.raftlog.group(GROUP_ID)
 
     def _undo_unfinished(self) -> None:
+        """Roll back the parts of an entry that a crash has left. The replay then applies it from its beginning."""
         row = self.db.get(APPLIED_ROW)
         if row is None or not row.startswith(_UNFINISHED):
             return
         keyspace = Keyspace(Rows(self.db))
         with closing(self.db.snapshot()) as snapshot:
+            # These are the records of all changes after the stored revision, newest first.
             changes = iter(snapshot.scan(b"r" + POSITION.pack(keyspace.revision + 1, 0), b"s", reverse=True))
             while keyspace.undo(changes):
                 _write_rows(self.db, keyspace.rows.take(), self._files)
-        _write_rows(self.db, {APPLIED_ROW: bytes([FORMAT]) + row[1:]}, self._files)
+        # The mark goes last, so that a crash in between makes the next start continue.
+        _write_rows(self.db, {APPLIED_ROW: _as_finished(row)}, self._files)
 
     def _replay(self, node_id: int, *, whole: bool = False) -> None:
         """Apply the committed entries of the log or, with `whole`, all of them.
@@ -216,12 +232,13 @@ class Directory:
         A power loss may set the commit index back, but everything in a sole voter's log counts as committed.
         """
         log, machine, applied = self.log, self.machine, self.machine.applied
+        # A crash may have come between the installation of a snapshot and the update of the log.
         installed = self.db.get(_INSTALLING_ROW) == applied.index.to_bytes(8)
         log.recover_applied(applied.index, applied.term, applied.membership, from_snapshot=installed)
         self.raftlog.sync()  # A flush must not make rows durable before their entries are.
         for entry in log.entries(applied.index + 1, log.last_index() + 1, NO_LIMIT):
-            counts = whole or entry.index <= log.hard_state.commit
-            if not counts and [*map(node_of, applied.membership.voters)] != [node_id]:
+            is_due = whole or entry.index <= log.hard_state.commit
+            if not is_due and [*map(node_of, applied.membership.voters)] != [node_id]:
                 break
             machine.advance(entry.index, entry.term)
             if entry.kind is not EntryKind.NORMAL:
@@ -231,12 +248,13 @@ class Directory:
                 steps = self._replaying(decode(entry.data, Proposal))
                 while advance(steps, REPLAY_SLICE_COST) is None:
                     self.write_part()
-            machine.keyspace.events.clear()
+            machine.keyspace.events.clear()  # There are no watchers yet.
             self.write()
         log.recover_applied(applied.index, applied.term, applied.membership, from_snapshot=False)
         log.set_conf_state(applied.membership)
 
     def _replaying(self, proposal: Proposal) -> Steps[bool]:
+        """Apply a proposal, and return True, because `advance` returns None only for work that has not finished."""
         yield from self.machine.apply_in_steps(proposal, answers=False)
         return True
 
@@ -248,7 +266,7 @@ class Directory:
     def write_part(self) -> None:
         """Write the changes of an unfinished entry. Readers do not see them until `write` is called."""
         rows = self.machine.rows.take_except(_WRITTEN_LAST)
-        if self._before is None:
+        if self._before is None:  # This is the entry's first part.
             self._before = self.db.snapshot()
             self.keyspace = self.machine.keyspace.as_saved(self._before)
             rows[APPLIED_ROW] = _UNFINISHED + self.machine.applied_row[1:]
@@ -260,8 +278,8 @@ class Directory:
 
     def flushed_index(self) -> int:
         """Return the applied index that would survive a crash."""
-        row = self.db._flushed_get(0, APPLIED_ROW)
-        return _applied_of(row).index if row else 0
+        row = self.db._flushed_get(_DEFAULT_FAMILY_ID, APPLIED_ROW)
+        return decode(_as_finished(row), Applied).index if row else 0
 
     def begin_log(self, founders: tuple[int, ...]) -> None:
         """Start the log of a new cluster or, without `founders`, an empty log that waits for a snapshot.
@@ -301,14 +319,14 @@ def load_directory(workdir: str, dump: Dump) -> None:
 
 
 def _load(workdir: str, dump: Dump, source: bytes) -> None:
-    """`source` is the fingerprint of the restored folder that `dump` comes from, or empty."""
+    """Import `dump`. `source` is the fingerprint of the restored folder that it comes from, or empty."""
     files = OsFiles()
     with _open_database(workdir, _NO_MEMBER, files, None, {}) as db:
         if source and db.get(_IMPORTED_ROW) == source:
             return
         if db.get(_IMPORTED_ROW) is not None:
             raise PreconditionFailed(f"{workdir} holds imported data already", hint="use a new directory")
-        if any(db.scan(limit=1)):
+        if any(db.scan(limit=1)):  # An interrupted import has left these rows.
             db.delete_range(None, None)
         machine = Machine(db, PARSERS)
         for _ in load(machine, dump):

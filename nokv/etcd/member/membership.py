@@ -3,6 +3,12 @@
 The rules are in `nokv.multiraft.membership`. Before it votes, a member compares its directory with the reports of the
 others. If the directory is empty, outdated or a copy, the member gets a new peer id, is rebuilt as a learner, and votes
 again when it has caught up. Its old rows remain until the leader's snapshot replaces them.
+
+A member has two ids. Its *member id* is what the operator and the clients see, and never changes. Its *peer id* names
+other Raft log, so a member that has lost its log gets a new other and cannot vote twice in a term.
+
+The *roster* is the list of members in the replicated state, which ordinary commands change. Raft's own membership
+follows it: the leader compares the two, and proposes other configuration change at a time.
 """
 
 from __future__ import annotations
@@ -39,10 +45,13 @@ _RECOVER_HINT = "docs/guide/etcd.md says how to recover from the loss of a major
 
 
 class Membership:
+    """Moves this member towards taking part, one `step` at a time, and answers the questions of the other members."""
+
     def __init__(self, node: EtcdNode, peers: Peers, peer_address: str, client_address: str) -> None:
         self.reason = ""
         """Why this member is not taking part, or "" if it is."""
         self.published = False
+        """This process has written its name and its addresses to the roster."""
         self._node = node
         self._id = node.config.node_id
         self._peers = peers
@@ -58,6 +67,7 @@ class Membership:
             self._driver.save(MemberRecord(random_id(node.ports.rng)))
 
     def _check_options(self) -> None:
+        """Refuse lists of members that could found a second cluster by mistake, or one of a poor size."""
         config, roster = self._node.config, self._node.machine.roster
         if not (roster.cluster_id or config.joins or config.urls) and len(config.peers) not in (0, 1, 3, 5):
             hint = "to enter a cluster that runs, add --join"
@@ -75,6 +85,7 @@ class Membership:
         self.reason = reason
 
     def waits_for(self) -> str:
+        """Return why this member is not ready yet, or "" if it knows no reason."""
         return self.reason or ("it is catching up" if self._node.leader_id and not self.published else "")
 
     @property
@@ -97,8 +108,8 @@ class Membership:
     async def _ask(self, nodes: Iterable[int]) -> list[MemberStatus]:
         me = self._introduction()
         statuses = await self._peers.ask(nodes, me)
-        for one in statuses:
-            self._driver.answered(one.report, one.directory, me.incarnation)
+        for other in statuses:
+            self._driver.answered(other.report, other.directory, me.incarnation)
         return statuses
 
     def _introduction(self) -> Introduction:
@@ -111,8 +122,9 @@ class Membership:
         return Introduction(self._id, self._peer_address, directory, driver.incarnation, extends=True)
 
     def _local_member(self) -> LocalMember:
+        """Return this member's identity and the end of its log, as the rules of membership take them."""
         me, directory = self._driver.identity(), self._node.directory
-        if self._driver.must_rejoin or not directory.has_log:
+        if self._driver.must_rejoin or not directory.has_log:  # The log of an abandoned identity does not count.
             return me
         last, term = directory.log.last_index(), directory.log.hard_state.term
         return replace(
@@ -141,6 +153,7 @@ class Membership:
             await asyncio.sleep(ANNOUNCE_S)
 
     async def step(self) -> None:
+        """Do the next thing that this member's situation calls for: rejoin, give up its log, start Raft, or serve."""
         node = self._node
         if self._driver.must_rejoin:
             if await self._driver.rejoin(self):
@@ -157,47 +170,54 @@ class Membership:
             await self._take_part()
 
     async def _start(self) -> None:
+        """Ask the other members, and start Raft if their reports show that this directory may take part."""
+        # 1. Collect the reports, and check that they come from members that this process can work with.
         node, roster = self._node, self._node.machine.roster
         now = asyncio.get_running_loop().time
         asked_s = now()
         statuses = await self.ask_others() if self.others else []
-        for one in statuses:
-            if not one.extends:  # As the next leader, it would let leases expire that were renewed in memory.
-                raise no_rolling_upgrade(f"member {one.report.node_id}")
+        for other in statuses:
+            if not other.extends:  # As the next leader, it would let leases expire that were renewed in memory.
+                raise no_rolling_upgrade(f"member {other.report.node_id}")
         if not (node.directory.has_log or node.config.joins) and node.config.token:
-            for one in statuses:
-                if one.token not in ("", node.config.token):
-                    return self._set_reason(f"member {one.report.node_id} has another --initial-cluster-token")
+            for other in statuses:
+                if other.token not in ("", node.config.token):
+                    return self._set_reason(f"member {other.report.node_id} has another --initial-cluster-token")
+
+        # 2. Decide. Only the verdicts RUN and FOUND lead on to the third step.
         me = self._local_member()
-        found = self._driver.decide(me, [one.report for one in statuses], self.others)
-        self._driver.note_round(found, now() - asked_s)
+        decision = self._driver.decide(me, [other.report for other in statuses], self.others)
+        self._driver.note_round(decision, now() - asked_s)
         self._peers.ask_s = self._driver.ask_s
-        if found.verdict is Verdict.RUN:
+        if decision.verdict is Verdict.RUN:
             await self._refuse_if_original_runs(statuses)
-        if found.verdict is Verdict.REFUSE:
-            raise MemberRefused(found.reason, hint=_ADD_HINT)
-        if found.verdict is Verdict.WAIT:
-            return self._set_reason(found.reason)
-        if found.verdict is Verdict.REJOIN:
-            if roster.origin and not any(one.origin == roster.origin for one in statuses):
+        if decision.verdict is Verdict.REFUSE:
+            raise MemberRefused(decision.reason, hint=_ADD_HINT)
+        if decision.verdict is Verdict.WAIT:
+            return self._set_reason(decision.reason)
+        if decision.verdict is Verdict.REJOIN:
+            if roster.origin and not any(other.origin == roster.origin for other in statuses):
                 hint = "import the same file for every member, or join with an empty directory"
                 raise MemberRefused("the others run a cluster that was not made from this imported data", hint=hint)
-            return self._abandon_identity(found.reason)
-        if found.verdict is Verdict.FOUND:
+            return self._abandon_identity(decision.reason)
+        if decision.verdict is Verdict.FOUND:
             if obstacle := self._obstacle_to_founding(statuses):
                 return self._set_reason(obstacle)
-            founders = {one.report.node_id: one.directory for one in statuses if one.report.empty}
+            founders = {other.report.node_id: other.directory for other in statuses if other.report.empty}
             if len(founders) == len(statuses):  # Otherwise an empty member may have lost its disk after the founding.
                 self._driver.save(replace(self._driver.record, founders=founders))
             node.directory.begin_log(tuple(sorted({self._id, *node.config.peers})))
+
+        # 3. Start Raft. A founder's peer id is its member id.
         if not self._driver.record.peer_id:
             self._driver.save(replace(self._driver.record, peer_id=self._id))
         self._driver.begin()
-        node.begin(self._driver.record.peer_id, found.floor)
+        node.begin(self._driver.record.peer_id, decision.floor)
         self._set_reason("")
 
     async def _refuse_if_original_runs(self, statuses: list[MemberStatus]) -> None:
-        recorded = {one.report.roots[self._id].address for one in statuses if self._id in one.report.roots}
+        """Raise MemberRefused if a process with the same directory id runs where the others know this member."""
+        recorded = {other.report.roots[self._id].address for other in statuses if self._id in other.report.roots}
         for address in sorted(recorded - {"", self._peer_address}):
             there = await self._peers.ask_at(address, self._introduction())
             if there is None or there.directory != self._driver.record.directory or there.report.copied:
@@ -207,33 +227,37 @@ class Membership:
                 raise MemberRefused(f"member {self._id} runs at {address}: stop that one first")
 
     def _obstacle_to_founding(self, statuses: list[MemberStatus]) -> str:
+        """Return why this member must not found a cluster with the others yet, or "" if it may."""
         config, roster = self._node.config, self._node.machine.roster
         if roster.cluster_id:
             raise MemberRefused(f"{config.workdir} has data but no log, and no member can fill it", hint=_RECOVER_HINT)
         if config.joins:
             return "it was started with --join, and no member of a running cluster has answered"
-        for one in statuses:
-            name = f"member {one.report.node_id}"
-            if one.origin != roster.origin:
+        for other in statuses:
+            name = f"member {other.report.node_id}"
+            if other.origin != roster.origin:
                 return f"{name} starts with other data: import the same file for every member"
-            if one.report.empty and one.report.cluster_id:
+            if other.report.empty and other.report.cluster_id:
                 return f"{name} has the data of an earlier cluster"
-            if one.report.empty and set(one.report.members) != set(config.peers):
-                return f"{name} was started with the members {sorted(one.report.members)}"
+            if other.report.empty and set(other.report.members) != set(config.peers):
+                return f"{name} was started with the members {sorted(other.report.members)}"
         return ""
 
     def _abandon_identity(self, reason: str) -> None:
+        """Stop Raft and give up the peer id. The next steps ask the others for a new one."""
         self._node.leave()
         self._set_reason(f"{reason}; it asks the others to rebuild it")
         self.published = False
         self._driver.abandon_identity(self._node.ports.rng)
 
+    # -- the steps of a rejoin, which the driver calls -----------------------------------------------------------------
     async def request_peer_id(self) -> int:
+        """Ask a member that knows the leader for a new peer id. Return 0 if that has to be tried again."""
         node = self._node
-        served = [one.report.node_id for one in await self.ask_others() if one.report.knows_leader]
-        if not served or node.installing or node.applying:
+        serving = [other.report.node_id for other in await self.ask_others() if other.report.knows_leader]
+        if not serving or node.installing or node.applying:  # The log cannot be discarded while it is in use.
             return 0
-        admission = await self._peers.join(node.ports.rng.choice(served), self._introduction())
+        admission = await self._peers.join(node.ports.rng.choice(serving), self._introduction())
         if admission.refusal:
             raise MemberRefused(admission.refusal)
         return admission.peer_id
@@ -245,11 +269,13 @@ class Membership:
         self._node.directory.begin_log(())
         self._node.begin(peer_id)
 
+    # -- taking part ---------------------------------------------------------------------------------------------------
     async def _take_part(self) -> None:
+        """Publish this member once the roster knows its peer id. Without a leader, check whether it was replaced."""
         node, record = self._node, self._driver.record
         member = node.machine.roster.members.get(self._id)
         if node.orphaned or self._id in node.machine.roster.removed:
-            if self._driver.was_replaced([one.report for one in await self.ask_others()], _ADD_HINT):
+            if self._driver.was_replaced([other.report for other in await self.ask_others()], _ADD_HINT):
                 self._abandon_identity("another directory has taken its place")
         elif node.leader_id and member is not None and member.peer_id == record.peer_id:
             self._driver.confirm_copy(node.machine.applied.index)
@@ -265,17 +291,19 @@ class Membership:
 
     # -- leading ------------------------------------------------------------------------------------------------------
     async def _lead(self) -> None:
+        """Write the first roster of a new cluster, or else propose the next change of Raft's membership."""
         node, machine = self._node, self._node.machine
         if not machine.roster.cluster_id:
             addresses = {node_id: self._peers.resolve(node_id) or "" for node_id in self.others}
-            cluster_id = node.ports.rng.getrandbits(62) | 1 << 62
+            cluster_id = node.ports.rng.getrandbits(62) | 1 << 62  # It is never 0, and fits into a signed number.
             await node.command(Op.FOUND, cluster_id, addresses | {self._id: self._peer_address})
             return
         assert node.raft is not None
+        # Until the leader has applied an entry of its term and every change in its log, its view may be out of date.
         if machine.applied.term != node.raft.state.term or node.raft.state.pending_conf_index > machine.applied.index:
             return
         change = self._next_change()
-        if change is not None and change.node_id == node.raft.id:
+        if change is not None and change.node_id == node.raft.id:  # Its successor will propose this change.
             self.hand_over("the leader is being removed")
         elif change is not None:
             log.info("member %d: %s", node_of(change.node_id), change.kind.name.lower().replace("_", " "))
@@ -305,19 +333,26 @@ class Membership:
 
     # -- serving other members -----------------------------------------------------------------------------------------
     async def status(self, asker: Introduction) -> MemberStatus:
+        """Report this member's log and its view of the cluster, and note what the asker says about itself."""
         if asker.node_id in self._peers.known() and not asker.extends:
             refusal = no_rolling_upgrade(f"member {asker.node_id}")
             raise RpcError(StatusCode.FAILED_PRECONDITION, f"{refusal}: {refusal.hint}")
         node, me = self._node, self._local_member()
-        roster, raft = node.machine.roster, node.machine.applied.membership
+        roster, voters = node.machine.roster, node.machine.applied.membership.voters
         known = roster.members.get(asker.node_id)
+        # A new address is believed only from the directory that the roster names for that member.
         if known is not None and asker.directory and known.directory == asker.directory:
             self._peers.heard[asker.node_id] = asker.address
         if asker.node_id in self._peers.known():
             self._driver.met(asker.node_id, asker.directory, asker.incarnation)
-        entries = {i: MemberEntry(i, one.peer_id, one.peer_address, one.directory) for i, one in roster.members.items()}
-        # A removed member is announced only when Raft no longer needs its vote.
-        entries |= {i: MemberEntry(i, peer, "", "") for i, peer in roster.removed.items() if peer not in raft.voters}
+
+        entries = {
+            node_id: MemberEntry(node_id, member.peer_id, member.peer_address, member.directory)
+            for node_id, member in roster.members.items()
+        }
+        for node_id, peer_id in roster.removed.items():
+            if peer_id not in voters:  # A removed member is announced only when Raft no longer needs its vote.
+                entries[node_id] = MemberEntry(node_id, peer_id, "", "")
         progress = node.raft.state.progress if node.raft is not None and node.leads else {}
         report = Report(
             self._id,
@@ -332,7 +367,7 @@ class Membership:
             founders=self._driver.record.founders,
             roots=entries,
             members=sorted(roster.members or node.config.peers),
-            matches={peer_id: one.match for peer_id, one in progress.items()},
+            matches={peer_id: follower.match for peer_id, follower in progress.items()},
             incarnations=self._driver.incarnations(),
         )
         applied_index = node.machine.applied.index
@@ -351,11 +386,12 @@ class Membership:
         await node.barrier()
         if asker.node_id in node.machine.roster.removed:
             return Admission(refusal=f"member {asker.node_id} was removed from the cluster")
-        old = replace(node.machine.roster.member(asker.node_id))
-        if old.directory != asker.directory:
+        old = replace(node.machine.roster.member(asker.node_id))  # a copy, because the roster changes while this waits
+        if old.directory != asker.directory:  # Otherwise the asker repeats a request that has taken effect.
             there = await self._peers.ask_at(old.peer_address, self._introduction())
             if there is not None and there.directory == old.directory:
                 return Admission(refusal=f"member {asker.node_id} runs at {old.peer_address}: stop that one first")
             await node.command(Op.JOIN, asker.node_id, old.peer_id, asker.address, asker.directory)
         new = node.machine.roster.member(asker.node_id)
+        # If another directory has joined in its place meanwhile, the asker gets no id.
         return Admission(new.peer_id if new.directory == asker.directory else 0)

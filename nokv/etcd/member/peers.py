@@ -78,9 +78,12 @@ class Admission:
 
 
 _REQUESTS: dict[str, Any] = {"Ask": Introduction, "Join": Introduction, "Renew": list[int]}
+"""The type of each method's request. The others take a Question."""
 
 
 def serve_peers(server: Any, **methods: Callable[[Any], Awaitable[object]]) -> None:
+    """Register the methods that other members call, by their names."""
+
     def handler(name: str, method: Callable[[Any], Awaitable[object]]) -> Any:
         parse = partial(decode, kind=_REQUESTS.get(name, Question))
         return grpc.unary_unary_rpc_method_handler(lambda request, _: method(request), parse, encode)
@@ -119,14 +122,15 @@ class PeerCalls:
 
     def tls_for(self, address: str) -> Tls | None:
         """Return the certificates for a Raft connection. Successive calls rotate through the possible ones."""
-        found = self._identities(address)
+        identities, attempt = self._identities(address), self._connections[address]
         self._connections[address] += 1
-        return found[(self._connections[address] - 1) % len(found)]
+        return identities[attempt % len(identities)]
 
     async def ask_at(self, address: str, me: Introduction) -> MemberStatus | None:
         return await self._call(address, "Ask", me, MemberStatus, self.ask_s)
 
     async def _call(self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
+        """Return a member's response, or None if the call has failed."""
         try:
             return decode(await self._send(address, name, me, timeout_s), kind)
         except RpcError as error:
@@ -141,6 +145,7 @@ class PeerCalls:
         return (ports.dial if tls is ports.tls else with_cluster(dial_with(tls), ports.cluster))(address)
 
     async def _send(self, address: str, name: str, request: object, timeout_s: float) -> bytes:
+        """Make one call on a new connection. Try the next certificates only if the member could not be reached."""
         failures = []
         for tls in self._identities(address):
             channel = self._dial(address, tls)
@@ -156,18 +161,22 @@ class PeerCalls:
 
 
 class Peers(PeerCalls):
+    """Calls members by their ids. Their addresses come from the roster, from other members, or from the options."""
+
     def __init__(self, directory: Directory, config: EtcdConfig, ports: ServerPorts, ask_s: float) -> None:
         self.heard: dict[int, str] = {}
         """Addresses that members have announced. A member may have moved while there was no leader to record that."""
         super().__init__(ports, config.urls, ask_s)
-        self._to_leader: tuple[int, Any] | None = None  # the node id and the channel of the last `renew`
+        self._leader_id = 0  # the member that the last `renew` has called
+        self._leader_channel: Any = None
         self._directory = directory
         self._configured = config.peers
         self._dialled: Counter[int] = Counter()
 
     def _scheme(self, address: str) -> str:
         members = self._directory.machine.roster.members.values()
-        return next((one.peer_scheme for one in members if one.peer_address == address), "") or super()._scheme(address)
+        recorded = next((member.peer_scheme for member in members if member.peer_address == address), "")
+        return recorded or super()._scheme(address)
 
     def known(self) -> set[int]:
         roster = self._directory.machine.roster
@@ -180,9 +189,9 @@ class Peers(PeerCalls):
 
     def resolve(self, node_id: int) -> str | None:
         """Return an address for a Raft connection. Successive calls rotate through a member's known addresses."""
-        found = self.addresses(node_id)
+        addresses, attempt = self.addresses(node_id), self._dialled[node_id]
         self._dialled[node_id] += 1
-        return found[(self._dialled[node_id] - 1) % len(found)] if found else None
+        return addresses[attempt % len(addresses)] if addresses else None
 
     async def ask(self, nodes: Iterable[int], me: Introduction) -> list[MemberStatus]:
         """Return the responses of the `nodes` that answer in time."""
@@ -190,6 +199,7 @@ class Peers(PeerCalls):
         answers = await asyncio.gather(*(self.ask_at(address, me) for _, address in targets))
         found: dict[int, MemberStatus] = {}
         for (node_id, _), answer in zip(targets, answers, strict=True):
+            # Another member may have taken over an old address, so the id in the answer is checked.
             if answer is not None and answer.report.node_id == node_id:
                 found.setdefault(node_id, answer)
                 for other in answer.report.roots.values():
@@ -199,21 +209,22 @@ class Peers(PeerCalls):
 
     async def renew(self, node_id: int, lease_ids: list[int], timeout_s: float) -> list[int]:
         """Return the leader's answer to Renew, one call at a time. Raises RpcError. The connection stays open."""
-        if self._to_leader is None or self._to_leader[0] != node_id:
+        if self._leader_channel is None or self._leader_id != node_id:
             await self.close()
             if (address := self.resolve(node_id)) is None:
                 return []
-            self._to_leader = node_id, self._dial(address, self._identities(address)[0])
+            self._leader_id = node_id
+            self._leader_channel = self._dial(address, self._identities(address)[0])
         try:
-            return decode(await _unary(self._to_leader[1], "Renew", lease_ids, timeout_s), list[int])
+            return decode(await _unary(self._leader_channel, "Renew", lease_ids, timeout_s), list[int])
         except RpcError:
             await self.close()
             raise
 
     async def close(self) -> None:
-        kept, self._to_leader = self._to_leader, None
-        if kept is not None:
-            await kept[1].close(None)
+        channel, self._leader_channel = self._leader_channel, None
+        if channel is not None:
+            await channel.close(None)
 
     async def join(self, node_id: int, me: Introduction) -> Admission:
         address = self.resolve(node_id) or ""
@@ -222,4 +233,6 @@ class Peers(PeerCalls):
     async def question(self, node_id: int, name: str, question: Question) -> int | None:
         """Return the member's answer to Lease or Hash, or None if it has none. Raises RpcError."""
         timeout_s = HASH_S if name == "Hash" else COMMIT_ASKS * self.ask_s
-        return decode(await self._send(self.resolve(node_id) or "", name, question, timeout_s), tuple[int | None])[0]
+        response = await self._send(self.resolve(node_id) or "", name, question, timeout_s)
+        (answer,) = decode(response, tuple[int | None])
+        return answer

@@ -40,6 +40,8 @@ RETRY_S = 1.0
 
 @dataclass(slots=True)
 class _Export:
+    """The snapshot that is offered to members which are behind, with its mapped tables by name."""
+
     metadata: SnapshotMetadata
     tables: dict[str, memoryview]
 
@@ -49,6 +51,8 @@ def _paths(files: Files, folder: str) -> list[str]:
 
 
 class _Staging:
+    """Receives the tables of one snapshot into a folder, and calls `finished` when they are durable."""
+
     def __init__(self, files: Files, folder: str, finished: Callable[[], None]) -> None:
         self._files = files
         self._folder = folder
@@ -66,7 +70,7 @@ class _Staging:
 
     def finish(self) -> None:
         self._incoming.close()
-        self._sync(next(reversed(self._incoming.written)))
+        self._sync(next(reversed(self._incoming.written)))  # Each earlier table was synced when the next one began.
         self._finished()
 
     def abort(self) -> None:
@@ -103,27 +107,31 @@ class Snapshots:
         """Truncate the log if needed. Call this on each tick."""
         directory, entries = self._directory, self._directory.log
         applied = directory.machine.applied
+
+        # 1. Remove the received snapshots that are installed or out of date.
         for folder in [folder for folder, index in self._staged.items() if index <= applied.index]:
             del self._staged[folder]
             remove_copies(self._files, folder)
+
+        # 2. Find the entries that other members still need. Keep the export only while one of them may need it too.
         fill = max(entries.live_bytes / self._log_bytes_max, (applied.index - entries.first_index()) / LOG_ENTRIES_MAX)
         exported = None if self._export is None else self._export.metadata.index
         needed = needed_index(raft, entries.first_index(), exported) if fill < HELD_LOG_FACTOR else None
-        if exported is not None and not (needed is not None and self._is_behind(raft, exported)):
+        if exported is not None and (needed is None or all(peer.match >= exported for peer in raft.progress.values())):
             self._export = None
+
+        # 3. Cut a log that is over its limit to half of it. Entries whose rows are not flushed must stay.
         if fill <= 1 or self._busy:
             return
         index = max(entries.suffix_start(self._log_bytes_max // 2) - 1, applied.index - LOG_ENTRIES_MAX // 2)
-        if needed is not None and (index := min(index, needed)) < entries.first_index():
-            return
+        if needed is not None:
+            index = min(index, needed)
+            if index < entries.first_index():
+                return
         flushed = directory.flushed_index()
         if not entries.compact(min(index, flushed), applied.membership) and flushed < applied.index:
             self._busy = True
             self._spawn(self._flush())
-
-    @staticmethod
-    def _is_behind(raft: MemberState, index: int) -> bool:
-        return any(progress.match < index for progress in raft.progress.values())
 
     async def _flush(self) -> None:
         await asyncio.to_thread(self._directory.db.flush)
@@ -179,7 +187,7 @@ class Snapshots:
         Nothing else may write rows meanwhile.
         """
         directory, files = self._directory, self._files
-        staged = next(folder for folder, found in self._staged.items() if found == index)
+        staged = next(folder for folder, staged_index in self._staged.items() if staged_index == index)
         deletions = self._new_folder()
         directory.expect_snapshot(index)
         await asyncio.to_thread(directory.db.export_sst, deletions, SHARED_ROWS, tombstones=True)

@@ -51,6 +51,8 @@ def require(caller: Caller, role: Role) -> None:
 
 
 class Gate:
+    """The table of a member's methods by their paths. It wraps each method in the checks that all calls share."""
+
     def __init__(self, node: EtcdNode) -> None:
         self.node = node
         self.unary: dict[str, Unary] = {}
@@ -61,6 +63,7 @@ class Gate:
 
     # -- methods ------------------------------------------------------------------------------------------------------
     def add_direct(self, name: str, role: Role, method: Direct) -> None:
+        """Add a method that runs without a task. Only a call that has to wait for `admit` gets one."""
         node, kind = self.node, METHODS[name].request
 
         async def later(request: Any, data: bytes, caller: Caller) -> bytes:
@@ -81,6 +84,7 @@ class Gate:
         self.unary[METHODS[name].path] = unary
 
     def add(self, role: Role, **handlers: Handler) -> None:
+        """Add coroutine methods by their names. They need a certificate with this role."""
         for name, handler in handlers.items():
             self.unary[METHODS[name].path] = partial(self._start, name, role, handler)
 
@@ -155,6 +159,7 @@ class Gate:
         return user or ""
 
     def _known_user(self, caller: Caller, *, on_keys: bool = True) -> str | None:
+        """Return the caller's user name, "" for an anonymous caller, or None if its token is not valid here."""
         if not caller.token:
             return caller.common_name if self.node.config.certificate_users else ""
         machine, web_tokens = self.node.machine, self.node.config.web_tokens
