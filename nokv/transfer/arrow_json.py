@@ -31,6 +31,8 @@ quote: Callable[[str], str] = json.JSONEncoder(ensure_ascii=False).encode
 _EPOCH = datetime(1970, 1, 1)
 _NS_PER_UNIT = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _DAY_NS = 86400 * 10**9
+_DAY_MS = 86400 * 10**3
+_FLOAT_DIGITS = 15  # A float keeps every number that has at most this many significant digits.
 _INTERVAL = struct.Struct("<III")  # months, days and milliseconds
 _CAST_HINT = "convert the column to text with the program that wrote the file, or leave it out"
 _REFUSED_EXTENSIONS = (b"pandas.period",)  # their storage does not show their meaning
@@ -52,7 +54,7 @@ def json_cells(column: Any, field: Any, leaves: Iterator[Any]) -> list[str]:
         cells = _structs(column, leaves)
     elif types.is_map(kind):
         cells = _maps(column, leaves)
-    elif types.is_nested(kind):
+    elif types.is_nested(kind):  # a list: the items of all cells are converted together, and then cut apart
         items = json_cells(column.flatten(), kind.value_field, leaves)
         ends = accumulate(length or 0 for length in column.value_lengths().to_pylist())
         cells = [_json_array(items[start:end]) for start, end in pairwise([0, *ends])]
@@ -80,7 +82,7 @@ def _structs(column: Any, leaves: Iterator[Any]) -> list[str]:
 
 
 def _maps(column: Any, leaves: Iterator[Any]) -> list[str]:
-    """A map becomes an object. If its keys are nested, and so cannot be names, it becomes a list of pairs."""
+    """Turn each map into an object, or into a list of pairs if its keys are nested and so cannot be names."""
     kind, offsets = column.type, column.offsets.to_pylist()
     key_array, item_array = column.values[offsets[0] : offsets[-1]].flatten()
     keys, items = json_cells(key_array, kind.key_field, leaves), json_cells(item_array, kind.item_field, leaves)
@@ -126,7 +128,7 @@ def _converter(kind: Any, leaf: Any) -> Callable[[Any], str]:
     if types.is_timestamp(kind):
         return partial(_timestamp, _NS_PER_UNIT[kind.unit], _zone(kind.tz) if kind.tz else None)
     if types.is_date(kind):
-        per_day = 1 if types.is_date32(kind) else 86_400_000
+        per_day = 1 if types.is_date32(kind) else _DAY_MS
         return lambda number: f'"{date(1970, 1, 1) + timedelta(number // per_day)}"'
     if types.is_time(kind):
         return partial(_time, _NS_PER_UNIT[kind.unit])
@@ -165,6 +167,7 @@ def _zone(name: str) -> tzinfo:
 
 
 def _timestamp(unit_ns: int, zone: tzinfo | None, number: int) -> str:
+    """Return ISO 8601. A datetime has no nanoseconds, so a column of that unit is formatted by hand, and in UTC."""
     if unit_ns == 1:
         if abs(number) == (1 << 63) - 1:  # DuckDB's infinity
             raise OverflowError
@@ -194,9 +197,11 @@ def _duration(ns: int) -> str:
     """Return seconds as a number, or ISO 8601 if a float would lose digits."""
     timedelta(microseconds=ns // 1000)  # raises OverflowError if a typed view could not read it
     seconds = Decimal(f"{ns}e-9")
-    if len(str(abs(ns)).rstrip("0")) <= 15 and (abs(ns) < 10**18 or not ns % 10**9):
+    significant_digits = len(str(abs(ns)).rstrip("0"))
+    if significant_digits <= _FLOAT_DIGITS and (abs(ns) < 10**18 or not ns % 10**9):
         return repr(float(seconds))
-    return f'"{"-" * (ns < 0)}PT{seconds.copy_abs():f}S"'
+    sign = "-" if ns < 0 else ""
+    return f'"{sign}PT{seconds.copy_abs():f}S"'
 
 
 def _interval(data: bytes) -> str:

@@ -26,8 +26,9 @@ __all__ = ["AsyncClusterRows", "ClusterRows"]
 
 _T = TypeVar("_T")
 
-EXPIRING_AT_ONCE = 1024  # values that expire are written in transactions
+EXPIRING_AT_ONCE = 1024
 EXPIRING_BYTES = 1 << 20
+"""Values that expire are written in transactions, each of which ends at this many rows or bytes."""
 ESTIMATE_S = 5.0
 LISTING_S = 60.0  # for the expiry times of one part of a region, which a store may have to read from its disk
 
@@ -103,7 +104,7 @@ class AsyncClusterRows:
         self._backend = self.client.backend
         self._space = self._backend.plain
         self._unread: list[str] = []  # the families that a caller of `rows` has not asked about
-        self._listed = False
+        self._listed = False  # the caller knows of families, so `left_out` need not name them
         self._pinned: Hold | None = None
 
     async def pin(self, timestamp: int = 0, prefix: bytes | None = None, *, renew_ms: int = FOR_LONG) -> int:
@@ -118,7 +119,8 @@ class AsyncClusterRows:
             hold = await backend.hold(self._deadline())
         hold.renew_ms = renew_ms
         backend.keep(hold)
-        probe = self._space.wrap(prefix or b"\0")  # a user of etcd may be allowed to read this prefix only
+        # One read shows whether the versions still exist. A user of etcd may be allowed to read this prefix only.
+        probe = self._space.wrap(prefix or b"\0")
         await backend.read_keys([probe], hold.timestamp, self._deadline(), False)
         self._pinned = hold
         return hold.timestamp
@@ -128,6 +130,7 @@ class AsyncClusterRows:
         return list((await self.catalog()).ids)
 
     async def family(self, name: str, *, create: bool = False) -> AsyncClusterRows:
+        """Return the rows of another family, which share this object's client and pinned timestamp."""
         store = copy.copy(self)
         store._listed = True
         if name == PLAIN_NAME:
@@ -156,7 +159,7 @@ class AsyncClusterRows:
             self.client.backend.check_rows(rows)
         else:
             check_sizes([(self._space.wrap(key), value) for key, value, _ in rows])
-            check_step_sizes([row[:2] for row in rows if row[2] is not None])
+            check_step_sizes([(key, value) for key, value, at_ms in rows if at_ms is not None])
 
     async def put_many(self, rows: Sequence[Row]) -> None:
         if isinstance(self._backend, EngineBackend):
@@ -164,8 +167,10 @@ class AsyncClusterRows:
             return
         self.check_rows(rows)
         wrap = self._space.wrap
-        rows = list({row[0]: row for row in rows}.values())  # expiring values are written last, whatever their position
+        # Expiring values are written last, whatever their position. So only the last row of each key may be kept.
+        rows = list({row[0]: row for row in rows}.values())
         await self._backend.write([(wrap(key), value) for key, value, at_ms in rows if at_ms is None], self._deadline())
+
         writes: dict[bytes, bytes] = {}
         expiries: dict[bytes, int] = {}
         size = 0
@@ -181,7 +186,8 @@ class AsyncClusterRows:
 
     async def _commit(self, writes: dict[bytes, bytes], expiries: dict[bytes, int]) -> None:
         """Write values that expire at given times, as a transaction that reads nothing."""
-        backend, deadline, backoff = self._backend, self._deadline(), self._backend.deadlines.backoff()
+        backend, deadline = self._backend, self._deadline()
+        backoff = backend.deadlines.backoff()
         while True:
             began_s = asyncio.get_running_loop().time()
             commit = Commit(sorted(writes.items()), expiries, await backend.begin(deadline), began_s, has_read=False)
@@ -194,7 +200,8 @@ class AsyncClusterRows:
         await self._backend.write([(self._space.wrap(key), None) for key in keys], self._deadline())
 
     async def pairs(self, prefix: bytes | None, limit: int | None) -> AsyncIterator[list[Pair]]:
-        scan, unwrap = Scan(*self._space.bounds(*key_range(None, None, prefix)), limit=limit), self._space.unwrap
+        scan = Scan(*self._space.bounds(*key_range(None, None, prefix)), limit=limit)
+        unwrap = self._space.unwrap
         async for page in _pages(self._backend.scan(scan, self._pinned, None)):
             yield [(unwrap(key), value) for key, value in page]
 
@@ -233,18 +240,18 @@ class AsyncClusterRows:
         """See `BulkRows.estimate_bytes`. This blocks, so do not call it on the event loop."""
         from nokv.maintenance.usage import cluster_usage  # imported late, because it loads grpcio
 
-        backend, spans = self._backend, own_ranges(*self._space.bounds(*key_range(start, end, prefix)))
-        if isinstance(backend, EngineBackend):
+        spans = own_ranges(*self._space.bounds(*key_range(start, end, prefix)))
+        if isinstance(self._backend, EngineBackend):
             return 0
         try:
-            found = cluster_usage(list(self.client.coordinators), spans, 0, backend.tls, ESTIMATE_S)
+            usages = cluster_usage(list(self.client.coordinators), spans, 0, self._backend.tls, ESTIMATE_S)
         except NoKVError:  # The work does not need the estimate, and reports a failure of the cluster by itself.
             return 0
-        return round(sum(one.bytes for one in found))
+        return round(sum(usage.bytes for usage in usages))
 
     def left_out(self) -> list[str]:
         unread = f"not exported: the families {', '.join(self._unread)} (--family exports one)"
-        return [unread] * bool(self._unread)
+        return [unread] if self._unread else []
 
     async def _expiries(
         self, start: bytes | None, end: bytes | None, prefix: bytes | None, read_ts: int
@@ -269,6 +276,7 @@ class AsyncClusterRows:
 
 
 async def _pages(pairs: AsyncIterator[Pair]) -> AsyncIterator[list[Pair]]:
+    """Group pairs into pages, none of which is empty."""
     page: list[Pair] = []
     size = 0
     async for pair in pairs:

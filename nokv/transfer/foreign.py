@@ -150,6 +150,7 @@ def _rocksdb_pairs(rocksdict: Any, view: str, column_family: str | None) -> Iter
 
 
 def _typed(error: Exception, kind: str, directory: str, view: str) -> Exception:
+    """Translate an error of the binding. Its message names the user's directory instead of the temporary one."""
     first = error.args[0] if error.args else error
     message = first.decode("utf-8", "replace") if isinstance(first, bytes) else str(first)
     message = message.replace(view, directory)

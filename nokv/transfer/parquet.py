@@ -2,6 +2,12 @@
 
 A file has the columns `key` and `value`, as text or bytes, and may have `expires_at_ms`. With key columns, any table
 can be read, and each of its rows becomes a JSON object (arrow_json.py). A folder is read as one table (partitions.py).
+
+Each column of a batch is first turned into the JSON text of its cells, whatever its type. The rows are then built from
+these texts. Only text and bytes that become a key or a value are taken from Arrow as they are.
+
+Parquet stores a nested column as several *leaves*, one for each scalar in it. Arrow's types lose some of what the
+leaves say, such as the old timestamp type INT96, so a file keeps both descriptions of each column.
 """
 
 from __future__ import annotations
@@ -15,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 from nokv.api.types import Row
 from nokv.errors import PreconditionFailed, UsageError
@@ -39,9 +45,10 @@ READ_ROWS_MAX = 2000
 READ_BYTES = 1 << 20
 GROUP_ROWS_MAX = 1 << 17
 GROUP_BYTES = 32 << 20
-_AS_THEY_ARE = ("NONE", "STRING", "ENUM", "JSON", "BSON")
+"""A row group is written when it has this many rows or bytes."""
+_TEXT_OR_BYTES = ("NONE", "STRING", "ENUM", "JSON", "BSON")  # the logical types of byte arrays that need no conversion
 _SECONDS_END = len("2026-01-02T03:04:05")
-_VARIANT = re.compile(r"group field_id=\S+ (.*) \(Variant")
+_VARIANT = re.compile(r"group field_id=\S+ (.*) \(Variant")  # a VARIANT column in the printed schema
 _COLUMN_HINT = "the column is damaged, or pyarrow cannot read its type"
 _FOLDER_HINT = "is it complete? Move a table in another format out of the directory, and import it singly"
 _PANDAS_TYPES = {  # the beginnings of pandas' names for each of `partitions.TYPES`
@@ -61,6 +68,17 @@ class ReadOptions:
     warn: Callable[[str], None]
 
 
+class _Column(NamedTuple):
+    position: int
+    field: Any
+    """Arrow's description of the column."""
+    leaves: list[Any]
+    """Parquet's description of its leaves."""
+
+    def has_int96(self) -> bool:
+        return any(leaf.physical_type == "INT96" for leaf in self.leaves)
+
+
 def read_parquet(raw: BinaryIO, name: str, options: ReadOptions) -> Iterator[list[Row]]:
     """Yield batches of rows. A UsageError names the file and the row. A pipe is first copied to a temporary file."""
     with contextlib.ExitStack() as stack:
@@ -75,9 +93,10 @@ def read_parquet(raw: BinaryIO, name: str, options: ReadOptions) -> Iterator[lis
 
 def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[Row]]:
     """Yield the rows of all files as those of one table. A column that a file lacks is null in its rows."""
-    found: dict[str, None] = {}
+    # 1. Read the schemas of all files, and collect the columns of the whole table.
+    all_names: dict[str, None] = {}
     index_names: set[str] = set()
-    recorded: dict[str, str] = {}
+    recorded: dict[str, str] = {}  # the types that pandas has recorded
     partitions: dict[str, set[str]] = {}  # the texts of each column that only the paths hold
     first_names = None
     for part in folder.parts:
@@ -86,13 +105,15 @@ def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[R
         first_names = first_names or file.stored_names
         if options.columns and file.stored_names != first_names:
             raise UsageError(f"{part.path}: its columns differ from the first file's", hint="leave out --columns")
-        found |= dict.fromkeys([*file.names, *part.cells])
+        all_names |= dict.fromkeys([*file.names, *part.cells])
         index_names |= file.index_names
         recorded |= file.pandas_types()
         for name, text in part.cells.items():
             if name not in file.names:
                 partitions.setdefault(name, set()).update([] if text is None else [text])
-    names = _wanted_columns(list(found), index_names, folder.path, options)
+
+    # 2. Choose the columns to read, and one type for each partition column.
+    names = _wanted_columns(list(all_names), index_names, folder.path, options)
     if unknown := options.partition_types.keys() - partitions.keys():
         hint = "--partition-type is for a column that only subdirectories such as year=2023 hold"
         raise UsageError(f"{folder.path}: there is no partition column {shown(min(unknown))}", hint=hint)
@@ -100,6 +121,8 @@ def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[R
         name: partition_values(name, texts, options.partition_types.get(name), recorded.get(name), options.warn)
         for name, texts in partitions.items()
     }
+
+    # 3. Read the rows. A partition column has the same cell in all rows of a file.
     for part in folder.parts:
         with open(part.path, "rb") as raw, _as_usage_error(part.path):
             file = _File(raw, part.path, options.columns)
@@ -113,6 +136,7 @@ def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[R
 
 @contextlib.contextmanager
 def _as_usage_error(name: str, hint: str = "is it complete?") -> Iterator[None]:
+    """Report pyarrow's complaints about a file as UsageError. A failure of the disk or the memory stays what it is."""
     try:
         yield
     except UsageError:
@@ -135,63 +159,71 @@ class _File:
         if columns is not None and len(columns) != len(schema):
             what = f"{name}: there are {len(schema)} columns, and --columns names {len(columns)}"
             raise UsageError(what, hint=f"name each, or write - to leave it out: {columns_option(schema.names)}")
-        self._fields: dict[str, tuple[int, Any]] = {}  # the position and the Arrow field of each column
-        self._leaves: dict[str, list[Any]] = {}
-        leaves = iter(self._file.schema)
+
+        self._columns: dict[str, _Column] = {}
+        leaves = iter(self._file.schema)  # those of all columns, in order
         skipped = set()
         for at, (column, field) in enumerate(zip(columns or schema.names, schema, strict=True)):
             own_leaves = list(islice(leaves, _count_leaves(field.type)))
-            if column in self._fields:
+            if column in self._columns:
                 hint = f"to rename them: {columns_option(schema.names)}"
                 raise UsageError(f"{name}: two columns have the same name", hint=hint)
             if columns and column == SKIPPED:
                 skipped.add(field.name)
             else:
-                self._fields[column] = at, field
-                self._leaves[column] = own_leaves
+                self._columns[column] = _Column(at, field, own_leaves)
         if variants := set(_VARIANT.findall(str(self._file.schema))) - skipped:
             hint = "convert it to JSON with the program that wrote the file"
             raise UsageError(f"{name}: column {shown(min(variants))}: the type VARIANT cannot be read", hint=hint)
+
         self._indexes = self._named_ranges()
-        self.names = [*self._leaves, *self._indexes]
+        self.names = [*self._columns, *self._indexes]
         self.index_names = {*self._indexes, *self._pandas_entries("index_columns", str)}
 
     def pandas_types(self) -> dict[str, str]:
         """Return the types that pandas has recorded, which include those of the partition columns."""
-        found = {}
+        types = {}
         for column in self._pandas_entries("columns", dict):
             described = column.get("numpy_type" if column.get("pandas_type") == "object" else "pandas_type")
             for kind, beginnings in _PANDAS_TYPES.items():
                 if str(described).lower().startswith(beginnings):
-                    found[str(column.get("name"))] = kind
-        return found
+                    types[str(column.get("name"))] = kind
+        return types
 
     def rows(self, names: list[str], constants: dict[str, str], keys: KeyColumns | None) -> Iterator[list[Row]]:
         """Yield rows with the columns `names`. Those that the file lacks have the JSON text in `constants`, or null."""
-        quoted, number = list(map(quote, names)), 0
-        for batch, fine in self._batches():
+        quoted_names = list(map(quote, names))
+        number = 0  # the rows so far
+        for batch, batch_in_ns in self._batches():
+            # 1. Find the JSON text of every cell.
             count = batch.num_rows
             texts = {name: [constants.get(name, NULL)] * count for name in names}
             texts |= {name: list(map(str, index[number : number + count])) for name, index in self._indexes.items()}
-            for name, (at, _) in self._fields.items():
+            for name, column in self._columns.items():
                 if name not in texts:
                     continue
-                texts[name] = self._cells(batch.column(at), name, number)
-                if fine is not None and self._has_int96(name):
-                    finer = self._cells(fine.column(at), name, number)
-                    texts[name] = list(map(_with_nanoseconds, texts[name], finer))
+                texts[name] = self._cells(batch.column(column.position), name, number)
+                if batch_in_ns is not None and column.has_int96():
+                    texts_in_ns = self._cells(batch_in_ns.column(column.position), name, number)
+                    texts[name] = list(map(_with_nanoseconds, texts[name], texts_in_ns))
+
+            # 2. Get Python values for the columns that become the key, the value or the expiry.
             wanted = [name for name in COLUMNS if name in texts] if keys is None else keys.names
-            plain = {
-                name: self._plain(batch, name, texts[name], parse=keys is not None or name != "value")
+            values = {
+                name: self._values(batch, name, texts[name], parse=keys is not None or name != "value")
                 for name in wanted
             }
+
+            # 3. Build the rows.
             rows = []
             for at, cells in enumerate(zip(*texts.values(), strict=True)):
                 number += 1
                 try:
-                    own = {name: column[at] for name, column in plain.items()}
-                    rows.append(_pair(own) if keys is None else _keyed(own, json_object(quoted, cells), keys))
-                    check_sizes(*rows[-1][:2])
+                    own = {name: of_column[at] for name, of_column in values.items()}
+                    row = _pair(own) if keys is None else _keyed(own, json_object(quoted_names, cells), keys)
+                    key, value, _ = row
+                    check_sizes(key, value)
+                    rows.append(row)
                 except BadRow as error:
                     raise UsageError(f"{self._name}: row {number}: {error}", hint=error.hint) from None
             yield rows
@@ -205,51 +237,51 @@ class _File:
             coerce_int96_timestamp_unit=int96_unit,
         )
 
-    def _has_int96(self, name: str) -> bool:
-        return any(leaf.physical_type == "INT96" for leaf in self._leaves[name])
-
     def _batches(self) -> Iterator[tuple[Any, Any]]:
         """Yield each batch, and the same in nanoseconds if it has timestamps of the type INT96.
 
-        Arrow reads these in microseconds or in nanoseconds, which wrap around outside the years 1677 to 2262."""
-        fine = self._open("ns") if any(map(self._has_int96, self._leaves)) else None
+        Arrow reads these either in microseconds, which loses digits, or in nanoseconds, which wrap around outside the
+        years 1677 to 2262. So such a file is read twice, and `_with_nanoseconds` combines the two."""
+        file_in_ns = self._open("ns") if any(column.has_int96() for column in self._columns.values()) else None
         for group in range(self._file.num_row_groups):
             count = rows_per_read(self._raw, self._file.metadata, group, READ_ROWS_MAX)
-            finer = iter(()) if fine is None else fine.iter_batches(count, [group], use_threads=False)
+            in_ns = iter(()) if file_in_ns is None else file_in_ns.iter_batches(count, [group], use_threads=False)
             try:
                 for batch in self._file.iter_batches(count, [group], use_threads=False):
-                    fine_batch = next(finer, None)
+                    batch_in_ns = next(in_ns, None)
                     for rows in small_slices(batch, 0, batch.num_rows):
-                        yield batch[rows], None if fine_batch is None else fine_batch[rows]
+                        yield batch[rows], None if batch_in_ns is None else batch_in_ns[rows]
             except (pyarrow.ArrowException, OSError):
-                for name in self.stored_names:  # find the column
+                # Arrow's error does not name the column, so each one is read alone until one fails.
+                for name in self.stored_names:
                     with _as_usage_error(f"{self._name}: column {shown(name)}", _COLUMN_HINT):
-                        deque(self._file.iter_batches(count, [group], [name], use_threads=False), 0)
+                        deque(self._file.iter_batches(count, [group], [name], use_threads=False), maxlen=0)
                 raise
 
-    def _cells(self, column: Any, name: str, above: int) -> list[str]:
-        """Return the JSON text of each cell. `above` is the number of earlier rows, for an error."""
-        _, field = self._fields[name]
+    def _cells(self, array: Any, name: str, rows_before: int) -> list[str]:
+        """Return the JSON text of each cell of a column's array. `rows_before` locates an error."""
+        column = self._columns[name]
         try:
-            return json_cells(column, field, iter(self._leaves[name]))
+            return json_cells(array, column.field, iter(column.leaves))
         except BadRow as error:
-            if len(column) > 1:  # find the row
-                for at in range(len(column)):
-                    self._cells(column[at : at + 1], name, above + at)
-            where = f"{self._name}: row {above + 1}, column {shown(name)}"
+            if len(array) > 1:  # The error does not name the row, so each cell is converted alone until one fails.
+                for at in range(len(array)):
+                    self._cells(array[at : at + 1], name, rows_before + at)
+            where = f"{self._name}: row {rows_before + 1}, column {shown(name)}"
             raise UsageError(f"{where}: {error}", hint=error.hint) from None
 
-    def _plain(self, batch: Any, name: str, texts: list[str], *, parse: bool) -> list[Any]:
-        """Return the cells of a column that becomes a key, a value or an expiry. Text and bytes stay as they are.
-        Other types are parsed from their JSON text, or without `parse` are that text."""
-        if name in self._leaves:
-            at, _ = self._fields[name]
-            column = batch.column(at)
-            leaf = self._leaves[name][0]
-            is_scalar = not pyarrow.types.is_nested(column.type)
-            if is_scalar and leaf.physical_type.endswith("BYTE_ARRAY") and leaf.logical_type.type in _AS_THEY_ARE:
-                return list(column.to_pylist())
-        return [json.loads(text) if parse or text == NULL or name not in self._leaves else text for text in texts]
+    def _values(self, batch: Any, name: str, texts: list[str], *, parse: bool) -> list[Any]:
+        """Return the cells of a column that becomes a key, a value or an expiry.
+
+        Text and bytes stay as they are. Other types are parsed from their JSON text, or without `parse` are that text.
+        """
+        if (column := self._columns.get(name)) is None:  # a partition, an index, or a column of other files
+            return list(map(json.loads, texts))
+        array, leaf = batch.column(column.position), column.leaves[0]
+        is_scalar = not pyarrow.types.is_nested(array.type)
+        if is_scalar and leaf.physical_type.endswith("BYTE_ARRAY") and leaf.logical_type.type in _TEXT_OR_BYTES:
+            return list(array.to_pylist())
+        return [json.loads(text) if parse or text == NULL else text for text in texts]
 
     def _pandas_entries(self, section: str, kind: type) -> list[Any]:
         """Return the entries of one type from a list in the metadata of pandas."""
@@ -260,53 +292,58 @@ class _File:
 
     def _named_ranges(self) -> dict[str, range]:
         """Return an index of consecutive numbers that has a name, which pandas stores only in the file's metadata."""
+        ranges = {}
         try:
-            return {
-                index["name"]: numbers
-                for index in self._pandas_entries("index_columns", dict)
-                if isinstance(index["name"], str) and index["name"] not in self._leaves
-                for numbers in [range(index["start"], index["stop"], index["step"])]
-                if len(numbers) == self._file.metadata.num_rows
-            }
+            for index in self._pandas_entries("index_columns", dict):
+                if isinstance(index["name"], str) and index["name"] not in self._columns:
+                    numbers = range(index["start"], index["stop"], index["step"])
+                    if len(numbers) == self._file.metadata.num_rows:  # Another program may have changed the rows.
+                        ranges[index["name"]] = numbers
         except (TypeError, LookupError, ValueError):  # the metadata does not describe a range
             return {}
+        return ranges
 
 
 def _count_leaves(kind: Any) -> int:
+    """Return how many leaves Parquet stores for a column of this Arrow type."""
     kind = getattr(kind, "storage_type", kind)
     return sum(_count_leaves(kind.field(at).type) for at in range(kind.num_fields)) or 1
 
 
 def _with_nanoseconds(coarse: str, fine: str) -> str:
     """Combine two readings of a cell. A timestamp is taken from `fine` unless that has wrapped around."""
+    # A timestamp is a JSON string, so splitting at the quotes separates each one, even in a nested cell.
     pieces = zip(coarse.split('"'), fine.split('"'), strict=True)
     return '"'.join(finer if finer[:_SECONDS_END] == piece[:_SECONDS_END] else piece for piece, finer in pieces)
 
 
-def _wanted_columns(found: list[str], index_names: set[str], name: str, options: ReadOptions) -> list[str]:
+def _wanted_columns(present: list[str], index_names: set[str], name: str, options: ReadOptions) -> list[str]:
     """Check the columns of a table, and return those to read. Keys and values leave no room for an index of pandas."""
-    listed = ", ".join(map(shown, found[:LEFT_OUT_MAX]))
+    listed = ", ".join(map(shown, present[:LEFT_OUT_MAX]))
     if options.keys is not None:
         for column in options.keys.names:
-            if column not in found:
+            if column not in present:
                 hint = f"--key-column takes one of: {listed}"
                 raise UsageError(f"{name}: there is no column {shown(column)}", hint=hint)
-        return found
-    others = set(found) - set(COLUMNS)
-    if "key" not in found or "value" not in found or others - index_names:
+        return present
+    others = set(present) - set(COLUMNS)
+    if "key" not in present or "value" not in present or others - index_names:
         hint = f"--columns renames them or leaves some out; {KEY_COLUMN_HINT}"
         raise UsageError(f"{name}: the columns are {listed}, not key and value", hint=hint)
     for column in sorted(others):
         options.warn(f"the index {shown(column)} of pandas is not stored; --key-column stores whole rows")
-    return [column for column in found if column in COLUMNS]
+    return [column for column in present if column in COLUMNS]
 
 
-def _keyed(cells: dict[str, Any], row: str, keys: KeyColumns) -> Row:
-    parts = list(cells.values())
-    return parts[0] if keys.is_text and isinstance(parts[0], bytes) else keys.key(parts), row.encode(), None
+def _keyed(key_cells: dict[str, Any], row: str, keys: KeyColumns) -> Row:
+    """Convert a row whose key is made of some of its columns. The value is the whole `row`, as JSON."""
+    parts = list(key_cells.values())
+    key = parts[0] if keys.is_text and isinstance(parts[0], bytes) else keys.key(parts)
+    return key, row.encode(), None
 
 
 def _pair(cells: dict[str, Any]) -> Row:
+    """Convert a row of a file that has the columns `key` and `value`."""
     key, value = cells["key"], cells["value"]
     if not isinstance(key, (str, bytes)):
         raise BadRow("key must be text or bytes", "--key-column key takes other types")
@@ -318,29 +355,35 @@ def _pair(cells: dict[str, Any]) -> Row:
 
 def text_columns(rows: Iterable[Row]) -> tuple[bool, bool]:
     """Return whether all keys are UTF-8, and whether all values are."""
-    text = [True, True]
-    for row in rows:
-        for column, cell in enumerate(row[:2]):
-            try:
-                if text[column] and not cell.isascii():
-                    cell.decode()
-            except UnicodeDecodeError:
-                text[column] = False
-        if not any(text):
+    keys_are_text = values_are_text = True
+    for key, value, _ in rows:
+        keys_are_text = keys_are_text and (key.isascii() or _is_utf8(key))
+        values_are_text = values_are_text and (value.isascii() or _is_utf8(value))
+        if not keys_are_text and not values_are_text:
             break
-    return text[0], text[1]
+    return keys_are_text, values_are_text
+
+
+def _is_utf8(data: bytes) -> bool:
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def write_parquet(rows: Iterable[Row], stream: BinaryIO, text: tuple[bool, bool], *, expiring: bool) -> Iterator[Row]:
     """Write the rows to `stream`, and yield each. `text` is the result of `text_columns` for them."""
-    kinds = [pyarrow.string() if each else pyarrow.binary() for each in text] + [pyarrow.int64()] * expiring
+    kinds = [pyarrow.string() if is_text else pyarrow.binary() for is_text in text]
+    if expiring:
+        kinds.append(pyarrow.int64())
     schema = pyarrow.schema(zip(COLUMNS, kinds, strict=False))
     group: list[Row] = []
 
     def write_group() -> None:
         try:
             columns = [pyarrow.array([row[at] for row in group], kind) for at, kind in enumerate(kinds)]
-        except pyarrow.ArrowInvalid:
+        except pyarrow.ArrowInvalid:  # The data has changed since `text_columns` has read it.
             raise PreconditionFailed(
                 "a row that is not text was written during the export", hint="run it again"
             ) from None
@@ -351,7 +394,8 @@ def write_parquet(rows: Iterable[Row], stream: BinaryIO, text: tuple[bool, bool]
         size = 0
         for row in rows:
             group.append(row)
-            size += len(row[0]) + len(row[1])
+            key, value, _ = row
+            size += len(key) + len(value)
             if len(group) >= GROUP_ROWS_MAX or size >= GROUP_BYTES:
                 write_group()
                 size = 0

@@ -89,6 +89,7 @@ def partition_of(folder: str) -> dict[str, str | None]:
 
 
 def _table_kind(folder: str) -> str | None:
+    """Return the kind of table whose log this folder holds, or None."""
     if any(map(_is_iceberg_metadata, glob.iglob(f"{glob.escape(folder)}/metadata/*.metadata.json*"))):
         return "an Iceberg table"
     return next((kind for log, kind in _LOGS.items() if os.path.exists(os.path.join(folder, log))), None)
@@ -139,6 +140,7 @@ def _float(text: str) -> float | str:
 
 
 def _datetime(text: str) -> str:
+    """Return a time as ISO 8601. A datetime drops nanoseconds, so they are copied from the text."""
     parsed = datetime.fromisoformat(text)
     if nanoseconds := re.search(r"\.[0-9]{6}(?!000)[0-9]{3}", text):
         return re.sub(r"\.[0-9]{6}", nanoseconds[0], parsed.isoformat(timespec="microseconds"))

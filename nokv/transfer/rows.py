@@ -11,6 +11,11 @@ A verbatim `CellEncoder` writes all text as it is, for programs other than sprea
 
 A value with a time to live has a third field, `expires_at_ms`, the Unix time in milliseconds at which it expires. If a
 file is ambiguous, the reader stops with an error that names the line, the text, and the option that resolves it.
+
+A file is read in parts of about BATCH_CHARACTERS. Python's cost per row determines how long an import takes, so each
+part is first tried *in bulk*: one call of the parser and one comprehension, after cheap checks that the text has
+nothing unusual. If that declines, the part is read *by row*. That path knows every rule and produces every error, so
+the bulk path only has to be right about what it accepts.
 """
 
 from __future__ import annotations
@@ -20,8 +25,10 @@ import binascii
 import csv
 import io
 import json
+import math
 import re
 import shlex
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -70,20 +77,25 @@ FIELD_CHARACTERS_MAX = 2**31 - 1
 CELL_CHARACTERS_MAX = 1 << 24
 """Maximum length of a cell with line breaks. Without it, an unclosed quote would swallow the rest of the file."""
 BATCH_CHARACTERS = 1 << 17
-PLAIN_CHARACTERS_MAX = KEY_BYTES_MAX // 4  # a line of this length cannot hold a key that is too long
+BULK_LINE_CHARACTERS_MAX = KEY_BYTES_MAX // 4  # a line of this length cannot hold a key that is too long
 LONG_LINE_CHARACTERS = 1 << 20
 """A longer line is read to its end only if it begins like a row. A header cannot be longer."""
 TITLE_LINES_MAX = 20
+"""Maximum number of lines in which a hint looks for the header, if the first line may be a title."""
 HEADER_LINES_MAX = 200
+"""Maximum number of lines of a header whose quoted names have line breaks."""
 LEFT_OUT_MAX = 20  # maximum number of ignored JSON fields whose names are reported
 KEY_COLUMN_HINT = "to store each row as JSON under some of its columns: --key-column NAME; or else: --number-rows"
-_NAMED = {"\t": "tab", ",": "comma", ";": "semicolon", "|": "pipe"}
+_SEPARATOR_NAMES = {"\t": "tab", ",": "comma", ";": "semicolon", "|": "pipe"}
 _QUOTES_HINT = "--verbatim takes quotes as text, as awk and cut write them; --quoted reads them as a spreadsheet does"
 
 # A spreadsheet shows and saves a number of 12 or more digits in this form, which loses the other digits.
 _SHORTENED = r"\d(?:[.,]\d{1,5})?E\+(?:1[1-9]|[2-9]\d)\Z"
+# Text that begins like this is written with `text:`. It looks like an encoded cell, a formula or a shortened number, or
+# a spreadsheet would drop its first character.
 _MARKED = re.compile(r"b64:|text:|[=+\-@\t\r\n＝＋－＠\ufeff]|" + _SHORTENED)
-_SIGNED_NUMBER = re.compile(r"[+-]\.?[0-9][0-9.,]*(?:[eE][+-]?[0-9]+)?")
+_SIGNED_NUMBER = re.compile(r"[+-]\.?[0-9][0-9.,]*(?:[eE][+-]?[0-9]+)?")  # It needs no mark, despite its sign.
+# The cells that the reader cannot take as they are, and passes to `_from_cell`. A key must also not be empty.
 _ODD_VALUE = re.compile(r"b64:|text:|" + _SHORTENED)
 _ODD_KEY = re.compile(r"b64:|text:|\ufeff|\Z|" + _SHORTENED)
 # A spreadsheet may be set to split at other separators than the file's. Quotes do not prevent that, because they count
@@ -94,10 +106,14 @@ _INNER_FORMULA = {
     "tsv": re.compile(rf"[,;\t]{_FORMULA}|\n=[^=]"),
 }
 _JSON_FIELDS = frozenset({*COLUMNS, "schema_version", "kind"})  # `nokv scan --output jsonl` adds the last two
+# The names of JSON fields that probably hold an expiry. Ignoring one would make its key live forever.
 _EXPIRY_FIELD = re.compile(r"(?:^|_)p?ttl|expir|^exp$|time_?to_?live", re.IGNORECASE)
+# The name of an object's next field, with the punctuation around it.
 _JSON_NAME = re.compile(r'\s*[{,]\s*("(?:[^"\\]|\\.)*+")\s*:\s*')
+# Replacing each match by its group removes the white space outside strings.
 _STRING_OR_SPACE = re.compile(r'("(?:[^"\\]|\\.)*+")|[ \t\r\n]+')
-_INVALID = re.compile("[\udc80-\udcff]")
+# The stream decodes each byte that is invalid in its encoding to one of these surrogates.
+_INVALID_BYTE = re.compile("[\udc80-\udcff]")
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # a spreadsheet's own first line
 _QUOTED_CELL = re.compile(rf'(?<![^{SEPARATORS}\r\n]) ?(?:"[^"]*"?)+')  # with any separator; it may be unclosed
 _LINE_END = re.compile(r"\r\n?|\n")
@@ -135,7 +151,7 @@ class Layout:
     pad_rows: bool = False  # the missing cells at the end of a short row are empty
 
     def keys(self) -> KeyColumns | None:
-        """Return a new maker of keys, or None if the rows are keys and values already."""
+        """Return a new KeyColumns for these options, or None if the rows are keys and values already."""
         columns = (self.key_column,) if isinstance(self.key_column, str) else self.key_column
         return KeyColumns(columns, numbered=self.number_rows) if columns or self.number_rows else None
 
@@ -168,14 +184,11 @@ def read_batches(
 
     No row of a batch is yielded if one of them is bad. The names of JSON fields that are not stored are added to
     `left_out`.
-
-    Python's cost per row determines how long an import takes. A part of the file that needs no special handling is
-    therefore converted as a whole, and only the other parts are read row by row.
     """
     if kind in ("jsonl", "json"):
         read = _json_batches if kind == "jsonl" else _array_batches
         for _ in range(layout.skip):
-            while _is_cut(stream.readline(LONG_LINE_CHARACTERS)):
+            while _is_cut(stream.readline(LONG_LINE_CHARACTERS)):  # A long line is skipped in pieces.
                 continue
         return read(stream, name, layout.keys(), set() if left_out is None else left_out, layout.skip)
     return _csv_batches(stream, kind, name, layout)
@@ -200,7 +213,8 @@ def _is_cut(text: str) -> bool:
     return len(text) == LONG_LINE_CHARACTERS and not text.endswith("\n")
 
 
-def _refuse(name: str, line: int, kind: str, error: BaseException, text: str = "") -> UsageError:
+def _located_error(name: str, line: int, kind: str, error: BaseException, text: str = "") -> UsageError:
+    """Return the error for the user, with the file, the line and a hint. `text` is that of the line, if it is known."""
     hint = getattr(error, "hint", "")
     what = str(error)
     if isinstance(error, RecursionError):
@@ -208,9 +222,8 @@ def _refuse(name: str, line: int, kind: str, error: BaseException, text: str = "
     elif isinstance(error, MemoryError):
         what, hint = "this row is too long for the available memory", MEMORY_HINT
     elif isinstance(error, UnicodeEncodeError):
-        # Invalid bytes were decoded to the surrogates in `_INVALID`. Other surrogates come from a JSON escape or from
-        # UTF-16.
-        if not _INVALID.search(text or error.object):
+        # The text has a surrogate, which stands for an invalid byte, or comes from a JSON escape or from UTF-16.
+        if not _INVALID_BYTE.search(text or error.object):
             what = "half a character (a surrogate without its other half): the text was cut inside an emoji"
             hint = "write the whole character, or take the half out"
         else:
@@ -266,17 +279,18 @@ def expiry_of(value: Any) -> int | None:
 
 
 # -- JSON -------------------------------------------------------------------------------------------------------------
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
+def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return a JSON object as a dict. The `json` module would silently keep the last of two fields with one name."""
+    fields = dict(pairs)
+    if len(fields) != len(pairs):
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
         raise BadRow(f"the field {shown(twice)} appears twice", "keep one of them")
-    return found
+    return fields
 
 
 # It also takes the NaN and Infinity that Python's own `json` writes.
-_DECODER = json.JSONDecoder(object_pairs_hook=_object)
+_DECODER = json.JSONDecoder(object_pairs_hook=_object_without_duplicates)
 
 
 def _as_bytes(value: Any) -> bytes | None:
@@ -291,23 +305,29 @@ def _as_bytes(value: Any) -> bytes | None:
 def _fields(text: str) -> Iterator[tuple[str, int]]:
     """Yield the name of each field of a JSON object and the offset of its value, without parsing ahead."""
     at = 0
-    while found := _JSON_NAME.match(text, at):
-        yield json.loads(found[1]), found.end()
-        at = _DECODER.raw_decode(text, found.end())[1]
+    while name := _JSON_NAME.match(text, at):
+        yield json.loads(name[1]), name.end()
+        at = _end_of_value(text, name.end())
 
 
-def _source(text: str, name: str) -> str:
+def _end_of_value(text: str, start: int) -> int:
+    _, end = _DECODER.raw_decode(text, start)
+    return end
+
+
+def _field_source(text: str, name: str) -> str:
     """Return the source text of one field of a JSON object."""
-    at = next(at for field, at in _fields(text) if field == name)
-    return text[at : _DECODER.raw_decode(text, at)[1]]
+    start = next(at for field, at in _fields(text) if field == name)
+    return text[start : _end_of_value(text, start)]
 
 
 def _json_row(row: dict[str, Any], text: str, left_out: set[str]) -> Row:
+    """Convert an object with the fields `key` and `value`, which was parsed from `text`."""
     key, value = _as_bytes(row["key"]), _as_bytes(row["value"])
     if key is None:
         raise BadRow('key must be text or {"b64": "..."}', 'put it in quotes: a number 5 is "key": "5"')
     if value is None:  # The source text is stored, because a parsed number can lose digits.
-        value = _source(text, "value").encode()
+        value = _field_source(text, "value").encode()
     for field in sorted(row.keys() - _JSON_FIELDS):
         if _EXPIRY_FIELD.search(field):
             raise BadRow(
@@ -320,6 +340,7 @@ def _json_row(row: dict[str, Any], text: str, left_out: set[str]) -> Row:
 
 
 def _keyed_json_row(row: Any, text: str, keys: KeyColumns) -> Row:
+    """Convert an object whose key is made of some of its fields. The value is its whole `text`."""
     if type(row) is not dict:
         raise BadRow("expected an object", _json_hint(text))
     for name in keys.names:
@@ -328,9 +349,9 @@ def _keyed_json_row(row: Any, text: str, keys: KeyColumns) -> Row:
             raise BadRow(f"expected an object with the field {shown(name)}", hint)
     cells = [row[name] for name in keys.names]
     if any(type(cell) is float for cell in cells):  # Take the source text, because a parsed number can lose digits.
-        if any(cell != cell for cell in cells):
+        if any(type(cell) is float and math.isnan(cell) for cell in cells):
             raise BadRow("a key cannot be NaN", "fill in the missing keys, or pass --number-rows")
-        cells = [_source(text, name) if type(row[name]) is float else row[name] for name in keys.names]
+        cells = [_field_source(text, name) if type(row[name]) is float else row[name] for name in keys.names]
     key = _as_bytes(cells[0]) if keys.is_text else None
     return key or keys.key(cells), text.strip().encode(), None
 
@@ -338,28 +359,29 @@ def _keyed_json_row(row: Any, text: str, keys: KeyColumns) -> Row:
 def _any_json_row(row: Any, text: str, keys: KeyColumns | None, left_out: set[str], first_at: str) -> Row:
     """Convert one parsed row. `first_at` is the file and line if this is the first row, and is empty otherwise."""
     if keys is not None:
-        found = _keyed_json_row(row, text, keys)
+        key, value, expiry = _keyed_json_row(row, text, keys)
     elif type(row) is dict and "key" in row and "value" in row:
-        found = _json_row(row, text, left_out)
-    elif first_at:
+        key, value, expiry = _json_row(row, text, left_out)
+    elif first_at:  # If not even the first row has this shape, the file is probably a table of another kind.
         raise NotRows(f'{first_at}: expected {{"key": ..., "value": ...}}', hint=_json_hint(text) or KEY_COLUMN_HINT)
     else:
         raise BadRow('expected {"key": ..., "value": ...}')
-    check_sizes(*found[:2])
-    return found
+    check_sizes(key, value)
+    return key, value, expiry
 
 
 def _begins_like_a_row(beginning: str, keys: KeyColumns | None) -> bool:
     """Return True if this part of a long line opens an object that names a field of a row and is not closed yet."""
     wanted = {"key", "value"} if keys is None else set(keys.names)
-    named = not wanted and beginning.lstrip().startswith("{")
+    text = beginning.lstrip()
+    names_field = not wanted and text.startswith("{")  # Numbered rows need no particular field.
     try:
         for field, _ in _fields(beginning):
-            named = named or field in wanted
-        text = beginning.lstrip()
-        return named and not text[_DECODER.raw_decode(text)[1] :].strip()
-    except (ValueError, RecursionError):  # the text ends inside a value
-        return named
+            names_field = names_field or field in wanted
+        after_object = text[_end_of_value(text, 0) :]
+    except (ValueError, RecursionError):  # The text ends inside a value, as it should.
+        return names_field
+    return names_field and not after_object.strip()
 
 
 def _from_base64(text: str) -> bytes:
@@ -374,43 +396,47 @@ def _from_base64(text: str) -> bytes:
 def _json_batches(
     stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str], skipped: int
 ) -> Iterator[list[Row]]:
-    above = skipped  # lines before this part
-    good = False  # True once a valid row has shown that this is a file of rows
+    """Read JSON Lines. `skipped` is the number of lines that the caller has read already."""
+    lines_before = skipped  # the lines before this part
+    has_rows = False  # True once a valid row has shown that this is a file of rows
     long_line = 0  # the number of the last very long line
 
     def check_long(beginning: str, index: int) -> None:
         nonlocal long_line
-        long_line = above + index + 1
+        long_line = lines_before + index + 1
         if not _begins_like_a_row(beginning.removeprefix("\ufeff"), keys):
             field = keys.names[0] if keys and keys.names else "key"
-            raise (UsageError if good or index else NotRows)(
+            error_type = UsageError if has_rows or index else NotRows
+            raise error_type(
                 f"{name}:{long_line}: this long line does not begin like a row: {shown(beginning)}",
                 hint=_json_hint(beginning) or f"write one object on each line, with its field {shown(field)} first",
             )
 
     try:
         while lines := _next_lines(stream, check_long):
-            batch = _plain_json(",".join(lines), len(lines)) if keys is None else None
+            batch = _json_in_bulk(",".join(lines), len(lines)) if keys is None else None
             if batch is None:
-                batch = _careful_json(lines, above, name, good, keys, left_out)
-            good = good or bool(batch)
-            above += len(lines)
+                batch = _json_by_row(lines, lines_before, name, has_rows, keys, left_out)
+            has_rows = has_rows or bool(batch)
+            lines_before += len(lines)
             yield batch
     except (UnicodeDecodeError, BadRow, MemoryError) as error:
-        raise _refuse(name, max(above + 1, long_line), "jsonl", error) from None
+        raise _located_error(name, max(lines_before + 1, long_line), "jsonl", error) from None
 
 
 def _array_batches(
     stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str], skipped: int
 ) -> Iterator[list[Row]]:
+    """Read one JSON array of rows. `skipped` is the number of lines that the caller has read already."""
     array = JsonArray(stream, _DECODER, skipped)
     batch: list[Row] = []
     size = 0
     first = True
     try:
         while array.advance():
-            if keys is None and not batch and (plain := array.take_many(_plain_json)):
-                yield plain
+            # The bulk path must wait until the rows in `batch` have been yielded, or it would overtake them.
+            if keys is None and not batch and (bulk := array.take_many(_json_in_bulk)):
+                yield bulk
             else:
                 row, text = array.take()
                 if "\n" in text:  # indentation would take much of the space
@@ -424,53 +450,57 @@ def _array_batches(
     except UsageError:
         raise
     except (ValueError, RecursionError, MemoryError) as error:
-        raise _refuse(name, array.line, "json", error) from None
+        raise _located_error(name, array.line, "json", error) from None
     yield batch
 
 
-def _plain_json(text: str, lines: int | None = None) -> list[Row] | None:
+def _json_in_bulk(text: str, lines: int | None = None) -> list[Row] | None:
     """Convert objects with commas between them, all at once, if they have only a text `key` and a text `value`.
 
     Return None for any other text, or if there is not one object for each of the `lines`."""
     count = text.count('"key"')
     if lines not in (None, count) or text.count('"value"') != count or '"expires_at_ms"' in text:
         return None
-    if len(text) > BATCH_CHARACTERS + LONG_LINE_CHARACTERS:
+    if len(text) > BATCH_CHARACTERS + LONG_LINE_CHARACTERS:  # A very long row should not be copied once more.
         return None
     try:
-        found = json.loads(f"[{text}]")
-        batch: list[Row] = [(row["key"].encode(), row["value"].encode(), None) for row in found]
+        objects = json.loads(f"[{text}]")
+        batch: list[Row] = [(row["key"].encode(), row["value"].encode(), None) for row in objects]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
-    if len(batch) != count or sum(map(len, found)) != 2 * count:
+    # Each object has both fields. These counts show that none has a field twice, or any other field.
+    if len(batch) != count or sum(map(len, objects)) != 2 * count:
         return None
     return batch if max(map(len, map(itemgetter(0), batch)), default=0) <= KEY_BYTES_MAX else None
 
 
-def _careful_json(
-    lines: list[str], above: int, name: str, good: bool, keys: KeyColumns | None, left_out: set[str]
+def _json_by_row(
+    lines: list[str], lines_before: int, name: str, has_rows: bool, keys: KeyColumns | None, left_out: set[str]
 ) -> list[Row]:
+    """Convert JSON Lines one by one. `has_rows` says that an earlier part of the file had a valid row."""
     batch: list[Row] = []
-    line = above
+    line = lines_before
     text = ""
     try:
-        for line, text in enumerate(lines, above + 1):
+        for line, text in enumerate(lines, lines_before + 1):
             if text.isspace():
                 continue
             text = text.removeprefix("\ufeff")  # concatenated files may each have a byte order mark
-            first_at = "" if good or batch else f"{name}:{line}"
+            first_at = "" if has_rows or batch else f"{name}:{line}"
             batch.append(_any_json_row(_DECODER.decode(text), text, keys, left_out, first_at))
     except json.JSONDecodeError as error:
-        if invalid := _INVALID.search(text):  # the encoding may be the only problem
+        if invalid := _INVALID_BYTE.search(text):  # the encoding may be the only problem
             encoding = UnicodeEncodeError("utf-8", text, invalid.start(), invalid.end(), "")
-            raise _refuse(name, line, "jsonl", encoding, text) from None
-        hint = "" if good or batch else _skip_hint(lines[line - above :], line, text) or _json_hint(text)
+            raise _located_error(name, line, "jsonl", encoding, text) from None
+        hint = ""
+        if not has_rows and not batch:  # Before the first row, the line may be a title, or the format another one.
+            hint = _skip_hint(lines[line - lines_before :], line, text) or _json_hint(text)
         broken = BadRow(f"{error.msg} at column {error.colno}", hint)
-        raise _refuse(name, line, "jsonl", broken) from None
+        raise _located_error(name, line, "jsonl", broken) from None
+    except UsageError:
+        raise
     except (ValueError, RecursionError) as error:  # UnicodeError too
-        if isinstance(error, UsageError):
-            raise
-        raise _refuse(name, line, "jsonl", error, text) from None
+        raise _located_error(name, line, "jsonl", error, text) from None
     return batch
 
 
@@ -484,6 +514,7 @@ def _skip_hint(following: Iterable[str], line: int, text: str) -> str:
 
 
 def _json_hint(text: str) -> str:
+    """Return a hint for a text that is not a line of JSON Lines, or "" if its beginning suggests nothing."""
     if text.lstrip().startswith("["):
         return "is it one JSON array? --format json"
     if text.strip() in ("{", '{"rows": ['):
@@ -495,10 +526,10 @@ def _json_hint(text: str) -> str:
 def _from_cell(text: str) -> bytes:
     """Decode a cell that matched `_ODD_KEY` or `_ODD_VALUE`, or raise an error if it is invalid."""
     if text.startswith("text:"):
-        rest = text[5:]
-        return (rest if _MARKED.match(rest) else text).encode()
+        unmarked = text.removeprefix("text:")
+        return (unmarked if _MARKED.match(unmarked) else text).encode()  # The writer marks no other text.
     if text.startswith("b64:"):
-        return _from_base64(text[4:])
+        return _from_base64(text.removeprefix("b64:"))
     if not text:
         raise BadRow("the key is empty", "fill it in; b64: means the empty key")
     if text[0] == "\ufeff":
@@ -509,7 +540,7 @@ def _from_cell(text: str) -> bytes:
     )
 
 
-def _names(line: str, separator: str, *, fold: bool = True) -> list[str]:
+def _column_names(line: str, separator: str, *, fold: bool = True) -> list[str]:
     """Return the column names in a header, without the trailing empty columns that a spreadsheet leaves."""
     try:
         cells = next(csv.reader([line], delimiter=separator), [])
@@ -521,10 +552,10 @@ def _names(line: str, separator: str, *, fold: bool = True) -> list[str]:
     return names
 
 
-def _header(line: str, separators: str) -> tuple[str, list[str]] | None:
+def _key_value_header(line: str, separators: str) -> tuple[str, list[str]] | None:
     """Return the separator and the column names if the line names `key` and `value`, and None otherwise."""
     for separator in separators:
-        names = _names(line, separator)
+        names = _column_names(line, separator)
         if "key" in names and "value" in names:
             return separator, names
     return None
@@ -532,8 +563,10 @@ def _header(line: str, separators: str) -> tuple[str, list[str]] | None:
 
 @dataclass(slots=True)
 class _Table:
+    """The shape of a CSV or TSV file, as its header and the user's options describe it."""
+
     lines: list[str]  # the lines of the first row, if they were read already
-    above: int  # lines before the first row
+    lines_before: int  # lines before the first row
     separator: str
     columns: list[str]  # empty if the file is empty
     spaced: bool = False  # a blank after each separator, as in the header `key, value`
@@ -541,58 +574,70 @@ class _Table:
     keys: KeyColumns | None = None
 
 
-def _begin(lines: Iterator[str], kind: str, name: str, layout: Layout) -> _Table:
+def _read_table_header(lines: Iterator[str], kind: str, name: str, layout: Layout) -> _Table:
     """Read the header and any lines above it."""
-    above = sum(1 for _ in islice(lines, layout.skip))
+    # 1. Pass over the lines that the user skips, and over a line with which a spreadsheet names its separator.
+    lines_before = sum(1 for _ in islice(lines, layout.skip))
     separators = layout.separator or SEPARATORS
     first = next(lines, "")
     if marked := _SEPARATOR_LINE.fullmatch(first):
         separators = layout.separator or marked[1]
-        above, first = above + 1, next(lines, "")
+        lines_before += 1
+        first = next(lines, "")
+
+    # 2. With --columns there is no header, so `first` is the first row.
+    keys = layout.keys()
     if layout.columns is not None:
-        separator = separators if len(separators) == 1 else "\t" if kind == "tsv" else ","
-        if (keys := layout.keys()) is not None:
+        usual_separator = "\t" if kind == "tsv" else ","
+        separator = separators if len(separators) == 1 else usual_separator
+        if keys is not None:
             _find_key_columns(keys, [column for column in layout.columns if column != SKIPPED], "--columns")
-        return _Table([first] if first else [], above, separator, list(layout.columns), keys=keys)
+        return _Table([first] if first else [], lines_before, separator, list(layout.columns), keys=keys)
+
+    # 3. Otherwise the header is the first line that has any text in its cells.
     while first and not first.strip(' \r\n"' + SEPARATORS):
-        above, first = above + 1, next(lines, "")
+        lines_before += 1
+        first = next(lines, "")
     if not first:
-        return _Table([], above, separators[0], [])
-    if (keys := layout.keys()) is not None:
+        return _Table([], lines_before, separators[0], [])
+    if keys is not None:
         if kind == "tsv":  # Of two separators that give as many columns, the first one counts.
-            separators = "".join(sorted(separators, key=lambda one: one != "\t"))
-        header = _whole_header(first, lines, separators, keys, f"{name}:{above + 1}")
-        return _keyed_table("".join(header), above + len(header), separators, name, keys)
-    found = _header(first, separators)
-    if found is None:
-        raise _no_header(first, lines, above, separators, name)
-    separator, names = found
+            separators = "".join(sorted(separators, key=lambda separator: separator != "\t"))
+        header = _whole_header(first, lines, separators, keys, f"{name}:{lines_before + 1}")
+        return _keyed_table("".join(header), lines_before + len(header), separators, name, keys)
+    if (parsed := _key_value_header(first, separators)) is None:
+        raise _no_header(first, lines, lines_before, separators, name)
+    separator, names = parsed
+    _check_key_value_columns(names, separator, name, lines_before + 1)
+    return _Table([], lines_before + 1, separator, names, _is_spaced(first, separator), '"' in first)
+
+
+def _check_key_value_columns(names: list[str], separator: str, name: str, line: int) -> None:
+    """Raise UsageError if the header on `line` has a column that is unknown or repeated."""
     wanted = [column if column in COLUMNS and names.index(column) == at else SKIPPED for at, column in enumerate(names)]
-    options = f"--skip-lines {above + 1} --columns {','.join(wanted)}{_separator_option(separator)}"
+    options = f"--skip-lines {line} --columns {','.join(wanted)}{_separator_option(separator)}"
     for column in names:
+        where = f"{name}:{line}: the column {shown(column)}"
         if column not in COLUMNS:
-            raise UsageError(
-                f"{name}:{above + 1}: the column {shown(column)} is none of {', '.join(COLUMNS)}",
-                hint=f"to leave it out: {options}",
-            )
+            raise UsageError(f"{where} is none of {', '.join(COLUMNS)}", hint=f"to leave it out: {options}")
         if names.count(column) > 1:
-            raise UsageError(
-                f"{name}:{above + 1}: the column {shown(column)} appears twice",
-                hint=f"to keep the first: {options}",
-            )
-    spaced = first.count(separator) == first.count(f"{separator} ")
-    return _Table([], above + 1, separator, names, spaced, '"' in first)
+            raise UsageError(f"{where} appears twice", hint=f"to keep the first: {options}")
+
+
+def _is_spaced(header: str, separator: str) -> bool:
+    """Return True if a header has separators, and a blank after each of them."""
+    return 0 < header.count(separator) == header.count(f"{separator} ")
 
 
 def _separator_option(separator: str) -> str:
     """Return the option that a hint must add to --columns, with which no header shows the separator."""
-    return "" if separator == "," else f" --separator {_NAMED.get(separator, shown(separator))}"
+    return "" if separator == "," else f" --separator {_SEPARATOR_NAMES.get(separator, shown(separator))}"
 
 
 def _whole_header(first: str, lines: Iterator[str], separators: str, keys: KeyColumns, where: str) -> list[str]:
     """Return the lines of a header. There are several if a quoted name has line breaks."""
     header = [first]
-    while _ends_inside_quotes(text := "".join(header), _separator_of(text, separators, keys)):
+    while _ends_inside_quotes("".join(header), separators, keys):
         header.append(next(lines, ""))
         if not header[-1] or len(header) > HEADER_LINES_MAX:
             hint = "close it, or replace the header: --skip-lines N --columns NAMES"
@@ -600,34 +645,40 @@ def _whole_header(first: str, lines: Iterator[str], separators: str, keys: KeyCo
     return header
 
 
-def _ends_inside_quotes(text: str, separator: str) -> bool:
-    cells = re.findall(rf'(?<![^{re.escape(separator)}])(?:"[^"]*"?)+', text)
-    return any(cell.count('"') % 2 for cell in cells)
+def _ends_inside_quotes(header: str, separators: str, keys: KeyColumns) -> bool:
+    """Return True if a cell of the header begins with a quote that is not closed."""
+    separator = re.escape(_separator_of(header, separators, keys))
+    quoted_cells = re.findall(rf'(?<![^{separator}])(?:"[^"]*"?)+', header)  # at the start, or after a separator
+    return any(cell.count('"') % 2 for cell in quoted_cells)
 
 
 def _separator_of(header: str, separators: str, keys: KeyColumns) -> str:
     """Return the separator with which a header has the key columns, and otherwise the most columns."""
     wanted = {column.lower() for column in keys.names}
-    return max(separators, key=lambda one: (wanted <= set(found := _names(header, one)), len(found)))
+
+    def fitness(separator: str) -> tuple[bool, int]:
+        names = _column_names(header, separator)
+        return wanted <= set(names), len(names)
+
+    return max(separators, key=fitness)
 
 
 def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyColumns) -> _Table:
     """Read the header, which ends on `line`, of a table whose rows become JSON objects. The names keep their case."""
     separator = _separator_of(header, separators, keys)
-    names = _names(header, separator, fold=False)
+    names = _column_names(header, separator, fold=False)
     otherwise = "; if the header is further down: --skip-lines N; if there is none: --columns NAMES"
     _find_key_columns(keys, names, f"{name}:{line}", otherwise)
     if len(set(names)) != len(names):
         hint = f"to rename them: --skip-lines {line} {columns_option(names)}{_separator_option(separator)}{otherwise}"
         raise UsageError(f"{name}:{line}: two columns have the same name", hint=hint)
-    spaced = 0 < header.count(separator) == header.count(f"{separator} ")
-    return _Table([], line, separator, names, spaced, '"' in header, keys)
+    return _Table([], line, separator, names, _is_spaced(header, separator), '"' in header, keys)
 
 
 def _find_key_columns(keys: KeyColumns, names: list[str], where: str, otherwise: str = "") -> None:
     """Check that the key columns are among `names`. Correct the case of their names, if that is unambiguous."""
     for at, column in enumerate(keys.names):
-        alike = [found for found in names if found.casefold() == column.casefold()]
+        alike = [name for name in names if name.casefold() == column.casefold()]
         if len(alike) == 1:
             column = keys.names[at] = alike[0]
         if column not in names:
@@ -639,6 +690,7 @@ def _outlines(lines: list[str]) -> dict[int, str]:
     """Return the first rows that are not empty, by the index of their first line, without the text of quoted cells."""
 
     def placeholder(cell: re.Match[str]) -> str:
+        """Return "x" for a quoted cell with text, and a NUL for each of its line breaks."""
         return "x" + "\0" * len(_LINE_END.findall(cell[0])) if cell[0].strip(' "') else ""
 
     text = _QUOTED_CELL.sub(placeholder, "".join(line[:BATCH_CHARACTERS] for line in lines))
@@ -654,27 +706,34 @@ def _outlines(lines: list[str]) -> dict[int, str]:
 def _may_be_header(line: str, keys: KeyColumns) -> bool:
     """Return True if a line has the names of all key columns, and further cells."""
     wanted = {column.lower() for column in keys.names}
-    return any(wanted < set(_names(line[:BATCH_CHARACTERS], separator)) for separator in SEPARATORS)
+    return any(wanted < set(_column_names(line[:BATCH_CHARACTERS], separator)) for separator in SEPARATORS)
 
 
 def _refuse_title(table: _Table, below: list[str], name: str) -> None:
     """Raise UsageError if the header of a table may be a title, because it lacks the separator of the rows below."""
-    filled = _outlines(below)
-    widths = max(
-        ({at: len(_names(text, separator)) for at, text in filled.items()} for separator in SEPARATORS),
-        key=lambda found: sum(width > 1 for width in found.values()),
-    )
-    several = [width for width in widths.values() if width > 1]
-    if not several or 2 * len(several) < len(filled):
+    rows = _outlines(below)
+
+    # 1. Find the separator that splits the most rows, and give up unless it splits half of them.
+    def widths_of_split_rows(separator: str) -> dict[int, int]:
+        widths = {at: len(_column_names(text, separator)) for at, text in rows.items()}
+        return {at: width for at, width in widths.items() if width > 1}
+
+    widths = max(map(widths_of_split_rows, SEPARATORS), key=len)
+    if not widths or 2 * len(widths) < len(rows):
         return
-    usual = max(several, key=several.count)
+
+    # 2. Compare the header with the first row of the usual width.
+    [(usual, _)] = Counter(widths.values()).most_common(1)
     at = next(at for at, width in widths.items() if width == usual)
-    if len(table.columns) == 1 or table.separator not in filled[at]:
-        own = table.separator if len(table.columns) > 1 else "," if "\t" in filled[at] else "\t"
+    if len(table.columns) == 1 or table.separator not in rows[at]:
+        # If the header is right after all, its separator must be one that does not split the rows.
+        absent_separator = "," if "\t" in rows[at] else "\t"
+        own = table.separator if len(table.columns) > 1 else absent_separator
+        skipped = table.lines_before + at
         raise UsageError(
-            f"{name}:{table.above}: {shown(table.columns[0])} may be a title, because line {table.above + at + 1} has "
+            f"{name}:{table.lines_before}: {shown(table.columns[0])} may be a title, because line {skipped + 1} has "
             f"{usual} columns",
-            hint=f"if it is: --skip-lines {table.above + at}; if it is the header: --separator {_NAMED.get(own, own)}",
+            hint=f"if it is: --skip-lines {skipped}; if it is the header: --separator {_SEPARATOR_NAMES.get(own, own)}",
         )
 
 
@@ -689,12 +748,12 @@ def _top_lines(stream: TextIO, name: str, layout: Layout) -> Iterator[str]:
         yield from finish_line(text, stream) if _is_cut(text) and number <= layout.skip else [text]
 
 
-def _no_header(first: str, lines: Iterator[str], above: int, separators: str, name: str) -> UsageError:
+def _no_header(first: str, lines: Iterator[str], lines_before: int, separators: str, name: str) -> UsageError:
     """Return the error for a missing header. It points to a header further down, or explains how to do without."""
-    number = above + 1
+    number = lines_before + 1
     following = list(islice(lines, TITLE_LINES_MAX))
     for ahead, text in enumerate(following, number + 1):
-        if _header(text, separators) is not None:
+        if _key_value_header(text, separators) is not None:
             return UsageError(
                 f"{name}:{number}: {shown(first.strip())} is not a header; the header is on line {ahead}",
                 hint=f"--skip-lines {ahead - 1} leaves out the lines above it",
@@ -704,10 +763,10 @@ def _no_header(first: str, lines: Iterator[str], above: int, separators: str, na
     if first.lstrip()[:1] in ("{", "["):
         return UsageError(
             f"{name}:{number}: this looks like JSON, not CSV",
-            hint=f"is it? --format {'json' if '[' in first.lstrip()[0] else 'jsonl'}",
+            hint=f"is it? --format {'json' if first.lstrip().startswith('[') else 'jsonl'}",
         )
-    separator = max(separators, key=lambda one: len(_names(first, one)))
-    others = [SKIPPED] * (len(_names(first, separator)) - 2)
+    separator = max(separators, key=lambda candidate: len(_column_names(first, candidate)))
+    others = [SKIPPED] * (len(_column_names(first, separator)) - 2)
     columns = ",".join(["key", "value", *others]) + _separator_option(separator)
     return NotRows(
         f"{name}:{number}: the first line must name the columns key,value or key,value,expires_at_ms, not "
@@ -718,12 +777,14 @@ def _no_header(first: str, lines: Iterator[str], above: int, separators: str, na
 
 
 def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterator[list[Row]]:
+    """Read a CSV or TSV file."""
     csv.field_size_limit(FIELD_CHARACTERS_MAX)
-    above = 0
+    lines_before = 0
     long_line = 0  # the number of the last very long line
     try:
-        table = _begin(_top_lines(stream, name, layout), kind, name, layout)
-        above = table.above
+        # 1. Read the header. If there is none, the first row has been read in its place.
+        table = _read_table_header(_top_lines(stream, name, layout), kind, name, layout)
+        lines_before = table.lines_before
         if not table.columns:
             return
         lines = table.lines
@@ -731,37 +792,42 @@ def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterat
             lines = finish_line(lines[0], stream)
 
         def check_long(beginning: str, index: int) -> None:
+            """Refuse a very long line that has far too many cells, as a file without line breaks does."""
             nonlocal long_line
-            long_line = above + index + 1
+            long_line = lines_before + index + 1
             cells = beginning.rstrip(f"{table.separator} \r").count(table.separator) + 1
-            if cells > PLAIN_CHARACTERS_MAX + len(table.columns) and not index and '"' not in beginning:
+            if cells > BULK_LINE_CHARACTERS_MAX + len(table.columns) and not index and '"' not in beginning:
                 raise BadRow(f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line")
 
+        # 2. With key columns, almost any line passes as a header. So the rows below it must confirm that it is one.
         if table.keys is not None and not (layout.separator or layout.columns):
             lines = _next_lines(stream, check_long)
             # A line that has the names of the key columns is the header, unless a line below it has them too.
             if not table.keys.names or any(_may_be_header(line, table.keys) for line in lines[:TITLE_LINES_MAX]):
                 _refuse_title(table, lines, name)
+
+        # 3. Convert the rows, beginning with the lines that were read above.
         while lines := lines or _next_lines(stream, check_long):
-            batch = _plain_csv(lines, table, layout)
+            batch = _csv_in_bulk(lines, table, layout)
             if batch is None:
-                batch, taken = _careful_csv(lines, stream, table, layout, above, name, kind)
+                batch, taken = _csv_by_row(lines, stream, table, layout, lines_before, name, kind)
             else:
                 taken = len(lines)
-            above += taken
+            lines_before += taken
             lines = []
             yield batch
     except (UnicodeDecodeError, BadRow, MemoryError) as error:
-        raise _refuse(name, max(above + 1, long_line), kind, error) from None
+        raise _located_error(name, max(lines_before + 1, long_line), kind, error) from None
 
 
-def _plain_csv(lines: list[str], table: _Table, layout: Layout) -> list[Row] | None:
-    """Convert lines of two plain text cells each, all at once. Return None for any other lines."""
+def _csv_in_bulk(lines: list[str], table: _Table, layout: Layout) -> list[Row] | None:
+    """Convert lines of two unquoted text cells each, all at once. Return None for any other lines."""
+    if table.keys is not None or table.columns != ["key", "value"]:
+        return None
     text = "".join(lines)
-    if table.keys is not None:
+    if '"' in text or max(map(len, lines)) > BULK_LINE_CHARACTERS_MAX:
         return None
-    if table.columns != ["key", "value"] or '"' in text or max(map(len, lines)) > PLAIN_CHARACTERS_MAX:
-        return None
+    # Apart from an empty key, every cell that needs `_from_cell` contains one of these.
     if not layout.verbatim and any(part in text for part in ("text:", "b64:", "E+", "\ufeff")):
         return None
     reader = csv.reader(lines, delimiter=table.separator, skipinitialspace=table.spaced)
@@ -769,41 +835,51 @@ def _plain_csv(lines: list[str], table: _Table, layout: Layout) -> list[Row] | N
         batch: list[Row] = [(key.encode(), value.encode(), None) for key, value in reader]
     except (ValueError, csv.Error):
         return None
-    return batch if all(map(itemgetter(0), batch)) else None
+    return batch if all(map(itemgetter(0), batch)) else None  # An empty key needs an error.
 
 
-def _careful_csv(
-    lines: list[str], rest: TextIO, table: _Table, layout: Layout, above: int, name: str, kind: str
+def _csv_by_row(
+    lines: list[str], stream: TextIO, table: _Table, layout: Layout, lines_before: int, name: str, kind: str
 ) -> tuple[list[Row], int]:
-    """Parse `lines` row by row. Return the rows and the number of lines used, as the last may continue in `rest`."""
-    ended = held = 0  # the lines used by complete rows, and the characters in a row's continuation lines
-    source: list[str] = []  # the lines of the row that is being read
-    # Unix tools write tab-separated files without quoting, and spreadsheets write them with it.
-    maybe_unquoted = table.separator == "\t" and not (layout.quoted or table.quoted)
-    unquoted = maybe_unquoted and layout.verbatim
+    """Parse `lines` row by row. Return the rows and the number of lines used, as the last may continue in `stream`."""
+    lines_done = 0  # the lines of the rows that are complete
+    row_source: list[str] = []  # the lines of the row that is being read
 
     def row_lines() -> Iterator[str]:
-        nonlocal held
-        further = iter(lambda: rest.readline(layout.cell_characters_max + 1), "")
-        for number, text in enumerate(chain(lines, further)):
-            if number == ended:
-                source.clear()
-            source.append(text)
-            held = 0 if number == ended else held + len(text)
-            if held > layout.cell_characters_max:
+        """Yield lines for the parser, and stop a row whose open quote would swallow the rest of the file."""
+        continued_characters = 0  # in the lines of the row after its first
+        further = iter(lambda: stream.readline(layout.cell_characters_max + 1), "")
+        for index, text in enumerate(chain(lines, further)):
+            if index == lines_done:
+                row_source.clear()
+                continued_characters = 0
+            else:
+                continued_characters += len(text)
+            row_source.append(text)
+            if continued_characters > layout.cell_characters_max:
                 raise BadRow(
                     f"a quote that opens here is not closed within {layout.cell_characters_max >> 20} MiB",
                     "close it; --cell-mib allows longer cells",
                 )
             yield text
 
-    columns = table.columns
+    # Unix tools write tab-separated files without quoting, and spreadsheets write them with it. If neither the header
+    # nor an option tells which it is, quotes enclose cells, and a row that could be read both ways is an error.
+    maybe_unquoted = table.separator == "\t" and not (layout.quoted or table.quoted)
+    unquoted = maybe_unquoted and layout.verbatim
+
+    # The loop below runs for each row, so the positions of the cells are found here, and it calls few functions.
+    columns, keys = table.columns, table.keys
     width = len(columns)
-    keys, keyed = table.keys, table.keys is not None
-    key_columns = [columns.index(column) for column in (["key"] if keys is None else keys.names)]
+    if keys is None:
+        key_columns = [columns.index("key")]
+        value_at = columns.index("value")
+        expiry_at = columns.index("expires_at_ms") if "expires_at_ms" in columns else None
+    else:  # The value is the whole row, which has no expiry.
+        key_columns = [columns.index(column) for column in keys.names]
+        value_at, expiry_at = 0, None
     key_at = key_columns[0] if key_columns else 0
-    value_at = key_at if keyed else columns.index("value")
-    expiry_column = columns.index("expires_at_ms") if "expires_at_ms" in columns and not keyed else width
+
     batch: list[Row] = []
     reader = csv.reader(
         row_lines(),
@@ -814,22 +890,27 @@ def _careful_csv(
         quoting=csv.QUOTE_NONE if unquoted else csv.QUOTE_MINIMAL,
     )
     try:
-        while ended < len(lines) and (cells := next(reader, None)) is not None:
-            if maybe_unquoted and not unquoted and _reads_both_ways(source, cells, table):
+        while lines_done < len(lines) and (cells := next(reader, None)) is not None:
+            # 1. Check the shape of the row.
+            if maybe_unquoted and not unquoted and _reads_both_ways(row_source, cells, table):
                 raise BadRow(
                     "a cell begins with a quote, which may enclose the cell or be part of its text", _QUOTES_HINT
                 )
             if len(cells) != width or not cells[key_at]:
                 if not any(cell.strip() for cell in cells):
-                    ended = reader.line_num
+                    lines_done = reader.line_num
                     continue  # an empty row of a spreadsheet
                 _fit(cells, columns, table.separator, pad=layout.pad_rows)
+
+            # 2. Take the texts of the key and the value.
             key_text, value_text = cells[key_at], cells[value_at]
-            if keyed:
+            if keys is not None:
                 fields = dict(zip(columns, cells, strict=True))
                 if layout.columns:
                     fields.pop(SKIPPED, None)
                 value_text = json.dumps(fields, ensure_ascii=False)
+
+            # 3. Turn them into bytes.
             if keys is not None and not keys.is_text:
                 parts = [cells[at] for at in key_columns]
                 if not layout.verbatim:
@@ -842,15 +923,15 @@ def _careful_csv(
                 value = _from_cell(value_text) if _ODD_VALUE.match(value_text) else value_text.encode()
             if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
                 check_sizes(key, value)
-            batch.append((key, value, expiry_of(cells[expiry_column]) if expiry_column < width else None))
-            ended = reader.line_num
+            batch.append((key, value, None if expiry_at is None else expiry_of(cells[expiry_at])))
+            lines_done = reader.line_num
     except csv.Error as error:
         bad = _quote_error(str(error))
         if maybe_unquoted and bad.hint:
             bad.hint += "; --verbatim takes quotes as text"
-        raise _refuse(name, above + ended + 1, kind, bad) from None
+        raise _located_error(name, lines_before + lines_done + 1, kind, bad) from None
     except (BadRow, UnicodeError) as error:
-        raise _refuse(name, above + ended + 1, kind, error) from None
+        raise _located_error(name, lines_before + lines_done + 1, kind, error) from None
     return batch, reader.line_num
 
 
@@ -861,14 +942,15 @@ def _reads_both_ways(source: list[str], cells: list[str], table: _Table) -> bool
     """
     if '"' not in source[0]:
         return False
-    plain = [text.rstrip("\r\n").split("\t") for text in source]
-    if len(source) > 1:
-        return all(len(row) == len(table.columns) or row == [""] for row in plain)
-    if len(plain[0]) != len(table.columns):
+    split = [text.rstrip("\r\n").split("\t") for text in source]
+    if len(source) > 1:  # Without quoting, each of these lines would be a row.
+        return all(len(row) == len(table.columns) or row == [""] for row in split)
+    [literal_cells] = split
+    if len(literal_cells) != len(table.columns):  # Only the reading with quotes can be valid.
         return False
-    if len(cells) != len(table.columns):
+    if len(cells) != len(table.columns):  # Only the literal reading is valid, which the user must ask for.
         return True
-    return any(text.startswith('"') and '"' not in cell for text, cell in zip(plain[0], cells, strict=True))
+    return any(text.startswith('"') and '"' not in cell for text, cell in zip(literal_cells, cells, strict=True))
 
 
 def _fit(cells: list[str], columns: list[str], separator: str, *, pad: bool) -> None:
@@ -879,21 +961,22 @@ def _fit(cells: list[str], columns: list[str], separator: str, *, pad: bool) -> 
     if pad or (len(cells) == width - 1 and columns[-1] == "expires_at_ms"):
         cells += [""] * (width - len(cells))
     if len(cells) < width:
-        other = next((one for one in SEPARATORS if one != separator and one in cells[0]), None)
-        question = f"is the separator another one? --separator {_NAMED[other]}; " if other else ""
+        other = next((other for other in SEPARATORS if other != separator and other in cells[0]), None)
+        question = f"is the separator another one? --separator {_SEPARATOR_NAMES[other]}; " if other else ""
         raise BadRow(
             f"{len(cells)} columns instead of {width}: the row is shorter than the header, and ends before "
             + shown(columns[len(cells)]),
             question + "is the file complete? --pad-rows takes the missing cells as empty",
         )
     if len(cells) != width:
-        named = _NAMED.get(separator, repr(separator))
+        named = _SEPARATOR_NAMES.get(separator, repr(separator))
         raise BadRow(
             f"{len(cells)} columns instead of {width}", f"a {named} inside a cell needs quotes around the cell"
         )
 
 
 def _quote_error(message: str) -> BadRow:
+    """Translate a message of the `csv` module."""
     if "unexpected end of data" in message:
         return BadRow("a quote that opens here is not closed", "close it")
     if "expected after" in message:
@@ -918,11 +1001,12 @@ class CellEncoder:
         self.binary = 0  # cells that every encoder writes in base64
 
     def cell(self, value: bytes, kind: str, terminal: bool) -> str:
+        """Return the cell of a key or value. With `terminal`, it contains no control character but tab and newline."""
         try:
             text = value.decode("utf-8")
         except UnicodeDecodeError:
-            text = "\0"
-        if "\0" in text or (terminal and not text.replace("\n", "").replace("\t", "").isprintable()):
+            text = None
+        if text is None or "\0" in text or (terminal and not text.replace("\n", "").replace("\t", "").isprintable()):
             self.binary += 1
             return _base64_cell(value)
         if self.verbatim:
@@ -930,7 +1014,7 @@ class CellEncoder:
         if (
             _INNER_FORMULA[kind].search(text)
             or "\r" in text  # a CSV reader may change it
-            or ("\n" in text and len(text) > CELL_CHARACTERS_MAX)
+            or ("\n" in text and len(text) > CELL_CHARACTERS_MAX)  # the reader would take its quote for unclosed
             or (kind == "tsv" and "\t" in text and "\n" in text)  # its lines could pass for rows
         ):
             self.escaped += 1
@@ -966,20 +1050,30 @@ def write_rows(
     With `terminal`, control characters are written as JSON escapes or in base64, which read back to the same bytes.
     """
     if kind in ("jsonl", "json"):
-        before, between, after = ("", "", "\n") if kind == "jsonl" else ("[\n", ",\n", "")
-        encode = json.JSONEncoder(ensure_ascii=False).encode
-        for row in rows:
-            key, value, expiry = row
-            fields = {"key": _to_json(key), "value": _to_json(value)}
-            if expiry is not None:
-                fields["expires_at_ms"] = expiry
-            stream.write(before + (printable_json(encode(fields)) if terminal else encode(fields)) + after)
-            before = between
-            yield row
-        if kind == "json":
-            stream.write("\n]\n" if before == between else "[]\n")
-        return
-    encoder = encoder or CellEncoder()
+        return _write_json(rows, stream, as_array=kind == "json", terminal=terminal)
+    return _write_csv(rows, stream, kind, encoder or CellEncoder(), expiring=expiring, terminal=terminal)
+
+
+def _write_json(rows: Iterable[Row], stream: Writable, *, as_array: bool, terminal: bool) -> Iterator[Row]:
+    # The text before the first row, before each further one, and after each row.
+    before, between, after = ("[\n", ",\n", "") if as_array else ("", "", "\n")
+    encode = json.JSONEncoder(ensure_ascii=False).encode
+    for row in rows:
+        key, value, expiry = row
+        fields = {"key": _to_json(key), "value": _to_json(value)}
+        if expiry is not None:
+            fields["expires_at_ms"] = expiry
+        stream.write(before + (printable_json(encode(fields)) if terminal else encode(fields)) + after)
+        before = between
+        yield row
+    if as_array:
+        has_rows = before == between
+        stream.write("\n]\n" if has_rows else "[]\n")
+
+
+def _write_csv(
+    rows: Iterable[Row], stream: Writable, kind: str, encoder: CellEncoder, *, expiring: bool, terminal: bool
+) -> Iterator[Row]:
     separator = "\t" if kind == "tsv" else ","
     writer = csv.writer(stream, lineterminator="\n", delimiter=separator)
     quoting_writer = csv.writer(stream, lineterminator="\n", delimiter=separator, quoting=csv.QUOTE_ALL)
