@@ -39,6 +39,8 @@ __all__ = [
 _VERSION = 1
 _CHANGES_MAX = 1024
 _CONTEXT_MAX_BYTES = 1 << 20
+_CHECKSUM_BYTES = 4
+_ENCODED_BYTES_MIN = 4 + _CHECKSUM_BYTES  # the version, the transition, and two varints that are 0
 
 
 class ConfChangeKind(enum.IntEnum):
@@ -65,6 +67,8 @@ class SingleChange:
 
 @dataclass(slots=True, frozen=True)
 class ConfChangeV2:
+    """Any number of changes that take effect together. Without any, it ends the joint configuration."""
+
     changes: tuple[SingleChange, ...] = ()
     transition: ConfChangeTransition = ConfChangeTransition.AUTO
     context: bytes = b""
@@ -75,12 +79,6 @@ class ConfChangeV2:
     @property
     def entry_kind(self) -> EntryKind:
         return EntryKind.CONF_CHANGE_V2
-
-    def joint(self) -> tuple[bool, bool]:
-        """Return (whether to leave the joint configuration automatically, whether to enter one)."""
-        if self.transition is ConfChangeTransition.AUTO and len(self.changes) <= 1:
-            return False, False
-        return self.transition is not ConfChangeTransition.JOINT_EXPLICIT, True
 
     @property
     def leaves_joint(self) -> bool:
@@ -105,6 +103,7 @@ class ConfChange:
 
 # -- binary form ------------------------------------------------------------------------------------------------------
 def _take_varint(data: bytes, position: int, end: int, field: str) -> tuple[int, int]:
+    """Return the varint at `position` and the position after it. `field` names it in a Corruption."""
     value = shift = 0
     while True:
         if position >= end or shift > 63:
@@ -121,7 +120,7 @@ def _take_varint(data: bytes, position: int, end: int, field: str) -> tuple[int,
 
 def encode_conf_change(change: ConfChange | ConfChangeV2) -> bytes:
     v2 = change.as_v2()
-    if not v2.changes and v2.transition is ConfChangeTransition.AUTO and not v2.context:
+    if v2.leaves_joint and not v2.context:
         return b""
     out = bytearray((_VERSION, v2.transition))
     out += varint(len(v2.changes))
@@ -130,7 +129,7 @@ def encode_conf_change(change: ConfChange | ConfChangeV2) -> bytes:
         out += varint(single.node_id)
     out += varint(len(v2.context))
     out += v2.context
-    out += zlib.crc32(out).to_bytes(4, "little")
+    out += zlib.crc32(out).to_bytes(_CHECKSUM_BYTES, "little")
     return bytes(out)
 
 
@@ -149,15 +148,16 @@ def decode_conf_change(kind: EntryKind, data: bytes) -> ConfChange | ConfChangeV
 def _decode_v2(data: bytes) -> ConfChangeV2:
     if not data:
         return ConfChangeV2()
-    if len(data) < 8:
-        raise Corruption("conf change: shorter than the smallest one", expected=8, found=len(data))
+    if len(data) < _ENCODED_BYTES_MIN:
+        raise Corruption("conf change: shorter than the smallest one", expected=_ENCODED_BYTES_MIN, found=len(data))
     if data[0] != _VERSION:
         raise Corruption("conf change: version", offset=0, expected=_VERSION, found=data[0])
-    end = len(data) - 4
+    end = len(data) - _CHECKSUM_BYTES
     found = int.from_bytes(data[end:], "little")
     expected = zlib.crc32(data[:end])
     if found != expected:
         raise Corruption("conf change: checksum", offset=end, expected=expected, found=found)
+
     try:
         transition = ConfChangeTransition(data[1])
     except ValueError:
@@ -175,6 +175,7 @@ def _decode_v2(data: bytes) -> ConfChangeV2:
             raise Corruption("conf change: kind", offset=position, found=data[position]) from None
         node_id, position = _take_varint(data, position + 1, end, "node id")
         changes.append(SingleChange(kind, node_id))
+
     size, position = _take_varint(data, position, end, "context length")
     if size > _CONTEXT_MAX_BYTES or position + size != end:
         raise Corruption("conf change: context length", offset=position, expected=end - position, found=size)
@@ -216,10 +217,16 @@ class Changer:
         self._inflight_max = inflight_max
         self._inflight_bytes_max = inflight_bytes_max
 
+    def apply(self, change: ConfChangeV2) -> tuple[Configuration, ProgressMap]:
+        """Return the result of `change`, by the transition that it asks for. Raises ConfChangeError."""
+        if change.leaves_joint:
+            return self.leave_joint()
+        if change.transition is ConfChangeTransition.AUTO and len(change.changes) == 1:
+            return self.simple(change.changes)
+        return self.enter_joint(change.transition is not ConfChangeTransition.JOINT_EXPLICIT, change.changes)
+
     def enter_joint(self, auto_leave: bool, changes: tuple[SingleChange, ...]) -> tuple[Configuration, ProgressMap]:
-        """Enter a joint configuration: copy the voters to the outgoing half, then apply `changes` to the
-        incoming one.
-        """
+        """Enter a joint configuration: keep the voters as the outgoing half, and change the incoming one."""
         config = self._config
         if config.is_joint:
             raise ConfChangeError("an earlier change of the membership is not finished")
@@ -227,11 +234,12 @@ class Changer:
             # An empty outgoing half would be indistinguishable from not being joint.
             raise ConfChangeError("a group without voters must get its first voter in a change of its own")
         config.outgoing = set(config.incoming)
-        self._apply(changes)
+        self._change_members(changes)
         config.auto_leave = auto_leave
         return self._checked()
 
     def leave_joint(self) -> tuple[Configuration, ProgressMap]:
+        """Drop the outgoing half. Its voters become learners if they were demoted, and leave if they were removed."""
         config = self._config
         if not config.is_joint:
             raise ConfChangeError("there is no joint membership to end")
@@ -252,13 +260,13 @@ class Changer:
         if config.is_joint:
             raise ConfChangeError("the joint membership of an earlier change must end first")
         before = set(config.incoming)
-        self._apply(changes)
+        self._change_members(changes)
         if len(before ^ config.incoming) > 1:
             raise ConfChangeError("a change of several voters needs a joint membership")
         return self._checked()
 
     # -- helpers -------------------------------------------------------------------------------------------------------
-    def _apply(self, changes: tuple[SingleChange, ...]) -> None:
+    def _change_members(self, changes: tuple[SingleChange, ...]) -> None:
         for change in changes:
             node_id = change.node_id
             if node_id == NO_NODE:
@@ -307,6 +315,7 @@ class Changer:
         config.incoming.discard(node_id)
         config.learners.discard(node_id)
         config.learners_next.discard(node_id)
+        # An outgoing voter still counts towards the old majority, so the leader must go on replicating to it.
         if node_id not in config.outgoing:
             del self._progress[node_id]
 
@@ -323,11 +332,13 @@ class Changer:
         )
 
     def _own_progress(self, node_id: int) -> Progress:
+        """Return a copy of the member's progress that may be modified. The original belongs to the caller."""
         progress = self._progress[node_id].copy()
         self._progress[node_id] = progress
         return progress
 
     def _checked(self) -> tuple[Configuration, ProgressMap]:
+        """Return the result after asserting its invariants, above all that no member is both voter and learner."""
         config, progress = self._config, self._progress
         for node_id in config.incoming | config.outgoing | config.learners | config.learners_next:
             assert node_id in progress, f"no progress for {node_id}"
@@ -359,6 +370,8 @@ def restore(
             inflight_bytes_max=inflight_bytes_max,
         )
 
+    # A joint configuration is rebuilt the way it arose: first the outgoing voters one by one, and then one joint change
+    # that replaces them with the incoming members.
     incoming = [SingleChange(ConfChangeKind.REMOVE, i) for i in conf_state.voters_outgoing]
     incoming += [SingleChange(ConfChangeKind.ADD_VOTER, i) for i in conf_state.voters]
     incoming += [SingleChange(ConfChangeKind.ADD_LEARNER, i) for i in conf_state.learners]
@@ -376,8 +389,5 @@ def next_conf_state(conf_state: ConfState, change: ConfChangeV2) -> ConfState:
     """Return the membership after `change`, without needing a node. Raises ConfChangeError."""
     membership, progress = restore(conf_state, last_index=1, inflight_max=1, inflight_bytes_max=1)
     changer = Changer(membership, progress, last_index=1, inflight_max=1, inflight_bytes_max=1)
-    if change.leaves_joint:
-        return changer.leave_joint()[0].conf_state()
-    auto_leave, joint = change.joint()
-    made = changer.enter_joint(auto_leave, change.changes) if joint else changer.simple(change.changes)
-    return made[0].conf_state()
+    changed, _ = changer.apply(change)
+    return changed.conf_state()

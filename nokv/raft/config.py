@@ -35,13 +35,18 @@ class ReadMode(enum.IntEnum):
 
 @dataclass(slots=True, kw_only=True)
 class RaftConfig:
+    """The options of a member. Those that etcd-io/raft also has keep its meaning."""
+
     id: int
     election_ticks: int = 10
+    """A follower campaigns after a random time without a leader, of between this many ticks and twice as many."""
     heartbeat_ticks: int = 2
     applied: int = 0
     """The last index that was applied before this start. Entries up to it are not returned for applying again."""
     pre_vote: bool = True
+    """Ask whether an election could be won before raising the term, so that a returning member deposes no leader."""
     check_quorum: bool = True
+    """A leader steps down if no quorum answers for an election timeout, and a member that hears one does not vote."""
     read_mode: ReadMode = ReadMode.SAFE
     clock_drift_percent: int = 20
     """The assumed maximum difference between the members' clock rates. It shortens the lease."""
@@ -60,8 +65,10 @@ class RaftConfig:
     max_uncommitted_entries_size: int = NO_LIMIT
     """Maximum bytes of uncommitted proposals. Further proposals raise ProposalDropped."""
     max_inflight_msgs: int = 256
+    """Maximum number of unacknowledged MsgApp to one member. Further entries wait in the log."""
     max_inflight_bytes: int = NO_LIMIT
     async_storage_writes: bool = False
+    """Hand out storage work as messages to two local threads, instead of waiting for `RawNode.advance`."""
     skip_bcast_commit: bool = False
     """Send a new commit index only with the next entries, or with a heartbeat at the next tick.
 
@@ -75,9 +82,7 @@ class RaftConfig:
     messages only together with `skip_bcast_commit`.
     """
     tell_commit_in_pauses: bool = False
-    """With `thrifty` and `skip_bcast_commit`, delay the commit index only while proposals arrive in quick
-    succession.
-    """
+    """With `thrifty` and `skip_bcast_commit`, delay the commit index only while the leader is busy."""
     appends_as_heartbeats: bool = False
     """With `thrifty`, a busy leader sends no heartbeats while every member answers its appends or its driver."""
     reads_ask_quorum: bool = False
@@ -91,8 +96,7 @@ class RaftConfig:
     The member votes or campaigns only for a log that reaches at least that far, and only in a later term.
     """
     quiet_after_ticks: int = 0
-    """The number of idle ticks after which a leader lets its group go quiet (docs/internals/raft.md lists the driver's
-    duties).
+    """The number of idle ticks after which a leader lets its group go quiet (see docs/internals/raft.md).
 
     If it is 0, this member never goes quiet, even when its leader does.
     """

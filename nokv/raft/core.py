@@ -1,5 +1,21 @@
 """RaftCore, the consensus state machine of one member of one group. It receives ticks and messages.
 
+The members of a group must agree on one sequence of entries, although any minority of them may crash, and although
+messages may be lost, delayed, duplicated or reordered. Raft solves this by electing one leader for each numbered *term*
+and copying that leader's log. Four invariants make it safe (Ongaro's thesis, chapter 3):
+
+- A term has at most one leader, because a member votes once in a term and any two majorities share a member.
+- Two logs that have an entry with the same index and term are equal up to that entry, because a follower appends only
+  after an entry that it shares with the leader.
+- A new leader has every committed entry, because a member votes only for a log that is as up to date as its own.
+- A member never forgets a vote or an entry that it has acknowledged, because it answers only after the sync.
+
+None of them mentions time. Ticks only decide when a member tries something again, so this class needs no clock, and
+the same inputs always give the same outputs. The optional read lease is the one exception that trusts clocks.
+
+Terms also expose members that are out of date, so `step` compares terms before anything else. A message of a lower term
+is stale, and one of a higher term turns the receiver into a follower. The roles change like this:
+
                      election timeout                    quorum of votes
     FOLLOWER ----------------------------> CANDIDATE ----------------------> LEADER
        ^  \\--pre-vote--> PRE_CANDIDATE --quorum--/  |                          |
@@ -90,6 +106,8 @@ _VOTES = frozenset({_VOTE, _PRE_VOTE})
 
 
 class RaftCore:
+    """Dispatches ticks and messages to the parts of the state machine, which share one `MemberState`."""
+
     __slots__ = ("changes", "elections", "quiescence", "reads", "replication", "snapshots", "state")
 
     # The simulator replaces one of these classes with a subclass that has a planted bug.
@@ -115,9 +133,12 @@ class RaftCore:
         """Resume from the stored state. Raises LogLost if the log ends before the commit index."""
         state, log, config = self.state, self.state.log, self.state.config
         self.changes.restore(conf_state)
-        floor_term = config.vote_floor[2]
+
+        # A member that may have lost data starts in the term of its floor. An earlier term's vote is void there.
+        _, _, floor_term = config.vote_floor
         state.term = max(hard_state.term, floor_term)
         state.vote = hard_state.vote if hard_state.term >= floor_term else NO_NODE
+
         # The commit index is not always synced, so the stored one may be below what was applied or compacted.
         commit = max(hard_state.commit, config.applied, log.committed)
         if commit > log.last_index():
@@ -127,6 +148,8 @@ class RaftCore:
         log.committed = commit
         if config.applied:
             log.applied_to(config.applied, 0)
+
+        # The role is not stored. Even a former leader starts as a follower, and must win a new term to lead again.
         self.elections.become_follower(state.term, NO_NODE)
         if state.logger is not None:
             last_term, last_index = log.last_id()
@@ -152,6 +175,7 @@ class RaftCore:
 
     # -- time ----------------------------------------------------------------------------------------------------------
     def tick(self) -> None:
+        """Advance time by one tick. A quiet member ignores it."""
         state = self.state
         if state.activity is not _AWAKE:
             return
@@ -161,9 +185,13 @@ class RaftCore:
             self.elections.tick()
 
     def _tick_leader(self) -> None:
+        """Run the leader's two timers: the quorum check of each election timeout, and the heartbeats."""
         state = self.state
         state.heartbeat_elapsed += 1
         state.election_elapsed += 1
+
+        # 1. A leader that is cut off from its quorum steps down, so that its clients look for the new leader instead of
+        # waiting here (thesis, section 6.2).
         if state.election_elapsed >= state.config.election_ticks:
             state.election_elapsed = 0
             if state.config.check_quorum:
@@ -172,12 +200,20 @@ class RaftCore:
                     return
             # A leader transfer has had a whole election timeout to succeed, so abort it and accept proposals again.
             state.lead_transferee = NO_NODE
+
+        # 2. A busy leader whose members all answer needs no heartbeat. Any other leader sends what it has held back, so
+        # that no entry waits for longer than a tick.
         if state.config.appends_as_heartbeats and self.replication.stays_busy():
             return
         if self.replication.thrift.busy:
             self.replication.pause()
+
+        # 3. A leader that goes quiet has just sent its last heartbeat.
         if self.quiescence.tick():
             return
+
+        # 4. Heartbeats leave before they are due if a read still lacks its quorum, or if no append has carried the
+        # latest commit index.
         unsent_commit = state.config.skip_bcast_commit and self.replication.has_unsent_commit()
         if self.reads.overdue() or unsent_commit or state.heartbeat_elapsed >= state.config.heartbeat_ticks:
             state.heartbeat_elapsed = 0
@@ -193,6 +229,8 @@ class RaftCore:
         state = self.state
         if state.activity is not _AWAKE and self.quiescence.is_woken_by(message):
             self.wake()
+
+        # 1. Compare the terms. Local requests and forwarded ones have term 0, and are valid in any term.
         term = message.term
         if term != state.term and term != 0:
             if term < state.term:
@@ -200,6 +238,8 @@ class RaftCore:
                 return
             if not self._step_higher_term(message):
                 return
+
+        # 2. Handle the messages that mean the same in every role, and leave the others to the current role.
         kind = message.type
         if kind is _HUP:
             self.elections.campaign(reason=message.context)
@@ -217,6 +257,7 @@ class RaftCore:
             self._step_candidate(message)
 
     def _step_leader(self, message: Message) -> None:
+        """Handle a request, or a response of a member. Messages of other types are ignored."""
         kind = message.type
         state = self.state
         if kind is _PROP:
@@ -224,6 +265,8 @@ class RaftCore:
         elif kind is _READ_INDEX:
             state.idle_ticks = 0
             if message.sender != NO_NODE and state.config.skip_bcast_commit:
+                # The follower that forwarded this read cannot serve it before it knows that the read index is
+                # committed.
                 self.replication.tell_commit((message.sender,), state.log.committed)
             self.reads.request(message)
         elif kind is _BEAT:
@@ -233,6 +276,7 @@ class RaftCore:
         elif kind is _FORGET_LEADER:
             pass  # This applies only to followers.
         elif (progress := state.progress.get(message.sender)) is None:
+            # All remaining types concern one member. This one may have been removed since the message was sent.
             if state.logger is not None:
                 state.logger.debug(
                     f"member {state.id} ignores {kind.label} from {message.sender}, which is not a member"
@@ -253,9 +297,11 @@ class RaftCore:
             self.replication.transfer_leader(message, progress)
 
     def _step_follower(self, message: Message) -> None:
+        """Follow the leader's messages, and forward requests to it."""
         kind = message.type
         state = self.state
         if kind in _FROM_LEADER:
+            # The term has at most one leader, so the sender is that leader, and it is alive.
             state.election_elapsed = 0
             state.leader = message.sender
             self._follow(message)
@@ -271,12 +317,15 @@ class RaftCore:
             self.elections.handle_timeout_now(message)
 
     def _step_candidate(self, message: Message) -> None:
+        """Handle a message as a candidate or pre-candidate."""
         kind = message.type
         state = self.state
         if kind in _FROM_LEADER:
+            # Another member has won this term (thesis, section 3.4).
             self.elections.become_follower(message.term, message.sender)
             self._follow(message)
         elif kind is (_PRE_VOTE_RESP if state.role is _PRE_CANDIDATE else _VOTE_RESP):
+            # Only responses to the current phase count. A candidate may still get late pre-votes, which bind no voter.
             self.elections.handle_vote_response(message)
         elif kind is _PROP:
             self._drop_without_leader()
@@ -288,10 +337,12 @@ class RaftCore:
         if message.type is _APP:
             self.replication.handle_append(message)
         elif message.type is _HEARTBEAT:
+            # No check of the log is needed, because the leader limits this index to what this member has acknowledged.
             self.state.log.commit_to(message.commit)
-            if message.index:
+            if message.index:  # Only a quiet notice names an entry.
                 self.quiescence.handle_notice(message)
             else:
+                # The response echoes the context, which tells the leader which reads it confirms.
                 promise_ns = self.reads.lease.promise(message) if message.context else 0
                 answer = Message(_HEARTBEAT_RESP, to=message.sender, context=message.context, index=promise_ns)
                 self.state.send(answer)
@@ -311,9 +362,13 @@ class RaftCore:
                     f"{message.term}, because the leader of term {state.term} may still be alive"
                 )
             return False
+
         # A pre-vote, and a granted response to it, carry a future term that no member has entered yet.
         if kind is _PRE_VOTE or (kind is _PRE_VOTE_RESP and not message.reject):
             return True
+
+        # Any other message proves that its term has begun. The sender is known to lead that term only if it has sent
+        # something that only leaders send.
         if logger is not None:
             logger.info(
                 f"member {state.id} leaves term {state.term}, because member {message.sender} is in term {message.term}"
@@ -326,11 +381,13 @@ class RaftCore:
         state = self.state
         if state.promised:
             return True
+        # Without check-quorum a leader that has lost its majority never steps down, so it deserves no protection.
         if not state.config.check_quorum:
             return False
         return state.leader != NO_NODE and state.election_elapsed < state.config.election_ticks
 
     def _step_lower_term(self, message: Message) -> None:
+        """Handle a message of an earlier term. Most are dropped, but some senders must be told of the newer term."""
         kind = message.type
         state, logger = self.state, self.state.logger
         if kind in _FROM_LEADER and kind is not _SNAP and (state.config.check_quorum or state.config.pre_vote):
@@ -358,6 +415,7 @@ class RaftCore:
 
     # -- forwarding requests to the leader -----------------------------------------------------------------------------
     def _forward_proposal(self, message: Message) -> None:
+        """Pass a proposal on to the leader. Raises ProposalDropped if there is none, or if forwarding is off."""
         state = self.state
         if state.leader == NO_NODE:
             self._drop_without_leader()
@@ -377,6 +435,7 @@ class RaftCore:
         raise ProposalDropped
 
     def _forward_to_leader(self, message: Message) -> None:
+        """Pass a read or a transfer request on to the leader, or drop it if there is none."""
         state = self.state
         if state.leader == NO_NODE:
             if state.logger is not None:
@@ -404,7 +463,9 @@ class RaftCore:
             self.replication.reduce_uncommitted(entries)
 
     def applied_to(self, index: int, size_bytes: int) -> None:
+        """Note that the entries up to `index` are applied, and end a joint configuration that was waiting for that."""
         state = self.state
+        # A snapshot may have overtaken the entries that the driver was applying, so the index must not go back.
         applied = index if index > state.log.applied else state.log.applied
         state.log.applied_to(applied, size_bytes)
         if state.membership.auto_leave and state.role is _LEADER and applied >= state.pending_conf_index:

@@ -1,6 +1,14 @@
 """Elections: when a member campaigns, how it votes, and how its role changes.
 
-tick -> campaign -> (pre-vote, then vote) -> handle_vote on the others -> handle_vote_response -> leader
+    tick -> campaign -> (pre-vote, then vote) -> handle_vote on the others -> handle_vote_response -> leader
+
+A follower that hears no leader for an election timeout enters the next term, votes for itself and asks the others for
+their votes (thesis, section 3.4). A member gives one vote in a term, and only to a candidate whose log is at least as
+up to date as its own. A committed entry is on a majority, and the winner needs a majority, so one of its voters has the
+entry. The winner therefore has it too (section 3.6.1).
+
+A member that is cut off would raise its term with each attempt, and depose a healthy leader when it returns. With
+*pre-vote* it first asks whether it could win, which changes no member's term or vote (section 9.6).
 """
 
 from __future__ import annotations
@@ -30,6 +38,8 @@ CAMPAIGN_TRANSFER = b"CampaignTransfer"
 
 
 class Elections:
+    """The candidate's and the voter's side of an election, and all changes of role."""
+
     __slots__ = ("_randrange", "_reads", "_replication", "_state", "_votes", "timeout_ticks")
 
     def __init__(
@@ -54,17 +64,21 @@ class Elections:
             self.campaign()
 
     def _is_promotable(self) -> bool:
+        """Return True if this member may become the leader.
+
+        It must be a voter, must not be in the middle of installing a snapshot, and must have regained any entries that
+        it may have lost (`RaftConfig.vote_floor`).
+        """
         state = self._state
         own = state.progress.get(state.id)
         if own is None or own.is_learner or state.log.has_unstable_snapshot():
             return False
-        return state.log.last_id() >= state.config.vote_floor[:2]
+        floor_log_term, floor_index, _ = state.config.vote_floor
+        return state.log.last_id() >= (floor_log_term, floor_index)
 
     # -- the candidate -------------------------------------------------------------------------------------------------
     def campaign(self, *, transfer: bool = False, reason: bytes = b"") -> None:
-        """Start an election if this member is eligible. `transfer` means that the leader asked for it
-        (MsgTimeoutNow).
-        """
+        """Start an election if this member is eligible. `transfer` means that the leader has asked for it."""
         state, logger = self._state, self._state.logger
         if state.role is _LEADER:
             if logger is not None:
@@ -76,6 +90,8 @@ class Elections:
                     f"member {state.id} cannot be elected, because it is not a voter or is still catching up"
                 )
             return
+        # A candidate votes for itself, which would break its promise. A leader that hands over has given up its lease,
+        # and a sole voter has no other leader to protect.
         if state.promised and not transfer and not state.membership.is_singleton:
             if logger is not None:
                 logger.info(f"member {state.id} postpones its election, because it has promised the leader not to vote")
@@ -87,6 +103,7 @@ class Elections:
                     f"member {state.id} postpones its election until it has applied a change of the membership"
                 )
             return
+
         if logger is not None:
             logger.info(f"member {state.id} seeks election for term {state.term + 1}")
         state.election_cause = ElectionCause(state.term + 1, transfer, reason)
@@ -113,14 +130,16 @@ class Elections:
         self.campaign(transfer=True, reason=message.context)
 
     def _has_unapplied_conf_change(self) -> bool:
+        """Return True if a membership change is committed but has not taken effect on this member yet."""
         log = self._state.log
         if log.applied >= log.committed:
             return False
-        # During a sync, the owner may already have applied and truncated entries of the Ready in flight.
+        # During a sync, the driver may already have applied and truncated entries of the Ready in flight.
         first = max(log.applied + 1, log.first_index())
         return log.has_conf_change(first, log.committed + 1, self._state.config.max_size_per_msg)
 
     def _request_votes(self, kind: MessageType, term: int, context: bytes = b"") -> None:
+        """Ask every voter, in both halves of a joint configuration, for its vote or pre-vote in `term`."""
         state = self._state
         last_term, last_index = state.log.last_id()
         for node_id in sorted(state.membership.voters):
@@ -152,6 +171,7 @@ class Elections:
             self.become_follower(state.term, NO_NODE)  # It has counted votes under an outdated configuration.
 
     def handle_vote_response(self, message: Message) -> None:
+        """Count a vote or pre-vote, and move on if it decides the election."""
         state = self._state
         result = self._count(message)
         if result is VoteResult.WON:
@@ -160,6 +180,7 @@ class Elections:
                 self._request_votes(_VOTE, state.term)
             else:
                 self._become_leader()
+                # The first append announces the new leader, and starts the search for the end of each member's log.
                 self._replication.broadcast()
                 if state.config.tell_commit_in_pauses:
                     self._replication.tell_commit(state.progress, state.log.last_index())
@@ -169,10 +190,11 @@ class Elections:
         self._learn_commit(message)
 
     def _count(self, message: Message) -> VoteResult:
+        """Record a member's response, and return the result so far. Only its first response counts."""
         state, kind, sender = self._state, message.type, message.sender
         self._votes.setdefault(sender, not message.reject)
         if state.logger is not None:
-            votes = [v for i, v in self._votes.items() if i in state.progress and not state.progress[i].is_learner]
+            votes = [vote for node_id, vote in self._votes.items() if node_id in state.membership.voters]
             granted = sum(votes)
             verdict = "is denied" if message.reject else "gets"
             state.logger.info(
@@ -184,7 +206,7 @@ class Elections:
     def check_quorum(self) -> None:
         """Step down unless a quorum was active during the last election timeout, and reset the activity flags."""
         state = self._state
-        active = {i: p.recent_active for i, p in state.progress.items() if not p.is_learner}
+        active = {node_id: progress.recent_active for node_id, progress in state.progress.items()}
         if state.membership.vote_result(active) is not VoteResult.WON:
             if state.logger is not None:
                 state.logger.warning(
@@ -192,6 +214,8 @@ class Elections:
                 )
             state.lost_quorum_term = state.term
             self.become_follower(state.term, NO_NODE)
+
+        # Each member must answer again before the next check. The leader always counts itself as active.
         for node_id, progress in state.progress.items():
             if node_id != state.id:
                 progress.was_active = progress.recent_active
@@ -203,20 +227,25 @@ class Elections:
         state = self._state
         # Learners vote too. A learner that is asked must be a voter in a newer configuration that it has not seen yet.
         granted = self._can_vote(message) and state.log.is_up_to_date(message.log_term, message.index)
-        floor = state.config.vote_floor
-        if (message.log_term, message.index) < floor[:2] or message.term <= floor[2]:
+        # A member that has lost data may have forgotten entries and a vote. It judges the candidate by the log that it
+        # may have had, and stays out of the terms in which it may have voted.
+        floor_log_term, floor_index, floor_term = state.config.vote_floor
+        if (message.log_term, message.index) < (floor_log_term, floor_index) or message.term <= floor_term:
             granted = False
         if state.promised and message.context != CAMPAIGN_TRANSFER:
             granted = False  # Another message may already have advanced the term, which does not end the promise.
         self.log_vote(message, granted)
+
         answer = _VOTE_ANSWER[message.type]
         if not granted:
             state.send(self._with_commit(Message(answer, to=message.sender, term=state.term, reject=True)))
             self._learn_commit(message)
             return
+
         # The response carries the request's term, because a pre-candidate ignores the term that it is about to leave.
         state.send(Message(answer, to=message.sender, term=message.term))
         if message.type is _VOTE:
+            # Only a real vote is recorded. The timer restarts, to give the candidate time to win.
             state.election_elapsed = 0
             state.vote = message.sender
             is_transfer = message.context == CAMPAIGN_TRANSFER
@@ -226,7 +255,8 @@ class Elections:
     def _can_vote(self, message: Message) -> bool:
         """Return True if this member has neither voted for another nor seen a leader in this term.
 
-        A pre-vote for a later term is always allowed.
+        A repeated request gets the same vote again, because the response may have been lost. A pre-vote for a later
+        term is always allowed, because it binds this member to nothing.
         """
         state = self._state
         return (
@@ -266,6 +296,7 @@ class Elections:
 
     # -- roles ---------------------------------------------------------------------------------------------------------
     def become_follower(self, term: int, leader: int) -> None:
+        """Become a follower in `term`, which may be the current one. `leader` is NO_NODE if it is not known."""
         state = self._state
         self._begin(term, _FOLLOWER)
         state.leader = leader
@@ -292,6 +323,7 @@ class Elections:
         state = self._state
         self._begin(state.term, _LEADER)
         state.leader = state.id
+        # The leader tracks its own log like a follower's, but need not probe it.
         own = state.progress[state.id]
         own.become_replicate()
         own.recent_active = True
@@ -317,6 +349,7 @@ class Elections:
         state.transfer_sent = False
         state.pending_conf_index = 0
         self._votes = {}
+        # After a split vote, a new random timeout lets one candidate start ahead of the others (thesis, section 3.4).
         self.timeout_ticks = config.election_ticks + self._randrange(config.election_ticks)
         self._reads.reset()
         self._replication.reset()

@@ -1,6 +1,6 @@
 """The read lease, during which a leader knows without asking that no other leader exists.
 
-The leader stamps each heartbeat with the time at which it was sent. A follower responds with a promise not to vote for
+Each heartbeat carries the time at which the leader sent it. A follower responds with a promise not to vote for
 a given duration. Once a quorum has promised, no other leader can be elected until the promises expire.
 
 The leader measures a promise on its own clock from when it sent the heartbeat, and shortens it by the allowed clock
@@ -20,11 +20,9 @@ from nokv.raft.types import NO_LIMIT, NO_NODE, Message
 
 __all__ = ["ReadLease"]
 
-_STAMP_AT = 8
-"""The offset of the optional 8-byte timestamp in a heartbeat's context. It follows the 8-byte number of a
-read round.
-"""
-_STAMPED_SIZE = 16
+# A heartbeat's context is the 8-byte number of a read round. To ask for a promise, 8 bytes of send time follow.
+_SENT_TIME_OFFSET = 8
+_TIMED_CONTEXT_BYTES = 16
 
 
 class ReadLease:
@@ -38,19 +36,20 @@ class ReadLease:
 
     # -- leader --------------------------------------------------------------------------------------------------------
     def end(self) -> None:
+        """Forget all promises, so that reads need a quorum round until new ones arrive."""
         self._until = {}
 
-    def stamped(self, context: bytes) -> bytes:
+    def with_send_time(self, context: bytes) -> bytes:
         """Return `context` with the current time appended, if leases are in use."""
         state = self._state
         if state.config.read_mode is not ReadMode.LEASE or not state.now_ns:
             return context
-        return (context or bytes(_STAMP_AT)) + state.now_ns.to_bytes(8, "big")
+        return (context or bytes(_SENT_TIME_OFFSET)) + state.now_ns.to_bytes(8, "big")
 
     def learn(self, answer: Message) -> None:
         """Record the promise in a heartbeat response, whose `index` is the duration in nanoseconds."""
-        if answer.index and len(answer.context) == _STAMPED_SIZE:
-            sent_ns = int.from_bytes(answer.context[_STAMP_AT:], "big")
+        if answer.index and len(answer.context) == _TIMED_CONTEXT_BYTES:
+            sent_ns = int.from_bytes(answer.context[_SENT_TIME_OFFSET:], "big")
             until_ns = sent_ns + answer.index * 100 // (100 + self._state.config.clock_drift_percent)
             self._until[answer.sender] = max(until_ns, self._until.get(answer.sender, 0))
 
@@ -59,16 +58,16 @@ class ReadLease:
         state = self._state
         if not self._until or state.transfer_sent or state.lead_transferee != NO_NODE:
             return False
+        # The lease lasts until the latest time that a quorum has promised. That is the same calculation as for the
+        # commit index, with times in place of indexes. The leader's own promise never ends.
         return 0 < state.now_ns < state.membership.committed({**self._until, state.id: NO_LIMIT})
 
     # -- follower ------------------------------------------------------------------------------------------------------
     def promise(self, heartbeat: Message) -> int:
-        """If the heartbeat asks for it, promise not to vote. Return the duration in nanoseconds, or 0 for
-        no promise.
-        """
+        """Promise not to vote if the heartbeat asks for it. Return the duration in nanoseconds, or 0 for none."""
         state = self._state
         promise_ns = state.config.vote_promise_ns
-        if not promise_ns or not state.now_ns or len(heartbeat.context) != _STAMPED_SIZE:
+        if not promise_ns or not state.now_ns or len(heartbeat.context) != _TIMED_CONTEXT_BYTES:
             return 0
         state.promised_until_ns = max(state.promised_until_ns, state.now_ns + promise_ns)
         return promise_ns

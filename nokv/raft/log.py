@@ -35,6 +35,7 @@ class Unstable:
         self._logger = logger
 
     def maybe_term(self, index: int) -> int | None:
+        """Return the term at `index`, or None unless it is an unstable entry or the end of the unstable snapshot."""
         if index < self.offset:
             snapshot = self.snapshot
             if snapshot is not None and snapshot.metadata.index == index:
@@ -53,6 +54,11 @@ class Unstable:
         return entries, self.snapshot
 
     def stable_to(self, index: int, term: int) -> None:
+        """Drop the entries up to `index`, which storage now has.
+
+        Nothing is dropped unless the entry at `index` still has `term`. A new leader may have replaced it during the
+        write, and the replacement is not durable yet.
+        """
         count, entries = index + 1 - self.offset, self.entries
         if 0 < count <= len(entries) and entries[count - 1].term == term:
             del entries[:count]
@@ -72,6 +78,7 @@ class Unstable:
         return f"entry {index} of term {term} was written, but one of term {found} has replaced it"
 
     def stable_snapshot_to(self, index: int) -> None:
+        """Drop the snapshot at `index`, which storage now has, unless a newer one has replaced it."""
         if self.snapshot is not None and self.snapshot.metadata.index == index:
             self.snapshot = None
             self.snapshot_in_progress = False
@@ -83,6 +90,7 @@ class Unstable:
         self.snapshot_in_progress = False
 
     def truncate_and_append(self, entries: list[Entry]) -> None:
+        """Append `entries`, replacing any that have the same or a higher index."""
         start = entries[0].index
         end = self.offset + len(self.entries)
         logger = self._logger
@@ -91,6 +99,7 @@ class Unstable:
         elif start <= self.offset:
             if logger is not None:
                 logger.info(f"all entries that are not durable yet are replaced by new ones from entry {start} on")
+            # Lowering `offset` also hides the stored entries from `start` on, until the driver overwrites them.
             self.entries = list(entries)
             self.offset = self.in_progress = start
         elif start < end:
@@ -98,6 +107,7 @@ class Unstable:
                 logger.info(f"the entries from {start} on are replaced before they have become durable")
             del self.entries[start - self.offset :]
             self.entries.extend(entries)
+            # The replaced entries may have been handed out already, but the new ones have not.
             if self.in_progress > start:
                 self.in_progress = start
         else:
@@ -110,6 +120,11 @@ class Unstable:
 
 
 class RaftLog:
+    """The whole log of a member, with its commit index and the progress of applying it.
+
+    Entries up to `applying` have been handed to the driver, which has confirmed those up to `applied`.
+    """
+
     __slots__ = (
         "_applying_bytes",
         "_applying_bytes_max",
@@ -174,6 +189,7 @@ class RaftLog:
             return 0
 
     def matches(self, index: int, term: int) -> bool:
+        """Return True if this log has an entry of `term` at `index`. A compacted entry does not match."""
         try:
             return self.term(index) == term
         except StorageError:
@@ -192,6 +208,7 @@ class RaftLog:
         return self.slice(lo, self.last_index() + 1, max_size)
 
     def slice(self, lo: int, hi: int, max_size: int) -> list[Entry]:
+        """Return the entries [lo, hi), limited to `max_size` bytes but at least one. Raises Compacted."""
         if lo < hi <= self.unstable.offset and self.unstable.snapshot is None:
             return self.storage.entries(lo, hi, max_size)
         if lo < self.first_index():
@@ -203,6 +220,8 @@ class RaftLog:
         offset = self.unstable.offset
         if lo >= offset:
             return limit_size(self.unstable.slice(lo, hi), max_size)
+
+        # The range begins in storage. Unstable entries may follow only if the size limit has not cut that part short.
         cut = min(hi, offset)
         stable = self.storage.entries(lo, cut, max_size)
         if hi <= offset or len(stable) < cut - lo:
@@ -211,6 +230,7 @@ class RaftLog:
         if size >= max_size:
             return stable
         tail = limit_size(self.unstable.slice(offset, hi), max_size - size)
+        # `limit_size` returns one entry even if it does not fit, but the result is not empty without it.
         if len(tail) == 1 and size + entry_size_bytes(tail[0]) > max_size:
             return stable
         return stable + tail
@@ -256,6 +276,9 @@ class RaftLog:
             if committed > self.committed:
                 self.committed = committed
             return last_new
+
+        # Skip the entries that this log has already, and truncate only at a real conflict. A delayed or duplicated
+        # message must not remove later entries, which this member may have acknowledged (paper, figure 2).
         if conflict := self.find_conflict(entries):
             if conflict <= self.committed:
                 raise LogLost(
@@ -313,6 +336,7 @@ class RaftLog:
         return 0, 0
 
     def commit_to(self, index: int) -> None:
+        """Raise the commit index to `index`. It never goes back. Raises LogLost if the log ends before `index`."""
         if self.committed < index:
             if index > self.last_index():
                 raise LogLost(
@@ -328,6 +352,7 @@ class RaftLog:
         return False
 
     def restore(self, snapshot: RaftSnapshot) -> None:
+        """Replace the whole log with `snapshot`, whose contents are committed by definition."""
         if self._logger is not None:
             metadata = snapshot.metadata
             self._logger.info(f"a snapshot at entry {metadata.index} of term {metadata.term} replaces the log ({self})")
@@ -341,14 +366,11 @@ class RaftLog:
         if unstable.in_progress < unstable.offset + len(unstable.entries):
             return True
         if unstable.snapshot is not None:
+            # No entry may be applied before the snapshot is.
             return not unstable.snapshot_in_progress
         if self.applying >= self.committed or self._applying_paused:
             return False
         return allow_unstable or self.applying < unstable.offset - 1
-
-    def has_unstable_entries(self) -> bool:
-        """Return True if there are unstable entries, whether or not they were handed out."""
-        return bool(self.unstable.entries)
 
     def has_unstable_snapshot(self) -> bool:
         return self.unstable.snapshot is not None
@@ -383,6 +405,7 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int, size_bytes: int) -> None:
+        """Record that the entries up to `index` are applied, which frees `size_bytes` of the apply thread's limit."""
         if not self.applied <= index <= self.committed:
             raise InvariantError(f"applied {index} is out of [{self.applied}, {self.committed}]")
         self.applied = index

@@ -1,4 +1,10 @@
-"""Validates proposed membership changes, and applies committed ones."""
+"""Validates proposed membership changes, and applies committed ones.
+
+In the thesis (chapter 4) a change takes effect as soon as it is in a member's log. Here, as in etcd-io/raft, it takes
+effect when it is applied, so that it never has to be undone. Two rules keep the quorums of all members overlapping: the
+leader admits a change only after it has applied the previous one, and a member does not campaign while it has a
+committed change to apply (`elections.py`).
+"""
 
 from __future__ import annotations
 
@@ -22,9 +28,7 @@ class MembershipChanges:
 
     # -- validating ----------------------------------------------------------------------------------------------------
     def admit(self, entries: list[Entry], position: int) -> None:
-        """Validate the proposed change at `entries[position]`, and replace it with an empty entry if it is
-        not allowed.
-        """
+        """Validate the proposed change at `entries[position]`, and replace it with an empty entry if it is refused."""
         state = self._state
         entry = entries[position]
         change = decode_conf_change(entry.kind, entry.data)
@@ -62,13 +66,14 @@ class MembershipChanges:
     # -- applying ------------------------------------------------------------------------------------------------------
     def apply(self, change: ConfChangeV2) -> ConfState:
         """Apply a committed change. If it is invalid, raise ConfChangeError and change nothing."""
-        result = self._after_change(change)
+        membership, progress = self._after_change(change)
         if self._superseded is not None:
-            self._superseded = result
-            return result[0].conf_state()
-        return self._switch_to(*result)
+            self._superseded = membership, progress
+            return membership.conf_state()
+        return self._switch_to(membership, progress)
 
     def _after_change(self, change: ConfChangeV2) -> tuple[Configuration, ProgressMap]:
+        """Return the membership that `change` would lead to, without switching to it. Raises ConfChangeError."""
         state, config = self._state, self._state.config
         # Nothing is handed out while a snapshot is pending, so a change that arrives now was handed out earlier. The
         # snapshot's membership already includes it, so it applies to the previous membership.
@@ -80,10 +85,7 @@ class MembershipChanges:
             inflight_max=config.max_inflight_msgs,
             inflight_bytes_max=config.max_inflight_bytes,
         )
-        if change.leaves_joint:
-            return changer.leave_joint()
-        auto_leave, joint = change.joint()
-        return changer.enter_joint(auto_leave, change.changes) if joint else changer.simple(change.changes)
+        return changer.apply(change)
 
     def _switch_to(self, membership: Configuration, progress: ProgressMap) -> ConfState:
         state = self._state
@@ -97,6 +99,7 @@ class MembershipChanges:
 
     # -- restoring from storage or a snapshot --------------------------------------------------------------------------
     def restore(self, conf_state: ConfState) -> None:
+        """Switch to a stored membership. Raises ConfChangeError if no sequence of legal changes leads to it."""
         config = self._state.config
         restored = restore(
             conf_state,

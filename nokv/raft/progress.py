@@ -12,6 +12,7 @@ The transitions are:
 
 from __future__ import annotations
 
+import copy
 import enum
 from collections import deque
 
@@ -61,6 +62,7 @@ class Inflights:
         self._window: deque[tuple[int, int]] = deque()
 
     def add(self, last_index: int, size_bytes: int) -> None:
+        """Record a MsgApp that was just sent. The caller must have checked that the window is not `full`."""
         self._window.append((last_index, size_bytes))
         self.bytes += size_bytes
         self.full = len(self._window) >= self.messages_max or self.bytes >= self.bytes_max
@@ -88,7 +90,11 @@ class Inflights:
 
 
 class Progress:
-    """The replication progress of one member. `match` is always less than `next`.
+    """The replication progress of one member, as the leader knows it.
+
+    The member's log is known to equal the leader's up to `match`, which never decreases within a term. `next` is the
+    first entry to send, and is always greater than `match`. Only `match` counts towards a commit, so a wrong `next`
+    costs time but not safety.
 
     `sent_commit` is the highest usable commit index that the member was sent. A caller on that member is waiting for
     the entries up to `awaited` to commit.
@@ -125,49 +131,38 @@ class Progress:
         self.awaited = 0
         self.silent_ticks = 0  # since the member last answered; they are counted only with `appends_as_heartbeats`
         self.state = _PROBE
-        self.pending_snapshot = 0
+        self.pending_snapshot = 0  # in SNAPSHOT, the index of the snapshot in flight
         self.restoring = False  # True from a snapshot until the member accepts entries, or the transfer fails
-        self.recent_active = recent_active
+        self.recent_active = recent_active  # True if the member has answered since the last quorum check
         self.was_active = False  # the value of `recent_active` at the last quorum check
-        self.flow_paused = False
+        self.flow_paused = False  # True while a probe is unanswered or the window is full
         self.inflights = inflights
         self.is_learner = is_learner
 
     def copy(self) -> Progress:
-        other = Progress(
-            match=self.match,
-            next=self.next,
-            inflights=self.inflights.copy(),
-            is_learner=self.is_learner,
-            recent_active=self.recent_active,
-        )
-        other.sent_commit = self.sent_commit
-        other.awaited = self.awaited
-        other.silent_ticks = self.silent_ticks
-        other.state = self.state
-        other.pending_snapshot = self.pending_snapshot
-        other.restoring = self.restoring
-        other.flow_paused = self.flow_paused
-        other.was_active = self.was_active
+        other = copy.copy(self)
+        other.inflights = self.inflights.copy()
         return other
 
     # -- transitions ---------------------------------------------------------------------------------------------------
     def become_probe(self) -> None:
+        """Stop pipelining, and go back to the last entry that the member is known or expected to have."""
+        # That is the end of a snapshot that was just sent. If it did not arrive, the caller has cleared the field.
+        snapshot_index = self.pending_snapshot
         if self.state is _SNAPSHOT:
-            # Continue after the snapshot. If it did not arrive, the caller has cleared pending_snapshot.
-            pending = self.pending_snapshot
-            self._reset(_PROBE)
-            self.next, self.restoring = max(self.match + 1, pending + 1), pending > 0
-        else:
-            self._reset(_PROBE)
-            self.next = self.match + 1
+            self.restoring = snapshot_index > 0
+        self._reset(_PROBE)
+        self.next = max(self.match, snapshot_index) + 1
+        # Messages beyond `next` may have been lost, and with them the commit index that they carried.
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def become_replicate(self) -> None:
+        """Start pipelining after `match`, where the logs are now known to agree."""
         self._reset(_REPLICATE)
         self.next, self.restoring = self.match + 1, False
 
     def become_snapshot(self, index: int) -> None:
+        """Pause replication while a snapshot that ends at `index` is on its way."""
         self._reset(_SNAPSHOT)
         self.pending_snapshot, self.restoring = index, True
         self.next = index + 1
@@ -203,13 +198,18 @@ class Progress:
         `hint` is the highest index that may match. Returns False if the rejection is stale.
         """
         if self.state is _REPLICATE:
+            # The member has acknowledged this entry since, so the rejection was overtaken by a later response.
             if rejected <= self.match:
                 return False
+            # `match` is known to be good, so the hint is not needed.
             self.next = self.match + 1
             self.sent_commit = min(self.sent_commit, self.next - 1)
             return True
+
+        # Probes are sent one at a time, so a rejection of any other index answers an earlier message.
         if self.next - 1 != rejected:
             return False
+        # Go back by at least one entry, and further if the hint allows it, but never into what is known to match.
         self.next = max(min(rejected, hint + 1), self.match + 1)
         self.sent_commit = min(self.sent_commit, self.next - 1)
         self.flow_paused = False

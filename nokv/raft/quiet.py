@@ -4,11 +4,11 @@ A leader goes quiet when it has been idle for `quiet_after_ticks` and every memb
 announces this with a MsgHeartbeat that names its last entry, and each member that has applied exactly that log goes
 quiet too. A quiet member ignores ticks, so there are no heartbeats and no election timeouts. Any activity wakes it.
 
-Safety does not depend on this, because a quiet member behaves like one whose ticks are delayed. A read lease still
+Safety does not depend on this, because a quiet member behaves like progress whose ticks are delayed. A read lease still
 expires by the clock. For liveness, the driver must call `RawNode.wake` when the leader's process has been silent for an
 election timeout or no longer confirms the group (`nokv/multiraft/liveness.py`).
 
-This follows CockroachDB's quiescence and TiKV's hibernated regions, with one heartbeat per pair of processes.
+This follows CockroachDB's quiescence and TiKV's hibernated regions, with progress heartbeat per pair of processes.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ _AWAKE = Activity.AWAKE
 
 
 class Quiescence:
+    """The leader's and the follower's side of going quiet and waking up."""
+
     __slots__ = ("_reads", "_state")
 
     def __init__(self, state: MemberState, reads: ReadIndex) -> None:
@@ -70,32 +72,34 @@ class Quiescence:
         last = state.log.last_index()
         if state.log.term_or_zero(last) != state.term:
             return False
-        follows = {node_id: node_id == state.id or self._follows(one) for node_id, one in state.progress.items()}
-        waited = state.idle_ticks >= state.config.election_ticks  # Waking up forgets who has answered.
-        if not all(follows[node_id] or (waited and _is_absent(one)) for node_id, one in state.progress.items()):
+
+        follows = {node_id: node_id == state.id or self._follows(peer) for node_id, peer in state.progress.items()}
+        # Waking up forgets who has answered, so a member counts as absent only after a whole election timeout.
+        waited = state.idle_ticks >= state.config.election_ticks
+        if not all(follows[node_id] or (waited and _is_absent(peer)) for node_id, peer in state.progress.items()):
             return False
         return state.membership.vote_result(follows) is VoteResult.WON
 
-    def _follows(self, one: Progress) -> bool:
-        has_all = one.state is ProgressState.REPLICATE and one.match == self._state.log.last_index()
-        return has_all and one.recent_active and not one.is_paused
+    def _follows(self, progress: Progress) -> bool:
+        """Return True if the member has the leader's whole log and has answered recently."""
+        has_all = progress.state is ProgressState.REPLICATE and progress.match == self._state.log.last_index()
+        return has_all and progress.recent_active and not progress.is_paused
 
     def _go_quiet(self) -> None:
-        """Notify the members and go quiet. A member that misses the notice will send a message, which wakes
-        the leader.
+        """Notify the members and go quiet.
+
+        A member that misses the notice times out and sends a message, which wakes the leader.
         """
         state = self._state
         self._enter(Activity.QUIET_LEADER)
         last_term, last_index = state.log.last_id()
-        for node_id, one in sorted(state.progress.items()):
-            if node_id != state.id and self._follows(one):  # The notice commits entries that the others may lack.
+        for node_id, progress in sorted(state.progress.items()):
+            if node_id != state.id and self._follows(progress):  # The notice commits entries that the others may lack.
                 state.send(Message(_HEARTBEAT, to=node_id, index=last_index, log_term=last_term, commit=last_index))
 
     # -- follower ------------------------------------------------------------------------------------------------------
     def handle_notice(self, notice: Message) -> None:
-        """Follow the leader in going quiet if this member has applied exactly the leader's log, and
-        otherwise refuse.
-        """
+        """Go quiet with the leader if this member has applied exactly the leader's log, and otherwise refuse."""
         state = self._state
         if (
             not state.config.quiet_after_ticks
@@ -112,7 +116,7 @@ class Quiescence:
         log = self._state.log
         return (
             log.applied == log.committed == log.last_index()
-            and not log.has_unstable_entries()
+            and not log.unstable.entries
             and not log.has_unstable_snapshot()
         )
 
@@ -122,6 +126,7 @@ class Quiescence:
         if message.term != state.term:
             return True
         if state.activity is Activity.QUIET_LEADER:
+            # A member that was absent has returned, and may need entries.
             sender = state.progress.get(message.sender)
             return message.type not in _ANSWERS or message.reject or (sender is not None and _is_absent(sender))
         return message.type is not _HEARTBEAT or (message.log_term, message.index) != state.log.last_id()
@@ -144,7 +149,7 @@ class Quiescence:
         state.heartbeat_elapsed = state.config.heartbeat_ticks - 1  # The next tick sends heartbeats.
         for node_id, progress in state.progress.items():
             if node_id != state.id:
-                progress.recent_active = False  # A quorum must respond within one election timeout.
+                progress.recent_active = False  # A quorum must respond within progress election timeout.
 
     def _enter(self, activity: Activity) -> None:
         state = self._state
@@ -153,6 +158,6 @@ class Quiescence:
         state.activity = activity
 
 
-def _is_absent(one: Progress) -> bool:
+def _is_absent(progress: Progress) -> bool:
     """Return True if the member has been silent for at least an election timeout, and gets no snapshot."""
-    return not (one.recent_active or one.was_active or one.restoring)
+    return not (progress.recent_active or progress.was_active or progress.restoring)

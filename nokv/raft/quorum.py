@@ -23,6 +23,7 @@ def majority_committed(voters: Collection[int], acked: Mapping[int, int]) -> int
     if count == 0:
         return NO_LIMIT
     indexes = sorted([acked.get(node_id, 0) for node_id in voters])
+    # In ascending order, this index and those after it belong to exactly a majority of the voters.
     return indexes[count - (count // 2 + 1)]
 
 
@@ -46,10 +47,12 @@ def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> VoteRes
 
 
 def joint_committed(incoming: Collection[int], outgoing: Collection[int], acked: Mapping[int, int]) -> int:
+    """Return the largest index that a majority of each half has acknowledged (thesis, section 4.3)."""
     return min(majority_committed(incoming, acked), majority_committed(outgoing, acked))
 
 
 def joint_vote(incoming: Collection[int], outgoing: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
+    """Tally a vote that must be won in both halves, and is therefore lost as soon as one half is."""
     first = majority_vote(incoming, votes)
     second = majority_vote(outgoing, votes)
     if first is second:
@@ -61,6 +64,12 @@ def joint_vote(incoming: Collection[int], outgoing: Collection[int], votes: Mapp
 
 @dataclass(slots=True)
 class Configuration:
+    """The members of a group. Learners receive the log, but count towards no quorum.
+
+    `incoming` has the voters. `outgoing` has the former voters during a joint configuration, and is empty otherwise.
+    Those of them in `learners_next` become learners when it ends. With `auto_leave` the leader proposes that end.
+    """
+
     incoming: set[int] = field(default_factory=set)
     outgoing: set[int] = field(default_factory=set)
     learners: set[int] = field(default_factory=set)

@@ -1,5 +1,10 @@
 """RawNode, the interface that a driver uses. It takes ticks and messages and produces `Ready` values.
 
+Raft is safe only if its writes, messages and state changes happen in a certain order. If the algorithm did this IO
+itself, it could not share one sync among a thousand groups, and a simulator could not replay it. So, as in
+etcd-io/raft, it does none. Inputs only change memory. The work that they cause accumulates until the *driver*, the code
+that owns the disk and the network, collects it as one `Ready`:
+
     node.tick() / step(message) / propose(data)
     if node.has_ready():
         ready = node.ready()
@@ -8,7 +13,18 @@
         apply(ready.snapshot, ready.committed_entries)                            # then apply,
         node.advance(ready)                                                       # then acknowledge
 
-It is not thread-safe. Between `ready` and `advance` the node may be stepped, but `ready` must not be called again. With
+The order protects three invariants:
+
+- No other member hears of a vote or of stored entries before they are durable. `ready` puts those responses among the
+  messages that the driver sends after its sync.
+- This member does not count its own vote or entries before they are durable either. `ready` keeps the responses that
+  the member owes to itself, and `advance` delivers them.
+- Each entry is handed out for applying in order, and only after it is committed.
+
+Batching needs no code of its own: the longer a sync takes, the more inputs the next Ready covers.
+
+A RawNode is not thread-safe. Between `ready` and `advance` the node may be stepped, but `ready` must not be called
+again. The term may therefore have changed by the time of `advance`, which then must not trust what was written. With
 `async_storage_writes` there is no `advance`, and the storage threads respond with messages instead.
 
 See docs/internals/raft.md.
@@ -107,6 +123,8 @@ class RaftStatus:
 
 
 class RawNode:
+    """One member of one group. It wraps a `RaftCore`, and remembers what the driver has been told so far."""
+
     __slots__ = (
         "_applying",
         "_async",
@@ -138,12 +156,13 @@ class RawNode:
         """The member's state. Callers may read it but must not modify it."""
         self._async = config.async_storage_writes
         self._committed_term = 0  # the term of the newest committed entry when `read_point` last looked
+        # The state as of the last Ready. The next one reports only what differs.
         self._previous_leader = state.leader
         self._previous_role = state.role
         self._previous_hard_state = state.hard_state()
         # The work of the current Ready, which `advance` acknowledges. Its term is that of `_previous_hard_state`.
-        self._on_advance: list[Message] = []
-        self._own_appends: list[int] = []
+        self._on_advance: list[Message] = []  # responses of this member to itself
+        self._own_appends: list[int] = []  # the last index of each append of this leader
         self._saving: Entry | None = None  # the last entry that is being saved
         self._applying: list[Entry] | None = None
 
@@ -229,8 +248,10 @@ class RawNode:
                 state.election_elapsed = 0
                 self.core.replication.handle_append(message)
                 return
+
+        # A response from a removed member must not count, and the network must not deliver local requests.
         if kind in _RESPONSE_TYPES:
-            if message.sender not in self.state.progress and message.sender not in _LOCAL_THREADS:
+            if message.sender not in state.progress and message.sender not in _LOCAL_THREADS:
                 raise PeerNotFound
         elif kind in _LOCAL_TYPES and message.sender not in _LOCAL_THREADS:
             raise StepLocalMessage
@@ -263,8 +284,9 @@ class RawNode:
             self.core.step(Message(_PROP, sender=state.id, entries=entries))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2) -> None:
-        """Propose a membership change, which becomes an empty entry if another may be pending. Raises
-        ProposalDropped.
+        """Propose a membership change. Raises ProposalDropped.
+
+        The leader replaces the change with an empty entry if it is invalid, or if another one may be pending.
         """
         entry = Entry(0, 0, change.entry_kind, encode_conf_change(change))
         self.core.step(Message(_PROP, sender=self.state.id, entries=[entry]))
@@ -289,8 +311,11 @@ class RawNode:
         """
         state = self.state
         log = state.log
+        # While a membership change may be pending, the driver could ask the wrong quorum.
         if state.role is not _LEADER or state.pending_conf_index > log.applied or state.config.read_mode is _LEASE:
             return 0
+        # A new leader knows the full commit index only after it has committed an entry of its term (thesis, section
+        # 6.4). That stays true for the rest of the term, so the lookup is cached.
         if self._committed_term != state.term:
             self._committed_term = log.term_or_zero(log.committed)
         return log.committed if self._committed_term == state.term else 0
@@ -319,6 +344,7 @@ class RawNode:
 
     # -- output --------------------------------------------------------------------------------------------------------
     def has_ready(self) -> bool:
+        """Return True if `ready` would return any work."""
         state = self.state
         if state.messages or state.after_append or state.read_states:
             return True
@@ -335,12 +361,18 @@ class RawNode:
             raise UsageError("ready() was called before advance() of the previous Ready")
         state, previous = self.state, self._previous_hard_state
         log, messages = state.log, state.messages
+
+        # 1. Collect what must be saved and what may be applied. The arguments are positional for speed: the two states
+        # are filled in below, and the last one is `must_sync`.
         entries, snapshot = log.unstable.hand_out()
         if log.applying >= log.committed:
             committed = []
         else:
             committed = log.take_stable_committed() if self._async else log.take_committed()
         ready = Ready(None, None, entries, snapshot, committed, messages, state.read_states, bool(entries))
+
+        # 2. Report changes of state. A new term or vote must be synced. A new commit index need not be, because a
+        # member that forgets it learns it again from the leader (thesis, section 3.8).
         if state.leader != self._previous_leader or state.role is not self._previous_role:
             self._previous_leader, self._previous_role = state.leader, state.role
             ready.soft_state = SoftState(state.leader, state.role)
@@ -349,6 +381,9 @@ class RawNode:
             ready.hard_state = self._previous_hard_state = state.hard_state()
         elif log.committed != previous.commit:
             ready.hard_state = self._previous_hard_state = HardState(state.term, state.vote, log.committed)
+
+        # 3. Arrange for the responses that depend on the write. The append thread delivers them, or else the driver
+        # sends those for other members after its sync, and `advance` delivers those for this member.
         if self._async:
             if entries or ready.hard_state or snapshot or state.after_append:
                 messages.append(self._storage_append(ready))
@@ -367,6 +402,8 @@ class RawNode:
             elif log.unstable.entries:
                 self._saving = log.unstable.entries[-1]
             self._applying = committed
+
+        # 4. The heartbeats of the open read round leave with this Ready, so a later read needs a new round.
         state.messages, state.read_states = [], []
         self.core.reads.rounds.open = False
         return ready
@@ -376,6 +413,8 @@ class RawNode:
         if self._async:
             raise UsageError("advance() does not exist with async_storage_writes")
         state, core, term = self.state, self.core, self._previous_hard_state.term
+
+        # 1. This member's own vote, its snapshot and its own entries count now that they are durable.
         if self._on_advance:
             steps, self._on_advance = self._on_advance, []
             for message in steps:
@@ -386,10 +425,14 @@ class RawNode:
             if state.term == term and state.role is _LEADER and state.id in state.progress:
                 for index in indexes:
                     core.replication.handle_accepted(state.id, index, state.progress[state.id])
+
+        # 2. Storage has the saved entries, so they can leave the unstable part of the log.
         if (saved := self._saving) is not None:
             self._saving = None
             if state.term == term:  # Otherwise the next Ready reports them, as `_storage_append_response` explains.
                 state.log.unstable.stable_to(saved.index, saved.term)
+
+        # 3. Record what was applied.
         if applied := self._applying:
             self._applying = None
             core.applied_to(applied[-1].index, 0)
@@ -420,6 +463,7 @@ class RawNode:
         self.state.log.pause_applying(True)
 
     def resume(self) -> None:
+        """Hand out committed entries again after `put_back`."""
         self.state.log.pause_applying(False)
 
     def status(self) -> RaftStatus:

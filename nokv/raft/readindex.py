@@ -1,6 +1,11 @@
 """Linearizable reads: the leader confirms its leadership with heartbeats, or relies on its lease.
 
-See Ongaro's thesis, section 6.4. `reads.py` tracks the heartbeat rounds, and `lease.py` the lease.
+A leader cannot simply read its own data, because it may have been deposed without knowing it, and its successor may
+have committed newer writes. Putting each read into the log would be correct, but would cost a sync. Instead the leader
+notes its commit index as the *read index*, and checks that a quorum still follows it. Any member that has applied the
+read index may then serve the read (Ongaro's thesis, section 6.4).
+
+`reads.py` tracks the heartbeat rounds, and `lease.py` the lease.
 """
 
 from __future__ import annotations
@@ -19,13 +24,15 @@ _HEARTBEAT = MessageType.HEARTBEAT
 
 
 class ReadIndex:
+    """The leader's pending reads. It also sends all periodic heartbeats, because these can confirm reads."""
+
     __slots__ = ("_asked", "_silent", "_state", "lease", "rounds", "waiting")
 
     lease_class: type[ReadLease] = ReadLease  # the simulator replaces it
 
     def __init__(self, state: MemberState) -> None:
         self._state = state
-        self.waiting: list[Message] = []
+        self.waiting: list[Message] = []  # reads that wait for the first commit of this term
         self.rounds = ReadRounds(state.id)
         self.lease = self.lease_class(state)
         self._asked: list[int] = []  # the members that the newest round asked, if not all
@@ -46,6 +53,7 @@ class ReadIndex:
 
     # -- requests ------------------------------------------------------------------------------------------------------
     def request(self, message: Message) -> None:
+        """Accept a MsgReadIndex of this member, or one that a follower has forwarded."""
         if self._has_committed_in_term():
             self._start(message)
         else:
@@ -65,6 +73,7 @@ class ReadIndex:
         return log.term_or_zero(log.committed) == self._state.term
 
     def _start(self, message: Message) -> None:
+        """Answer a read at once if no other leader can exist, and otherwise add it to a round of heartbeats."""
         state = self._state
         commit = state.log.committed
         alone = state.membership.is_singleton and state.id in state.membership.incoming
@@ -84,6 +93,7 @@ class ReadIndex:
         rounds.add(message, commit)
 
     def _answer(self, request: Message, index: int) -> None:
+        """Give the read index to the member on which the read was requested."""
         state = self._state
         if request.sender in (NO_NODE, state.id):
             state.read_states.append(ReadState(index, request.context))
@@ -113,7 +123,7 @@ class ReadIndex:
         if not state.config.reads_ask_quorum or membership.is_joint or state.id not in membership.incoming:
             return progress
         voters = [node_id for node_id in membership.incoming if node_id != state.id and node_id not in self._silent]
-        needed = len(membership.incoming) // 2
+        needed = len(membership.incoming) // 2  # a majority together with the leader
         if len(voters) < needed:
             return progress
         # The most up-to-date member will respond soonest.
@@ -122,10 +132,7 @@ class ReadIndex:
         return self._asked
 
     def overdue(self) -> bool:
-        """Called on each tick.
-
-        Return True if a round is still waiting for its minimal quorum, so that all must be asked.
-        """
+        """Handle a tick. Return True if a round still waits for its minimal quorum, so that all must be asked."""
         if not self._asked or not self.rounds.waiting:
             return False
         self._silent.update(self._asked)
@@ -134,7 +141,7 @@ class ReadIndex:
 
     def _send_heartbeats(self, context: bytes, members: Iterable[int]) -> None:
         state = self._state
-        context = self.lease.stamped(context)
+        context = self.lease.with_send_time(context)
         committed = state.log.committed
         for node_id in sorted(members):
             if node_id == state.id:

@@ -17,6 +17,8 @@ __all__ = ["ReadRounds"]
 
 
 class _Round:
+    """One broadcast of heartbeats, the members that have answered it, and each waiting read with its read index."""
+
     __slots__ = ("acks", "number", "reads")
 
     def __init__(self, number: int, own_id: int) -> None:
@@ -34,7 +36,7 @@ class ReadRounds:
     """Maximum number of unconfirmed rounds.
 
     At the limit, the oldest round is discarded if it has no reads. Otherwise no new round starts, and a read that needs
-    one is dropped and retried by its caller.
+    pending is dropped and retried by its caller.
     """
 
     def __init__(self, own_id: int) -> None:
@@ -62,12 +64,14 @@ class ReadRounds:
     @property
     def waiting(self) -> bool:
         """True if any round has a pending read."""
-        return any(one.reads for one in self._rounds)
+        return any(pending.reads for pending in self._rounds)
 
     def add(self, request: Message, commit: int) -> None:
+        """Let a read join the newest round, which must be `open`. `commit` is its read index."""
         self._rounds[-1].reads.append((request, commit))
 
     def newest_context(self) -> bytes:
+        """Return the context of the newest round. Periodic heartbeats repeat it, in case its own were lost."""
         return self._rounds[-1].number.to_bytes(8, "big") if self._rounds else b""
 
     def acknowledge(
@@ -75,21 +79,22 @@ class ReadRounds:
     ) -> list[tuple[Message, int]]:
         """Record a response. If it completes a quorum, return the reads of its round and of all earlier rounds."""
         number = int.from_bytes(context[:8], "big")
-        for one in self._rounds:
-            if one.number == number:
-                one.acks[node_id] = True
-                return self._release(number) if has_quorum(one.acks) else []
+        for pending in self._rounds:
+            if pending.number == number:
+                pending.acks[node_id] = True
+                return self._release(number) if has_quorum(pending.acks) else []
         return []
 
     def recheck(self, has_quorum: Callable[[dict[int, bool]], bool]) -> list[tuple[Message, int]]:
         """After a membership change, return the reads whose acknowledgements now form a quorum."""
         done = 0
-        for one in self._rounds:
-            if has_quorum(one.acks):
-                done = one.number
+        for pending in self._rounds:
+            if has_quorum(pending.acks):
+                done = pending.number
         return self._release(done) if done else []
 
     def _release(self, number: int) -> list[tuple[Message, int]]:
+        """End the rounds up to `number`. Its heartbeats left after all their reads had arrived, so it confirms all."""
         reads: list[tuple[Message, int]] = []
         while self._rounds and self._rounds[0].number <= number:
             reads += self._rounds.popleft().reads

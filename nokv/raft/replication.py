@@ -3,6 +3,17 @@
     leader      propose -> append -> broadcast -> (responses) -> handle_accepted -> the commit index advances
     follower    handle_append -> its response
 
+Each MsgApp names the entry just before those that it carries, and a follower accepts it only if it has that entry. By
+induction, the follower's log then equals the leader's up to the last entry sent (thesis, section 3.5). After a
+rejection the leader goes back until the logs match, and the follower's entries after that point are replaced.
+`progress.py` has what the leader knows about each member, and limits how much is in flight to it.
+
+The leader writes its own log in parallel with the followers (section 10.2.1). Its copy counts towards a commit only
+when it is durable, like any other.
+
+Followers must also learn the commit index. By default each advance is broadcast. With `skip_bcast_commit` it travels
+with the next entries or heartbeat, except to a member on which a caller is waiting for it (`tell_commit`).
+
 Leader transfer is here too, because the target must first receive the whole log.
 """
 
@@ -32,12 +43,14 @@ _SNAPSHOT = ProgressState.SNAPSHOT
 
 
 class Replication:
+    """The leader's and the follower's side of log replication."""
+
     __slots__ = (
         "_changes",
+        "_commit_is_awaited",
         "_reads",
         "_snapshots",
         "_state",
-        "_tells",
         "_uncommitted_bytes",
         "thrift",
     )
@@ -48,15 +61,19 @@ class Replication:
         self._reads = reads
         self._snapshots = snapshots
         self._uncommitted_bytes = 0
-        self._tells = False  # True while a member may be waiting for a commit index
+        self._commit_is_awaited = False  # True while a member may be waiting for a commit index
         self.thrift = Thrift(state)
 
     def reset(self) -> None:
         """Reset the progress of all members after a change of term or role."""
         state, config = self._state, self._state.config
-        self._uncommitted_bytes, self._tells = 0, False
+        self._uncommitted_bytes = 0
+        self._commit_is_awaited = False
         state.own_appends = []
         self.thrift.reset()
+
+        # A new leader knows nothing about the other logs. It guesses that they equal its own, and a rejection corrects
+        # the guess.
         last_index = state.log.last_index()
         for node_id, old in state.progress.items():
             state.progress[node_id] = Progress(
@@ -80,30 +97,39 @@ class Replication:
         if state.id not in state.progress:
             raise ProposalDropped  # This leader has been removed, so its own copy would not count.
         if state.lead_transferee != NO_NODE:
+            # The target of a transfer must catch up with the log, so the log must stop growing (thesis, section 3.10).
             if state.logger is not None:
                 state.logger.debug(
                     f"member {state.id} refuses a proposal, because it is handing over to member "
                     f"{state.lead_transferee}"
                 )
             raise ProposalDropped
+
+        # 1. Validate membership changes, and bound the uncommitted log, which would grow forever without a quorum.
+        # `admit` may replace the entry, so its size is read from the list.
         size = 0
         for position, entry in enumerate(entries):
             if entry.kind is not _NORMAL:
                 self._changes.admit(entries, position)
             size += len(entries[position].data)
-        config, before = state.config, self._uncommitted_bytes
+        config, uncommitted = state.config, self._uncommitted_bytes
         # A single proposal is always allowed, or a large one could never succeed.
-        if size and before and before + size > config.max_uncommitted_entries_size:
+        if size and uncommitted and uncommitted + size > config.max_uncommitted_entries_size:
             if state.logger is not None:
                 state.logger.warning(
-                    f"member {state.id} refuses a proposal, because {before:,} bytes of entries already wait for a "
-                    "majority"
+                    f"member {state.id} refuses a proposal, because {uncommitted:,} bytes of entries already wait for "
+                    "a majority"
                 )
             raise ProposalDropped
-        self._uncommitted_bytes = before + size
+        self._uncommitted_bytes = uncommitted + size
+
+        # 2. Append the entries, and send them to the members that a busy leader does not spare.
         self.append(entries)
         was_busy = self.thrift.busy
         self.broadcast(self.thrift.hold_back(size, proposer_id) if config.thrifty else ())
+
+        # 3. Note which members must hear of the commit at once: all of them if this proposal came alone, and otherwise
+        # the member that forwarded it.
         if config.tell_commit_in_pauses and not was_busy:
             self.tell_commit(state.progress, state.log.last_index())
         elif config.skip_bcast_commit and proposer_id != state.id:
@@ -115,7 +141,8 @@ class Replication:
         unstable, term = state.log.unstable, state.term
         index = unstable.offset + len(unstable.entries) - 1
         for entry in entries:
-            entry.index = index = index + 1
+            index += 1
+            entry.index = index
             entry.term = term
         unstable.entries += entries
         # The leader acknowledges its own entries when they are durable, as all members do.
@@ -161,7 +188,7 @@ class Replication:
         thrift.held_ticks += 1
         if thrift.held_ticks >= state.config.election_ticks:
             if thrift.released == state.log.last_index():
-                return False
+                return False  # This group has had no proposal for an election timeout.
             thrift.release()
             self._send_missing()
         return True
@@ -179,6 +206,7 @@ class Replication:
         return all_follow
 
     def _send_missing(self) -> None:
+        """Send one MsgApp to each member that has not been sent the whole log."""
         state = self._state
         last_index = state.log.last_index()
         for node_id in sorted(state.progress):
@@ -194,13 +222,15 @@ class Replication:
         self._tell_waiting()
 
     def _tell_waiting(self) -> None:
+        """Send the commit index to the members that await it, and note whether any must be told again later."""
         state = self._state
-        self._tells = False
+        self._commit_is_awaited = False
         for node_id, progress in state.progress.items():
-            if progress.awaited > progress.sent_commit < state.log.committed:
+            if progress.sent_commit < progress.awaited and progress.sent_commit < state.log.committed:
                 self._send_append(node_id, progress, even_if_empty=True)
+            # A member can use a commit index only as far as its log is known to match.
             if progress.awaited > progress.sent_commit or progress.awaited > progress.match:
-                self._tells = True
+                self._commit_is_awaited = True
 
     def _send_append(self, to: int, progress: Progress, *, even_if_empty: bool) -> bool:
         """Send a MsgApp with the next entries, or a MsgSnap if these are compacted. False if nothing was sent."""
@@ -208,6 +238,9 @@ class Replication:
             return False
         state, first, inflights = self._state, progress.next, progress.inflights
         log, pipelined = state.log, progress.state is _REPLICATE
+
+        # 1. Read the entries. With a full window only an empty MsgApp may leave, whose response shows whether the
+        # messages in flight have arrived.
         try:
             previous_term = log.term(first - 1)
             entries = [] if pipelined and inflights.full else log.entries(first, state.config.max_size_per_msg)
@@ -215,6 +248,8 @@ class Replication:
             return self._snapshots.send(to, progress)
         if not entries and not even_if_empty:
             return False
+
+        # 2. Choose the commit index to announce, and send.
         committed, thrift = log.committed, self.thrift
         is_awaited = progress.awaited > progress.sent_commit or state.config.tell_commit_in_pauses
         if thrift.spared and entries and not is_awaited:
@@ -222,6 +257,9 @@ class Replication:
             committed = min(committed, max(thrift.released, progress.sent_commit))
         progress.sent_commit = committed
         state.messages.append(Message(_APP, to, state.id, state.term, previous_term, first - 1, entries, committed))
+
+        # 3. When pipelining, assume that the entries will arrive and go on after them (thesis, section 10.2.2). When
+        # probing, `next` is only a guess, so wait for the response before more entries are sent.
         if pipelined:
             if entries:
                 size = 0
@@ -251,7 +289,9 @@ class Replication:
                     f"{last_index}; some member has lost data"
                 )
             return
-        # A response without progress still shows that a probed member matches (heartbeat_resp_recovers_from_probing).
+
+        # 1. Record the progress. A response that brings none is a duplicate or was overtaken, unless the member is
+        # being probed: it then shows that the logs match at `match`, which ends the probing.
         if not progress.maybe_update(index) and not (progress.match == index and progress.state is _PROBE):
             return
         if progress.state is _REPLICATE:
@@ -267,6 +307,9 @@ class Replication:
                 )
             progress.become_probe()
             progress.become_replicate()
+
+        # 2. Advance the commit index. A membership change is always announced at once, because it takes effect on a
+        # member only when that member applies it.
         send_commit_now = not state.config.skip_bcast_commit or state.pending_conf_index > log.applied
         if index > log.committed and self._advance_commit():
             self._reads.start_waiting()
@@ -275,14 +318,18 @@ class Replication:
             if send_commit_now:
                 self.broadcast()
         elif send_commit_now and sender != state.id and progress.can_bump_commit(log.committed):
+            # The others have committed these entries without this member, which can now use the commit index too.
             self._send_append(sender, progress, even_if_empty=True)
+
+        # 3. The in-flight window has room again, so fill it. A spared member gets only what has been released.
         if progress.next <= last_index and sender != state.id:
-            # The in-flight window has room again.
             end = self.thrift.released if sender in self.thrift.spared else last_index
             while progress.next <= end and self._send_append(sender, progress, even_if_empty=False):
                 pass
-        if self._tells and not send_commit_now:
+        if self._commit_is_awaited and not send_commit_now:
             self._tell_waiting()
+
+        # 4. The target of a transfer can win an election as soon as it has the whole log.
         if sender == state.lead_transferee and progress.match == last_index:
             if state.logger is not None:
                 state.logger.info(f"member {state.id} tells member {sender}, which has caught up, to take over")
@@ -292,12 +339,18 @@ class Replication:
         """Return True if some member could use a newer commit index than it was sent."""
         state = self._state
         committed = state.log.committed
-        for node_id, one in state.progress.items():
-            if committed > one.sent_commit < one.match and node_id != state.id:
+        for node_id, progress in state.progress.items():
+            if progress.sent_commit < committed and progress.sent_commit < progress.match and node_id != state.id:
                 return True
         return False
 
     def _advance_commit(self) -> bool:
+        """Commit the highest index that a quorum has stored, and return True if the commit index has advanced.
+
+        That entry must be of the current term. An entry of an earlier term can still be overwritten although it is on a
+        majority, because a member without it may win with a later last term (thesis, section 3.6.2). Such entries
+        commit together with the first entry of this term.
+        """
         state = self._state
         progress, membership = state.progress, state.membership
         if membership.outgoing or not membership.incoming:
@@ -326,11 +379,13 @@ class Replication:
         if progress.maybe_decrease(message.index, next_probe):
             if logger is not None:
                 logger.debug(f"member {state.id} goes back to entry {progress.next} for member {message.sender}")
+            # The messages in flight follow the rejected one, so they will be rejected too.
             if progress.state is _REPLICATE:
                 progress.become_probe()
             self._send_append(message.sender, progress, even_if_empty=True)
 
     def handle_heartbeat_response(self, message: Message, progress: Progress) -> None:
+        """Note that the member is alive, resume sending to it, and count it towards the pending reads."""
         progress.recent_active = True
         progress.silent_ticks = 0
         progress.flow_paused = False
@@ -341,6 +396,7 @@ class Replication:
 
     def handle_unreachable(self, message: Message, progress: Progress) -> None:
         """Switch the member to probing, because the messages in flight were probably lost."""
+        # The next commit may need a member that was spared.
         self.thrift.spared = ()
         if progress.state is _REPLICATE:
             progress.become_probe()
@@ -355,6 +411,7 @@ class Replication:
         """Recompute the commit index and pending reads for the new quorums, and contact any new members."""
         state = self._state
         self.thrift.spared = ()
+        # With fewer voters, entries that were waiting may have their quorum already.
         if self._advance_commit():
             self._reads.start_waiting()
             self.broadcast()
@@ -362,10 +419,15 @@ class Replication:
             self._send_missing()  # New members need not wait for a heartbeat.
         self._reads.recheck()
         if state.lead_transferee not in state.membership.voters:
-            state.lead_transferee = NO_NODE
+            state.lead_transferee = NO_NODE  # The target was removed or demoted, so it can no longer be elected.
 
     # -- leader: transferring leadership -------------------------------------------------------------------------------
     def transfer_leader(self, message: Message, progress: Progress) -> None:
+        """Begin to hand over to the member `message.sender` (thesis, section 3.10).
+
+        The leader stops accepting proposals, brings the target's log up to date, and tells it to campaign. A request
+        for another target replaces the transfer in progress, so one for the leader itself cancels it.
+        """
         state, logger = self._state, self._state.logger
         target, previous = message.sender, state.lead_transferee
         if progress.is_learner:
@@ -386,6 +448,7 @@ class Replication:
             return
         if logger is not None:
             logger.info(f"member {state.id} begins to hand over to member {target} in term {state.term}")
+
         # The transfer gets one election timeout from now.
         state.election_elapsed = 0
         state.lead_transferee = target
@@ -406,12 +469,14 @@ class Replication:
 
     # -- follower ------------------------------------------------------------------------------------------------------
     def handle_append(self, message: Message) -> None:
+        """Append the leader's entries if this log has the entry before them, and otherwise hint where to try next."""
         state, log = self._state, self._state.log
         if message.index < log.committed:
             # The message is old. Committed entries never change, so the leader can continue after them.
             log.check_committed(message.log_term, message.index, message.entries)
             state.send(Message(_APP_RESP, to=message.sender, index=log.committed))
             return
+
         committed = log.committed
         last_new = log.maybe_append(message.log_term, message.index, message.entries, message.commit)
         if last_new is not None:
@@ -419,6 +484,7 @@ class Replication:
             if message.entries or log.committed == committed or not state.config.skip_bcast_commit:
                 state.after_append.append(Message(_APP_RESP, message.sender, state.id, state.term, 0, last_new))
             return
+
         if state.logger is not None:
             state.logger.debug(
                 f"member {state.id} refuses entries from member {message.sender}, because they follow entry "

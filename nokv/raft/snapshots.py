@@ -1,4 +1,8 @@
-"""Sends and restores snapshots, for a member that needs entries that the leader has compacted."""
+"""Sends and restores snapshots, for a member that needs entries that the leader has compacted.
+
+See Ongaro's thesis, section 5.1. Raft only decides when a snapshot is sent and whether it replaces the log. The driver
+creates, transfers and installs the data.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ class Snapshots:
     def send(self, to: int, progress: Progress) -> bool:
         """Send a MsgSnap with the newest snapshot. Return False if none can be sent yet."""
         state, logger = self._state, self._state.logger
+        # A snapshot is expensive, and one for a member that is down would be out of date when the member returns.
         if not progress.recent_active:
             if logger is not None:
                 logger.debug(f"member {state.id} sends member {to} no snapshot until it answers again")
@@ -68,9 +73,11 @@ class Snapshots:
 
     # -- follower ------------------------------------------------------------------------------------------------------
     def handle_snapshot(self, message: Message) -> None:
+        """Restore the leader's snapshot if it is needed, and tell the leader where to continue."""
         assert message.snapshot is not None
         state = self._state
         restored = self._restore(message.snapshot)
+        # If the log was kept, only its committed part is certain to match the leader's.
         index = state.log.last_index() if restored else state.log.committed
         state.send(Message(MessageType.APP_RESP, to=message.sender, index=index))
 

@@ -32,6 +32,12 @@ class ElectionCause(NamedTuple):
 
 
 class MemberState:
+    """The variables of figure 2 of the Raft paper, the timers, and the output that waits for the next Ready.
+
+    Only `term`, `vote` and the log survive a crash. `vote` and `leader` refer to the current term, and are NO_NODE if
+    the member has not voted or knows no leader.
+    """
+
     __slots__ = (
         "activity",
         "after_append",
@@ -100,6 +106,7 @@ class MemberState:
 
     @property
     def promised(self) -> bool:
+        """True while this member has promised a leader with a read lease not to vote."""
         return self.now_ns < self.promised_until_ns
 
     def hard_state(self) -> HardState:
@@ -111,8 +118,11 @@ class MemberState:
         return grace_ticks(self.leader) if grace_ticks is not None and self.leader != NO_NODE else 0
 
     def send(self, message: Message) -> None:
-        """Queue `message` in `messages`, or in `after_append` if it acknowledges something that must be
-        durable first.
+        """Queue `message` for the next Ready, and fill in its sender and term.
+
+        A vote or an acknowledgement of entries goes to `after_append`, and leaves only after the sync. If it left
+        earlier and this member crashed, the member could vote twice in a term, or lose an entry that the leader has
+        counted towards a commit (thesis, section 3.8).
         """
         kind = message.type
         if message.sender == NO_NODE:
@@ -121,6 +131,7 @@ class MemberState:
             message.term = self.term
             self.after_append.append(message)
         elif kind in _VOTE_ANSWERS:
+            # The caller has set the term, which for a granted pre-vote is not this member's own.
             self.after_append.append(message)
         else:
             # Vote requests already carry their own term, and forwarded requests have none.

@@ -21,6 +21,7 @@ def entry_size_bytes(entry: Entry) -> int:
 
     etcd-io/raft counts the same way, and its test cases depend on where a batch ends.
     """
+    # Each field takes one byte for its tag, and a varint takes one byte for every 7 bits.
     size = 2 + (entry.term.bit_length() + 6) // 7 + (entry.index.bit_length() + 6) // 7
     if entry.kind:
         size += 2
@@ -32,6 +33,8 @@ def limit_size(entries: list[Entry], max_size: int) -> list[Entry]:
     """Return the longest prefix of `entries` that fits in `max_size` bytes, but at least one entry."""
     if len(entries) < 2:
         return entries
+
+    # Most batches are far below the limit, which a cheap upper bound shows without computing exact sizes.
     total = _OVERHEAD_BYTES_MAX * len(entries)
     for entry in entries:
         total += len(entry.data)
@@ -51,8 +54,9 @@ class LogStorage(Protocol):
     def initial_state(self) -> tuple[HardState, ConfState]: ...
 
     def entries(self, lo: int, hi: int, max_size: int) -> list[Entry]:
-        """Return the entries [lo, hi), limited to `max_size` bytes but at least one. Raises Compacted,
-        LogUnavailable.
+        """Return the entries [lo, hi), limited to `max_size` bytes but at least one.
+
+        Raises Compacted or LogUnavailable if the log does not have them.
         """
         ...
 

@@ -1,5 +1,6 @@
-"""Thrifty replication: chooses the members that get new entries later, in batches (docs/internals/raft.md, "A busy
-leader").
+"""Thrifty replication: chooses the members that get new entries later, in batches.
+
+See "A busy leader" in docs/internals/raft.md.
 
 A commit needs only a quorum, and a member handles several small entries at nearly the cost of one. Raft tolerates any
 delay of a message, so this does not affect safety.
@@ -132,9 +133,8 @@ class Thrift:
         others, unless it waits for a commit, which a member that was spared could complete.
         """
         state = self._state
-        commit_is_late = (
-            state.log.committed < self._last_index_at_fast_tick
-        )  # an entry has waited for a whole fast tick
+        # A commit is late if an entry has waited for it during a whole fast tick.
+        commit_is_late = state.log.committed < self._last_index_at_fast_tick
         self._last_index_at_fast_tick = state.log.last_index()
         if not self._proposed_since_fast_tick:
             return commit_is_late or not others_busy

@@ -46,30 +46,32 @@ class EntryKind(enum.IntEnum):
 
 
 class MessageType(enum.IntEnum):
-    HUP = 0
-    BEAT = 1
-    PROP = 2
-    APP = 3
+    """The types of messages, named as in etcd-io/raft. A local message never crosses the network."""
+
+    HUP = 0  # local: start an election
+    BEAT = 1  # local: send heartbeats now
+    PROP = 2  # append these entries; a follower forwards it to the leader
+    APP = 3  # the paper's AppendEntries
     APP_RESP = 4
-    VOTE = 5
+    VOTE = 5  # the paper's RequestVote
     VOTE_RESP = 6
-    SNAP = 7
+    SNAP = 7  # the paper's InstallSnapshot, which is answered with APP_RESP
     HEARTBEAT = 8
     HEARTBEAT_RESP = 9
-    UNREACHABLE = 10
-    SNAP_STATUS = 11
-    CHECK_QUORUM = 12
-    TRANSFER_LEADER = 13
-    TIMEOUT_NOW = 14
-    READ_INDEX = 15
+    UNREACHABLE = 10  # local: messages to the member `sender` were probably lost
+    SNAP_STATUS = 11  # local: the snapshot for the member `sender` has arrived, or with `reject` has failed
+    CHECK_QUORUM = 12  # local: step down unless a quorum has answered recently
+    TRANSFER_LEADER = 13  # hand the leadership over to the member `sender`
+    TIMEOUT_NOW = 14  # from the leader to its successor: campaign at once
+    READ_INDEX = 15  # ask for the index at which a read is linearizable
     READ_INDEX_RESP = 16
-    PRE_VOTE = 17
+    PRE_VOTE = 17  # ask whether the receiver would vote, without changing any term
     PRE_VOTE_RESP = 18
-    STORAGE_APPEND = 19
+    STORAGE_APPEND = 19  # local: work for the append thread
     STORAGE_APPEND_RESP = 20
-    STORAGE_APPLY = 21
+    STORAGE_APPLY = 21  # local: work for the apply thread
     STORAGE_APPLY_RESP = 22
-    FORGET_LEADER = 23
+    FORGET_LEADER = 23  # local: the leader is known to be gone
 
     @property
     def label(self) -> str:
@@ -125,6 +127,8 @@ ROLE_TRANSITIONS: dict[tuple[NodeRole, NodeRole], str] = {
 
 @dataclass(slots=True)
 class Entry:
+    """An entry of the log. A proposal has term and index 0 until the leader appends it."""
+
     term: int
     index: int
     kind: EntryKind = EntryKind.NORMAL
@@ -161,6 +165,8 @@ class ConfState:
 
 @dataclass(slots=True)
 class SnapshotMetadata:
+    """The last entry that a snapshot covers, and the membership as of that entry."""
+
     index: int = 0
     term: int = 0
     conf_state: ConfState = field(default_factory=ConfState)
@@ -176,6 +182,21 @@ class RaftSnapshot:
 
 @dataclass(slots=True)
 class Message:
+    """A message between members, or a local request. As in etcd-io/raft, one class serves all types.
+
+    The meaning of `index` and `log_term` depends on the type:
+
+    - APP: the entry just before `entries`, which the follower must have.
+    - APP_RESP: `index` is the last entry that matches. With `reject` it is the `index` of the refused APP, and
+      `reject_hint` and `log_term` name the last entry that may match.
+    - VOTE and PRE_VOTE: the candidate's last entry. `reject_hint` is the term of the entry at `commit`.
+    - HEARTBEAT: the leader's last entry if this is a quiet notice, and otherwise 0.
+    - HEARTBEAT_RESP: `index` is the duration of a promise not to vote, in nanoseconds.
+    - READ_INDEX_RESP: `index` is the read index.
+
+    Only STORAGE_APPEND uses `vote`, and only the messages to the storage threads have `responses`.
+    """
+
     type: MessageType
     to: int = NO_NODE
     sender: int = NO_NODE
