@@ -39,6 +39,8 @@ __all__ = ["TRANSFER_LEADER", "Operation", "Scheduler"]
 
 EXAMINED_MAX = 256
 """Maximum number of regions that are examined for one heartbeat. The next heartbeat continues with others."""
+ERA_SHIFT = 32
+"""An operation's id has its era above this many bits of a counter, so no successor repeats an id."""
 COOLING_MAX = 10_000
 HEARD_WITHIN_NS = 6_000_000_000
 """A store that has been silent for longer gets no leaders."""
@@ -109,6 +111,7 @@ class Scheduler:
         self._trial_stores: set[int] = set()  # the stores whose reports the trial compares
         self._era = 0
         self._next = 0
+        self._dropped = 0  # the operations that were still pending when their era ended
         self._pending: dict[int, Operation] = {}  # by region
         self._cooling: dict[int, int] = {}  # region -> until when its leader must not move
         self._resting: dict[int, int] = {}  # region -> end of the pause after a refused membership change
@@ -127,10 +130,26 @@ class Scheduler:
     def pending(self) -> list[Operation]:
         return list(self._pending.values())
 
+    def check(self) -> None:
+        """Assert the invariants of the operations. The simulators call this after every step."""
+        # Each operation is accounted for exactly once. So none has replaced another pending one of its region.
+        assert self.issued == len(self._pending) + sum(self.ended.values()) + self._dropped, "an operation was lost"
+        # A store ignores an id that it has seen, and its outcomes name only the id.
+        assert len({operation.operation_id for operation in self._pending.values()}) == len(self._pending)
+        for region_id, operation in self._pending.items():
+            assert operation.region_id == region_id
+            assert operation.era == operation.operation_id >> ERA_SHIFT == self._era, "an operation outlived its era"
+            if operation.kind == TRANSFER_LEADER:
+                assert operation.target_store != operation.source_store
+            else:
+                assert operation.step is not None, "only the move of a replica may change the members"
+                assert operation.conf_version, "a change of members must name the version that it was planned on"
+
     def begin(self, era: int, now_ns: int = 0) -> None:
         """Start scheduling for `era`. If the era is new, operation ids restart and pending operations are dropped."""
         if era != self._era:
             self._era, self._next = era, 0
+            self._dropped += len(self._pending)
             self._pending.clear()
             self._plan_at_ns = 0
             self._loads_at_ns = now_ns + LOAD_REST_NS
@@ -236,7 +255,7 @@ class Scheduler:
         limit_ns = STEP_DEADLINE_MS * 1_000_000 if move else self.deadline_ns
         self._next += 1
         self._pending[region.region_id] = Operation(
-            (self._era << 32) | self._next,
+            (self._era << ERA_SHIFT) | self._next,
             step.kind,
             region.region_id,
             source,

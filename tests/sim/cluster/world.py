@@ -178,9 +178,11 @@ class ClusterSim:
             lease_renew_before_s=0.6,
             spread_leaders=self.seed % 4 != 3,
         )
-        return CoordinatorProcess(
+        process = CoordinatorProcess(
             f"c{number}", number, self.loop, self.rpc, self._clock(), self._rng(), config=config
         )  # fmt: skip
+        process.on_step = lambda _: process.check_operations()
+        return process
 
     def _store(self, number: int) -> StoreProcess:
         options = StoreOptions(log_entries_max=60, log_entries_slack=10) if self.small_logs else StoreOptions()

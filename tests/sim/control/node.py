@@ -264,6 +264,15 @@ class CoordinatorProcess(Process):
         if served < self.served:
             raise Violation(f"the view of {self.name} went back from revision {self.served} to {served}")
         self.served = served
+        self.check_operations()
+
+    def check_operations(self) -> None:
+        """Raise Violation if the scheduler has broken one of its invariants."""
+        if (node := self.node) is not None:
+            try:
+                node.scheduler.check()
+            except AssertionError as error:
+                raise Violation(f"the operations of {self.name} break an invariant: {error}") from error
 
     def serving(self) -> int:
         """Return the era that this process would serve now, even if it is paused."""

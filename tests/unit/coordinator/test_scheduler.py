@@ -59,7 +59,9 @@ class HeartbeatCluster:
 
     def beat(self, store_id: int) -> list[Operation]:
         self.view.store_heartbeat(self.store_report(store_id), now_ns=self.now, now_ms=0)
-        return self.scheduler.operations_for(store_id, self.view, self.now, 5_000)
+        operations = self.scheduler.operations_for(store_id, self.view, self.now, 5_000)
+        self.scheduler.check()
+        return operations
 
     def report(self) -> None:
         for store in self.stores:
