@@ -76,7 +76,7 @@ class Fitness:
 
     def __init__(self, now_ns: int, ttl_ns: int, *, alone: bool = False) -> None:
         self._step_ns = int(ttl_ns * STEP_OF_TTL)
-        self._rest_ns = 2 * ttl_ns
+        self._cooldown_ns = 2 * ttl_ns
         self._alone = alone
         self._checked_ns = now_ns
         self._ran_ns = 0  # the time for which the process has run, without its stalls; the times of `_stores` use it
@@ -84,7 +84,7 @@ class Fitness:
         self._stores: dict[int, _Store] = {}
         self._members: Collection[int] = ()
         self._has_standby: bool | None = None  # None until a store has reported
-        self._rests_until_ns = 0
+        self._cooldown_until_ns = 0
         self._doubt_ns = 0  # how long this holder has had a reason to offer the lease
         self._offer_steps = 0  # not 0 during an offer
         self._declined = 0  # the number of consecutive offers that no coordinator has taken
@@ -104,7 +104,7 @@ class Fitness:
         self._has_standby = contact.standbys > 0
 
     def check(self, now_ns: int, members: Collection[int], *, holds_lease: bool) -> str:
-        """Return the reason if the holder begins to rest or to offer the lease now, and otherwise "".
+        """Return the reason if the holder begins a cooldown or an offer of the lease now, and otherwise "".
 
         `members` are the ids of the cluster's stores.
         """
@@ -113,8 +113,8 @@ class Fitness:
         ran_ns = min(passed_ns, CHECK_NS)
         self._ran_ns += ran_ns
         self._count_stores(members)
-        if holds_lease and self._has_standby and self._stalls >= STALLS_MAX and not self.rests(now_ns):
-            self._has_standby, self._rests_until_ns = False, now_ns + self._rest_ns
+        if holds_lease and self._has_standby and self._stalls >= STALLS_MAX and not self.cools_down(now_ns):
+            self._has_standby, self._cooldown_until_ns = False, now_ns + self._cooldown_ns
             return "its process keeps stalling"
         reason, steps = self._reason_to_offer() if holds_lease else ("", 0)
         if not reason:
@@ -129,9 +129,9 @@ class Fitness:
         self._offer_steps = steps
         return reason
 
-    def rests(self, now_ns: int) -> bool:
+    def cools_down(self, now_ns: int) -> bool:
         """Return True while the coordinator must neither renew the lease nor ask for it."""
-        return now_ns < self._rests_until_ns
+        return now_ns < self._cooldown_until_ns
 
     def may_campaign(self, free_ns: int, members: Collection[int]) -> bool:
         """Return True if this coordinator has waited long enough for a lease that has been free for `free_ns`."""
@@ -153,7 +153,7 @@ class Fitness:
 
     def claimed_reach(self, now_ns: int) -> Reach:
         """Return the reach to tell the other coordinators. One that would serve badly claims none."""
-        return _NOWHERE if self._stalls or self.rests(now_ns) else self.reach
+        return _NOWHERE if self._stalls or self.cools_down(now_ns) else self.reach
 
     @property
     def has_rivals(self) -> bool:

@@ -22,7 +22,7 @@ from typing import TypedDict
 
 from nokv.control import STORE_SILENT_MS, LeaderReport, RangeSafePoints, Reach, StoreReport, declared_lost
 from nokv.coordinator.fitness import CHECK_NS, Fitness
-from nokv.coordinator.holders import Held, Holders
+from nokv.coordinator.hold_records import Held, HoldRecords
 from nokv.coordinator.id_alloc import ID_COUNT_MAX, IdAllocator
 from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
 from nokv.coordinator.repairs import RepairRequest
@@ -201,7 +201,7 @@ class CoordinatorNode:
         self._tso = TsoAllocator(window_ms=tso_window_ms)
         self._safe_point = SafePoint(watch_retention_s)
         self._announced = HoldTimes()  # the hold times that the log is known to have from this era
-        self._holders = Holders()
+        self._hold_records = HoldRecords()
         self._silent_stores: set[int] = set()  # those whose silence has been logged
         self._write_leases = WriteLeases()
         self._closed_until_ns = 0  # no client gets a timestamp until then, whatever the stores release
@@ -416,9 +416,9 @@ class CoordinatorNode:
         return not self.fitness.may_campaign(now - self._free_since_ns, self._started_stores())
 
     def _may_compete(self, now: int) -> bool:
-        """Return False while this coordinator rests, or hears no meta-root and would only move their leadership."""
+        """Return False during a cooldown after stalls, or while this coordinator hears no meta-root."""
         is_deaf = now - self._heard_ns > ROOT_SILENCE_NS and not self.lease.serving(now)
-        return not (is_deaf or self.fitness.rests(now))
+        return not (is_deaf or self.fitness.cools_down(now))
 
     async def _idle(self) -> None:
         """Wait until an update or a request arrives, the lease needs attention, or a window runs low."""
@@ -504,7 +504,7 @@ class CoordinatorNode:
             announced = self.view.truth.holds or legacy.decode_holds(logical(view.tso_fence))
             self._safe_point.begin(announced if inherited else HoldTimes(), now)
             self._announced = HoldTimes()
-            self._holders = Holders()
+            self._hold_records = HoldRecords()
             self._ids.begin(view.id_fence)
             if inherited:  # the predecessor may have granted a write lease a moment ago
                 self._closed_until_ns = now + WRITE_LEASE_WAIT_NS
@@ -707,7 +707,7 @@ class CoordinatorNode:
     def _hold(self, timestamp: int, hold_ms: int, client: str, now_ns: int, *, renewal: bool = False) -> bool:
         held = self._safe_point.hold(timestamp, hold_ms, now_ns, client)
         if held and client:
-            self._holders.hold(client, timestamp, hold_ms, now_ns, renewal=renewal)
+            self._hold_records.hold(client, timestamp, hold_ms, now_ns, renewal=renewal)
         self._tell_successor(now_ns)
         return held
 
@@ -723,14 +723,14 @@ class CoordinatorNode:
         for_s = self._safe_point.position_hold_s(hold_ms, resumes=resumes)
         held = self._safe_point.hold_position(timestamp, ranges, for_s, self._tso.last, now_ns, client)
         self._tell_successor(now_ns)
-        self._holders.hold_position(client, held, for_s, now_ns)
+        self._hold_records.hold_position(client, held, for_s, now_ns)
         return era
 
     def release_holds(self, client: str, *, watchers: bool) -> None:
         """End the present holds of a client's readers, or of its watchers. Raises NotLeaseHolder."""
         self._serving_or_raise(self._clock.monotonic_ns())
         self._safe_point.release(client, self._tso.last, watchers=watchers)
-        self._holders.release(client, watchers=watchers)
+        self._hold_records.release(client, watchers=watchers)
 
     def holds(self) -> HoldsReport:
         """Return the safe point and the oldest holds of each client. Raises NotLeaseHolder."""
@@ -739,7 +739,7 @@ class CoordinatorNode:
         return HoldsReport(
             safe_point=self.safe_point(),
             unknown_for_ns=self._safe_point.unknown_for_ns(now_ns),
-            holds=self._holders.oldest(now_ns),
+            holds=self._hold_records.oldest(now_ns),
             time_ms=max(self._clock.time_ms(), physical_ms(self._tso.last)),
         )
 

@@ -40,7 +40,7 @@ HOLD_NS = 90_000_000_000
 """Maximum time for which a plan delays the balancing of leaders. Its copies may take much longer."""
 STUCK_NS = 40_000_000_000
 """A relocation is given up if its region has neither changed nor had a learner for this long."""
-REST_NS = 300_000_000_000
+COOLDOWN_NS = 300_000_000_000
 """The pause before such a region is tried again."""
 KEEP_NS = 3_600_000_000_000
 """Regions that were placed by load are not moved for their size until no store has been saturated for this long."""
@@ -140,7 +140,7 @@ class Relief:
         self._plan_at_ns = 0
         self._planned_ns = 0
         self._running: list[tuple[Relocation, int]] = []  # each with the time of its last progress
-        self._resting: dict[int, int] = {}  # region -> the end of its pause
+        self._cooldowns: dict[int, int] = {}  # region -> the end of its pause
 
     def holds_leaders(self, now_ns: int) -> bool:
         """Return True if the balancing of leaders should wait for the running plan."""
@@ -214,11 +214,11 @@ class Relief:
         movable: Set[int],
         now_ns: int,
     ) -> None:
-        self._resting = {region_id: until for region_id, until in self._resting.items() if until > now_ns}
+        self._cooldowns = {region_id: until for region_id, until in self._cooldowns.items() if until > now_ns}
         self._planned_ns = now_ns
         self.placed &= self._loads.keys()
         busy = [
-            BusyRegion(region, load, weights[region_id], region_id in movable and region_id not in self._resting)
+            BusyRegion(region, load, weights[region_id], region_id in movable and region_id not in self._cooldowns)
             for region_id, load in self._loads.items()
             if region_id in weights and (region := view.truth.region(region_id)) is not None
         ]
@@ -238,7 +238,7 @@ class Relief:
             elif now_ns - progress_ns < STUCK_NS:
                 self._running.append((relocation, progress_ns))
             else:
-                self._resting[region_id] = now_ns + REST_NS
+                self._cooldowns[region_id] = now_ns + COOLDOWN_NS
 
 
 def _remainder(relocation: Relocation, view: ClusterView) -> Relocation | None:

@@ -142,7 +142,7 @@ class SafePoint:
         return max(0, self._silent_until_ns - now_ns)
 
     def advance(self, newest: int, now_ns: int) -> int:
-        """Update the horizon and the safe point for all keys. Return the latter, or 0 while it is unknown.
+        """Update `range_safe_points` and the safe point for all keys. Return the latter, or 0 while it is unknown.
 
         It is the oldest timestamp that is held. Without holds it is `newest`, the last timestamp handed out.
         """

@@ -41,16 +41,16 @@ EXAMINED_MAX = 256
 """Maximum number of regions that are examined for one heartbeat. The next heartbeat continues with others."""
 ERA_SHIFT = 32
 """An operation's id has its era above this many bits of a counter, so no successor repeats an id."""
-COOLING_MAX = 10_000
+COOLDOWNS_MAX = 10_000
 HEARD_WITHIN_NS = 6_000_000_000
 """A store that has been silent for longer gets no leaders."""
 PLAN_NS, PLAN_IDLE_NS = 500_000_000, 3_000_000_000
 """The intervals for planning replica moves: while a move is running, and while none is."""
 STEP_DEADLINE_MS = 30_000
-REFUSED_REST_NS = 5_000_000_000
-THROTTLED_REST_NS = 2_000_000_000
+REFUSED_COOLDOWN_NS = 5_000_000_000
+THROTTLED_COOLDOWN_NS = 2_000_000_000
 """The pause before a transfer that the store has throttled is tried again."""
-LOAD_REST_NS = 15_000_000_000
+LOAD_COOLDOWN_NS = 15_000_000_000
 """The pause in load balancing after a leader transfer. The new leader needs some seconds to report its load."""
 SETTLED_NS = 60_000_000_000
 """A leader is gathered only after it has led for this long, so that an operator's transfer is not undone at once."""
@@ -113,8 +113,8 @@ class Scheduler:
         self._next = 0
         self._dropped = 0  # the operations that were still pending when their era ended
         self._pending: dict[int, Operation] = {}  # by region
-        self._cooling: dict[int, int] = {}  # region -> until when its leader must not move
-        self._resting: dict[int, int] = {}  # region -> end of the pause after a refused membership change
+        self._leader_cooldowns: dict[int, int] = {}  # region -> until when its leader must not move
+        self._move_cooldowns: dict[int, int] = {}  # region -> end of the pause after a refused membership change
 
     @property
     def replicas(self) -> int:
@@ -152,7 +152,7 @@ class Scheduler:
             self._dropped += len(self._pending)
             self._pending.clear()
             self._plan_at_ns = 0
-            self._loads_at_ns = now_ns + LOAD_REST_NS
+            self._loads_at_ns = now_ns + LOAD_COOLDOWN_NS
             self._trial = SpreadTrial()
             self._planner.begin(now_ns)
 
@@ -182,20 +182,22 @@ class Scheduler:
                 continue
             self._end(operation, reported.outcome, now_ns)
             if operation.step is not None:
-                self._resting[operation.region_id] = now_ns + REFUSED_REST_NS
+                self._move_cooldowns[operation.region_id] = now_ns + REFUSED_COOLDOWN_NS
 
     def _end(self, operation: Operation, outcome: str, now_ns: int) -> None:
         del self._pending[operation.region_id]
         self.ended[outcome] = self.ended.get(outcome, 0) + 1
         if operation.kind == TRANSFER_LEADER:
-            self._loads_at_ns = now_ns + LOAD_REST_NS
+            self._loads_at_ns = now_ns + LOAD_COOLDOWN_NS
         if operation.step is not None:
             self._plan_at_ns = 0  # plan this region's next step, or another region's move, at once
         if outcome != "expired" and operation.kind == TRANSFER_LEADER:
-            rest_ns = THROTTLED_REST_NS if outcome == "throttled" else self.cooldown_ns
-            self._cooling[operation.region_id] = now_ns + rest_ns
-        if len(self._cooling) > COOLING_MAX:
-            self._cooling = {region: until for region, until in self._cooling.items() if until > now_ns}
+            cooldown_ns = THROTTLED_COOLDOWN_NS if outcome == "throttled" else self.cooldown_ns
+            self._leader_cooldowns[operation.region_id] = now_ns + cooldown_ns
+        if len(self._leader_cooldowns) > COOLDOWNS_MAX:
+            self._leader_cooldowns = {
+                region: until for region, until in self._leader_cooldowns.items() if until > now_ns
+            }
 
     def _follow(self, view: ClusterView, now_ns: int) -> None:
         """End the operations whose deadline has passed, and those whose outcome the rooted truth shows."""
@@ -241,10 +243,10 @@ class Scheduler:
         under_way = {region_id for region_id, one in self._pending.items() if one.step is not None}
         for planned in self._planner.plan(view, under_way, now_ns):
             region, step = planned.region, planned.step
-            if region.region_id in self._pending or self._resting.get(region.region_id, 0) > now_ns:
+            if region.region_id in self._pending or self._move_cooldowns.get(region.region_id, 0) > now_ns:
                 continue
             self._begin(region, planned.leader_store, step, now_ns, now_ms, move=True)
-        self._resting = {region_id: until for region_id, until in self._resting.items() if until > now_ns}
+        self._move_cooldowns = {region_id: until for region_id, until in self._move_cooldowns.items() if until > now_ns}
         moving = any(operation.step is not None for operation in self._pending.values())
         self._plan_at_ns = now_ns + (PLAN_NS if moving else PLAN_IDLE_NS)
 
@@ -323,7 +325,7 @@ class Scheduler:
         led = [region_id for region_id in returns if region_id in view.leaders[source]]
         for region_id in led[: self._room(source)]:
             region, origin = view.truth.region(region_id), returns.pop(region_id)
-            self._cooling.pop(region_id, None)
+            self._leader_cooldowns.pop(region_id, None)
             if region and origin != source and voter_on(region, origin) and self._may_move(region, view, now_ns):
                 back = handover(region, source, origin, "spreading the leaders has lowered the cluster's rate")
                 self._begin(region, source, back.step, now_ns, now_ms)
@@ -369,7 +371,7 @@ class Scheduler:
 
     def _may_move(self, region: Region, view: ClusterView, now_ns: int) -> bool:
         region_id, truth = region.region_id, view.truth
-        if region_id in self._pending or self._cooling.get(region_id, 0) > now_ns:
+        if region_id in self._pending or self._leader_cooldowns.get(region_id, 0) > now_ns:
             return False
         # Do not move the leader while a change of the region is in progress.
         return not (region.former_voters or region_id in truth.pending or region_id in truth.pending_ranges)

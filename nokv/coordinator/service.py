@@ -86,7 +86,7 @@ def _timeout_s(context: Context) -> float:
     return WINDOW_WAIT_S if remaining is None else min(WINDOW_WAIT_S, 0.9 * remaining)
 
 
-def _holder_of(request: pb.TsoRequest, context: Context) -> str:
+def _client_name(request: pb.TsoRequest, context: Context) -> str:
     """Return the name of the client that wants a timestamp. Only another coordinator may name one except itself."""
     if request.client and caller_of(context).may(Role.NODE):
         return request.client[:CLIENT_CHARS_MAX]
@@ -222,7 +222,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return pb.TsoResponse(first=first, count=request.count or 1, era=era)
 
     async def _hold_for_reader(self, request: pb.TsoRequest, context: Context) -> tuple[int, int]:
-        client = _holder_of(request, context)
+        client = _client_name(request, context)
         if request.held:
             return self._node.renew_hold(request.held, request.hold_ms, client)
         return await self._new_timestamps(request, client, context)
@@ -233,7 +233,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         first = request.held
         if not first:
             first, _ = await self._new_timestamps(request, "", context)  # Only the position is listed as the client's.
-        client, resumes = _holder_of(request, context), not request.never_resumes
+        client, resumes = _client_name(request, context), not request.never_resumes
         return first, self._node.hold_position(first, ranges, client, request.hold_ms, resumes=resumes)
 
     def _new_timestamps(self, request: pb.TsoRequest, client: str, context: Context) -> Awaitable[tuple[int, int]]:

@@ -1,6 +1,6 @@
 """Decides which records of the rooted log are retained for readers, audits and subscribers.
 
-Pure: it does no IO. The newest `retain_max` records are kept. Among those older than a horizon, a fence or renewal is
+Pure: it does no IO. The newest `retain_max` records are kept. Except among the very newest, a fence or renewal is
 discarded ("folded") when a later one of the same era supersedes it.
 
 A busy lease holder writes a fence every 1.2 s and a renewal every few seconds, which would push the history of regions
@@ -73,15 +73,15 @@ def _without(records: Iterable[RootRecord], is_gone: Callable[[RootRecord], bool
 
 
 class RecordLog:
-    """The retained records. The newest `horizon` revisions are never folded. Not thread-safe."""
+    """The retained records. The newest `unfolded` revisions are never folded. Not thread-safe."""
 
-    __slots__ = ("_fold_every", "_head", "_records", "horizon", "retain_max")
+    __slots__ = ("_fold_every", "_head", "_records", "retain_max", "unfolded")
 
-    def __init__(self, *, retain_max: int = 100_000, horizon: int | None = None) -> None:
+    def __init__(self, *, retain_max: int = 100_000, unfolded: int | None = None) -> None:
         assert retain_max > 0
         self.retain_max = retain_max
-        self.horizon = max(1, retain_max // 10) if horizon is None else horizon
-        self._fold_every = max(1, self.horizon // 8)
+        self.unfolded = max(1, retain_max // 10) if unfolded is None else unfolded
+        self._fold_every = max(1, self.unfolded // 8)
         self._records: list[RootRecord] = []
         self._head = 0  # records before this index were dropped
 
@@ -106,7 +106,7 @@ class RecordLog:
             first, last = records[0].token.revision, records[-1].token.revision
             due = last - last % self._fold_every
             if due >= first:
-                self._fold(due - self.horizon)
+                self._fold(due - self.unfolded)
         if len(self) > self.retain_max:
             self._head = len(self._records) - self.retain_max
             if self._head > self.retain_max // 2:

@@ -22,7 +22,7 @@ SLOTS = 32
 """Maximum number of open first attempts, and of open repeated attempts."""
 
 
-class _Lane:
+class _Queue:
     def __init__(self) -> None:
         self.parked: OrderedDict[int, Group] = OrderedDict()
         self.open: list[tuple[Group, int]] = []  # each with the tick at which it loses its slot
@@ -34,8 +34,8 @@ class ElectionPacer:
     def __init__(self, ticking: dict[int, Group], timeout_ticks: int) -> None:
         self._ticking = ticking
         self._timeout_ticks = timeout_ticks
-        self._first = _Lane()
-        self._repeated = _Lane()
+        self._first = _Queue()
+        self._repeated = _Queue()
 
     def __len__(self) -> int:
         """Return the number of parked groups."""
@@ -48,20 +48,20 @@ class ElectionPacer:
             return
         for group_id in [group_id for group_id, group in ticking.items() if group.node.election_is_due]:
             group = ticking.pop(group_id)
-            lane = self._first if group.node.state.role is NodeRole.FOLLOWER else self._repeated
-            lane.parked[group_id] = group
-        for lane in (self._first, self._repeated):
-            lane.open = [(group, end) for group, end in lane.open if now < end and _is_electing(group.node)]
-            while lane.parked and len(lane.open) < SLOTS:
-                group_id, group = lane.parked.popitem(last=False)
+            queue = self._first if group.node.state.role is NodeRole.FOLLOWER else self._repeated
+            queue.parked[group_id] = group
+        for queue in (self._first, self._repeated):
+            queue.open = [(group, end) for group, end in queue.open if now < end and _is_electing(group.node)]
+            while queue.parked and len(queue.open) < SLOTS:
+                group_id, group = queue.parked.popitem(last=False)
                 ticking[group_id] = group
                 if group.node.election_is_due:
-                    lane.open.append((group, now + self._timeout_ticks))
+                    queue.open.append((group, now + self._timeout_ticks))
 
     def resume(self, group_id: int) -> None:
         """Give the group its ticks back if it is parked, because it has a leader now, goes quiet or is removed."""
-        for lane in (self._first, self._repeated):
-            if (group := lane.parked.pop(group_id, None)) is not None:
+        for queue in (self._first, self._repeated):
+            if (group := queue.parked.pop(group_id, None)) is not None:
                 self._ticking[group_id] = group
 
 

@@ -46,7 +46,7 @@ from nokv._ext.cluster.cycle import Group, ReadyLoop
 from nokv.errors import Corruption, InvariantError, UsageError
 from nokv.multiraft.elections import ElectionPacer
 from nokv.multiraft.history import LeaderHistory
-from nokv.multiraft.liveness import BEAT_GROUP_ID, StoreLiveness, decode_beat
+from nokv.multiraft.liveness import PROCESS_GROUP_ID, StoreLiveness, decode_heartbeat
 from nokv.multiraft.ports import GroupCallbacks, Network, Scheduler, TimerHandle
 from nokv.multiraft.raftlog import RaftLog, SaveItem
 from nokv.multiraft.renewals import RENEWAL, RENEWED, answer_renewal, renewals_of, take_renewed
@@ -96,7 +96,7 @@ def fatal_error_text(error: BaseException) -> str:
 
 def _between_processes(node_id: int, content: bytes) -> GroupMessage:
     """Wrap a store heartbeat, a renewal or a leadership check."""
-    return BEAT_GROUP_ID, Message(_HEARTBEAT, node_id, context=content)
+    return PROCESS_GROUP_ID, Message(_HEARTBEAT, node_id, context=content)
 
 
 class SaveTracer(Protocol):
@@ -172,8 +172,8 @@ class MultiRaftHost(ReadyLoop):
         self._timer: TimerHandle | None = None
         self.ticks = 0
         self.group_ticks = 0
-        self.beats_sent = 0
-        self.beats_received = 0
+        self.store_heartbeats_sent = 0
+        self.store_heartbeats_received = 0
         self.checked_reads = 0
         self.snapshots_sent = 0
         self.snapshots_failed = 0
@@ -213,9 +213,9 @@ class MultiRaftHost(ReadyLoop):
             self._renew()
         self._refuse(self._checks.tick())
         verdict = self._liveness.tick(self._grace_of)
-        for node_id, beat in verdict.beats:
-            self._network.send(node_id, [_between_processes(node_id, beat)])
-        self.beats_sent += len(verdict.beats)
+        for node_id, heartbeat in verdict.heartbeats:
+            self._network.send(node_id, [_between_processes(node_id, heartbeat)])
+        self.store_heartbeats_sent += len(verdict.heartbeats)
         for group_id in verdict.wake:
             self._wake(self._groups[group_id])
         for group_id in verdict.doubt:
@@ -312,10 +312,10 @@ class MultiRaftHost(ReadyLoop):
         self._pacer.resume(group.group_id)
         del self._awake[group.group_id]
 
-    def _on_beat(self, from_node: int, content: bytes) -> None:
-        beat = decode_beat(content)
-        self.beats_received += 1
-        for group_id in self._liveness.beat(from_node, beat):
+    def _on_store_heartbeat(self, from_node: int, content: bytes) -> None:
+        heartbeat = decode_heartbeat(content)
+        self.store_heartbeats_received += 1
+        for group_id in self._liveness.handle_heartbeat(from_node, heartbeat):
             self._wake(self._groups[group_id])
 
     # -- messages between processes ------------------------------------------------------------------------------------
@@ -332,7 +332,7 @@ class MultiRaftHost(ReadyLoop):
             elif content.startswith(RENEWED):
                 take_renewed(content, self._groups)
             else:
-                self._on_beat(from_node, content)
+                self._on_store_heartbeat(from_node, content)
         except Corruption:
             self.messages_rejected += 1
         try:
@@ -366,7 +366,7 @@ class MultiRaftHost(ReadyLoop):
     def add_group(self, group_id: int, node: RawNode, callbacks: GroupCallbacks) -> None:
         if group_id in self._groups:
             raise UsageError(f"raft group {group_id} runs already")
-        if group_id == BEAT_GROUP_ID:
+        if group_id == PROCESS_GROUP_ID:
             raise UsageError("raft group ids begin at 1: messages of group 0 are between two processes")
         group = self._groups[group_id] = self._awake[group_id] = Group(group_id, node, callbacks)
         group.leads = node.status().role is NodeRole.LEADER
@@ -483,7 +483,7 @@ class MultiRaftHost(ReadyLoop):
             self._hurry(group_id for group_id, message in messages if group_id and message.type in URGENT_TYPES)
 
     def _on_unrouted(self, from_node: int, group_id: int, message: Message) -> Group | None:
-        if group_id == BEAT_GROUP_ID:
+        if group_id == PROCESS_GROUP_ID:
             self._on_process_message(from_node, message.context)
             return None
         if self.on_unknown_group is not None:
@@ -668,8 +668,8 @@ class MultiRaftHost(ReadyLoop):
             "leader_changes": self.leader_changes,
             "ticks": self.ticks,
             "group_ticks": self.group_ticks,
-            "beats_sent": self.beats_sent,
-            "beats_received": self.beats_received,
+            "beats_sent": self.store_heartbeats_sent,
+            "beats_received": self.store_heartbeats_received,
             "turns": self.cycles,
             "readies": self.readies,
             "checked_reads": self.checked_reads,

@@ -1,9 +1,9 @@
 """StoreLiveness lets quiet groups stay quiet, with one heartbeat per pair of processes instead of one per group.
 
-Pure: it takes ticks and store heartbeats ("beats"), and returns what the host must send and which groups to wake. It
+Pure: it takes ticks and store heartbeats, and returns what the host must send and which groups to wake. It
 tracks the quiet groups that this process shares with each other process, and when it last heard from each.
 
-Groups are hashed into 64 buckets. For each bucket, a beat carries two XORs of 64-bit digests of (group, term, leader,
+Groups are hashed into 64 buckets. For each bucket, a heartbeat carries two XORs of 64-bit digests of (group, term, leader,
 member): one over the quiet groups that the sender leads and the receiver follows, and one for the reverse. The receiver
 compares them with its own. A quiet group wakes up in two cases:
 
@@ -12,10 +12,10 @@ compares them with its own. A quiet group wakes up in two cases:
 - A bucket disagrees for `disagree_ticks`. Both sides then wake their groups in that bucket.
 
 The second case covers a live process whose replica has restarted, was removed without notice, or is awake because it
-missed the message to go quiet. The delay is needed because beats that are in flight while a group changes disagree
+missed the message to go quiet. The delay is needed because heartbeats that are in flight while a group changes disagree
 briefly. Safety does not depend on any of this, so an accidental XOR match (2**-64) only delays an election.
 
-A beat is the `context` of a MsgHeartbeat for group 0. docs/internals/formats/raft_message.md has the layout.
+A heartbeat is the `context` of a MsgHeartbeat for group 0. docs/internals/formats/raft_message.md has the layout.
 """
 
 from __future__ import annotations
@@ -26,36 +26,36 @@ from dataclasses import dataclass, field
 
 from nokv.errors import Corruption, UsageError
 
-__all__ = ["BEAT_GROUP_ID", "Beat", "StoreLiveness", "Verdict", "decode_beat", "encode_beat"]
+__all__ = ["PROCESS_GROUP_ID", "StoreHeartbeat", "StoreLiveness", "Verdict", "decode_heartbeat", "encode_heartbeat"]
 
-BEAT_GROUP_ID = 0
+PROCESS_GROUP_ID = 0
 """The group id of messages between processes. No Raft group may use it."""
 BUCKETS = 64
-BEAT_VERSION = 1
+HEARTBEAT_VERSION = 1
 _LAYOUT = struct.Struct(f"<B{2 * BUCKETS}Q")
 _MASK = (1 << 64) - 1
 
 
 @dataclass(slots=True)
-class Beat:
+class StoreHeartbeat:
     """A store heartbeat: for each bucket, the digests of the quiet groups that the sender leads and follows."""
 
     leading: Sequence[int]
     following: Sequence[int]
 
 
-def encode_beat(beat: Beat) -> bytes:
-    return _LAYOUT.pack(BEAT_VERSION, *beat.leading, *beat.following)
+def encode_heartbeat(heartbeat: StoreHeartbeat) -> bytes:
+    return _LAYOUT.pack(HEARTBEAT_VERSION, *heartbeat.leading, *heartbeat.following)
 
 
-def decode_beat(data: bytes) -> Beat:
-    """Decode the output of `encode_beat`. Raises Corruption for anything else."""
+def decode_heartbeat(data: bytes) -> StoreHeartbeat:
+    """Decode the output of `encode_heartbeat`. Raises Corruption for anything else."""
     if len(data) != _LAYOUT.size:
-        raise Corruption(f"store beat: {len(data)} bytes, not {_LAYOUT.size}")
+        raise Corruption(f"store heartbeat: {len(data)} bytes, not {_LAYOUT.size}")
     version, *digests = _LAYOUT.unpack(data)
-    if version != BEAT_VERSION:
-        raise Corruption(f"store beat: version {version} at byte 0", expected=BEAT_VERSION, found=version)
-    return Beat(digests[:BUCKETS], digests[BUCKETS:])
+    if version != HEARTBEAT_VERSION:
+        raise Corruption(f"store heartbeat: version {version} at byte 0", expected=HEARTBEAT_VERSION, found=version)
+    return StoreHeartbeat(digests[:BUCKETS], digests[BUCKETS:])
 
 
 def digest(group_id: int, term: int, leader_id: int, member_id: int) -> int:
@@ -74,11 +74,20 @@ def digest(group_id: int, term: int, leader_id: int, member_id: int) -> int:
 class _Link:
     """The state shared with one other process."""
 
-    __slots__ = ("agreed_following", "agreed_leading", "busy_beat", "following", "groups", "heard", "leading", "silent")
+    __slots__ = (
+        "agreed_following",
+        "agreed_leading",
+        "covered_groups_at",
+        "following",
+        "groups",
+        "heard",
+        "leading",
+        "silent",
+    )
 
     def __init__(self, now: int) -> None:
         self.heard = now
-        self.busy_beat = now - (1 << 30)  # the tick of its last beat that covered any group
+        self.covered_groups_at = now - (1 << 30)  # the tick of its last heartbeat that covered any group
         self.silent = False
         self.leading = [0] * BUCKETS
         self.following = [0] * BUCKETS
@@ -104,11 +113,11 @@ class _QuietGroup:
 class Verdict:
     """The result of one tick.
 
-    `beats` must be sent. `wake` lists the groups whose leader's process has fallen silent. `doubt` lists the groups led
+    `heartbeats` must be sent. `wake` lists the groups whose leader's process has fallen silent. `doubt` lists the groups led
     from here that have a follower on such a process.
     """
 
-    beats: list[tuple[int, bytes]] = field(default_factory=list)
+    heartbeats: list[tuple[int, bytes]] = field(default_factory=list)
     wake: list[int] = field(default_factory=list)
     doubt: list[int] = field(default_factory=list)
 
@@ -156,7 +165,7 @@ class StoreLiveness:
         if link is None:
             link = self._links[process] = _Link(self.now)
         if not link.groups:
-            # No beats were expected until now, so the silence so far does not count.
+            # No heartbeats were expected until now, so the silence so far does not count.
             link.heard = self.now
             link.silent = False
         link.groups[group.group_id] = group
@@ -171,11 +180,11 @@ class StoreLiveness:
         for process, link, value in group.digests:
             link.groups.pop(group_id, None)
             (link.leading if group.leads else link.following)[group.bucket] ^= value
-            if not link.groups and not self._owes_beat(link):
+            if not link.groups and not self._owes_heartbeat(link):
                 self._links.pop(process, None)
 
     def unheard_ticks(self, group_id: int) -> int:
-        """Return the ticks since a beat last confirmed the leader of a quiet follower, or since it went
+        """Return the ticks since a heartbeat last confirmed the leader of a quiet follower, or since it went
         quiet if later.
         """
         group = self._quiet_groups.get(group_id)
@@ -188,7 +197,7 @@ class StoreLiveness:
         link = self._links.get(process)
         return link is not None and self.now - link.heard >= self.silent_ticks
 
-    # -- time and beats -----------------------------------------------------------------------------------------------
+    # -- time and heartbeats -------------------------------------------------------------------------------------------
     def heard(self, process: int) -> None:
         """Note that some message has arrived from `process`."""
         link = self._links.get(process)
@@ -196,17 +205,17 @@ class StoreLiveness:
             link.heard = self.now
             link.silent = False
 
-    def beat(self, process: int, beat: Beat) -> list[int]:
-        """Handle a beat, and return the groups to wake because their buckets have disagreed for too long."""
+    def handle_heartbeat(self, process: int, heartbeat: StoreHeartbeat) -> list[int]:
+        """Handle a heartbeat, and return the groups to wake because their buckets have disagreed for too long."""
         link = self._links.get(process)
         if link is None:
             link = self._links[process] = _Link(self.now)
         link.heard = self.now
         link.silent = False
-        if any(beat.leading) or any(beat.following):
-            link.busy_beat = self.now
-        return self._disagreeing(link, link.leading, beat.following, link.agreed_leading, leads=True) + (
-            self._disagreeing(link, link.following, beat.leading, link.agreed_following, leads=False)
+        if any(heartbeat.leading) or any(heartbeat.following):
+            link.covered_groups_at = self.now
+        return self._disagreeing(link, link.leading, heartbeat.following, link.agreed_leading, leads=True) + (
+            self._disagreeing(link, link.following, heartbeat.leading, link.agreed_following, leads=False)
         )
 
     def _disagreeing(
@@ -226,9 +235,9 @@ class StoreLiveness:
             if one.leads is leads and one.bucket in stale and self.now - one.since > self.disagree_ticks
         ]
 
-    def _owes_beat(self, link: _Link) -> bool:
+    def _owes_heartbeat(self, link: _Link) -> bool:
         """Return True if the other process recently reported quiet groups, and so must learn that this one has none."""
-        return self.now - link.busy_beat <= self.silent_ticks
+        return self.now - link.covered_groups_at <= self.silent_ticks
 
     def tick(self, grace_ticks: Callable[[int], int] = lambda process: 0) -> Verdict:
         """Advance the time. A process may be silent for `grace_ticks(process)` more than `silent_ticks`."""
@@ -240,11 +249,11 @@ class StoreLiveness:
                     link.silent = True
                     for one in link.groups.values():
                         (verdict.doubt if one.leads else verdict.wake).append(one.group_id)
-            elif not self._owes_beat(link):
+            elif not self._owes_heartbeat(link):
                 del self._links[process]
                 continue
             if self.now % self.store_heartbeat_ticks == 0:
-                verdict.beats.append((process, encode_beat(Beat(link.leading, link.following))))
+                verdict.heartbeats.append((process, encode_heartbeat(StoreHeartbeat(link.leading, link.following))))
         return verdict
 
     def check(self) -> None:

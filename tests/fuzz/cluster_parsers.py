@@ -16,7 +16,7 @@ from nokv._ext.cluster.checks import QUESTION, answer_check
 from nokv._ext.cluster.raftcodec import OP_CHECKPOINT, OP_COMPACTED, OP_RESET
 from nokv.control import RangeHistory, RangeSafePoints
 from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
-from nokv.multiraft.liveness import BUCKETS, Beat, decode_beat, encode_beat
+from nokv.multiraft.liveness import BUCKETS, StoreHeartbeat, decode_heartbeat, encode_heartbeat
 from nokv.multiraft.renewals import RENEWAL, answer_renewal
 from nokv.multiraft.wire import CODEC, decode_messages, encode_messages
 from nokv.mvcc.changes import decode_page, encode_page
@@ -390,7 +390,7 @@ def raft_odds() -> list[bytes]:
     change = ConfChangeV2((SingleChange(ConfChangeKind.ADD_VOTER, 7),), context=b"why")
     return [
         encode_conf_change(change),
-        encode_beat(Beat(list(range(BUCKETS)), list(range(BUCKETS)))),
+        encode_heartbeat(StoreHeartbeat(list(range(BUCKETS)), list(range(BUCKETS)))),
         QUESTION + bytes(range(56)),
         RENEWAL + bytes(range(48)),
     ]
@@ -401,7 +401,7 @@ def parse_raft_odds(data: memoryview) -> None:
     for parse in (
         lambda: decode_conf_change(EntryKind.CONF_CHANGE, whole),
         lambda: decode_conf_change(EntryKind.CONF_CHANGE_V2, whole),
-        lambda: decode_beat(whole),
+        lambda: decode_heartbeat(whole),
         lambda: answer_renewal(whole, {}),
         lambda: answer_check(whole, lambda group, member, term: group < term),
     ):

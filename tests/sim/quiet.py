@@ -11,7 +11,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from nokv.multiraft.liveness import StoreLiveness, decode_beat
+from nokv.multiraft.liveness import StoreLiveness, decode_heartbeat
 from nokv.raft import Message, MessageType, NodeRole, RawNode
 from nokv.raft.quorum import VoteResult
 from tests.sim.values import ELECTION, ELECTION_TICKS, HEARTBEAT_TICKS, TICK, SimNode, Violation
@@ -92,15 +92,20 @@ class Hibernation:
                 raw.wake()
         self.follow(raw)
         liveness.check()
-        return [Message(MessageType.BEAT, to=to, sender=raw.id, context=beat) for to, beat in verdict.beats]
+        return [
+            Message(MessageType.BEAT, to=to, sender=raw.id, context=heartbeat) for to, heartbeat in verdict.heartbeats
+        ]
 
     def takes(self, raw: RawNode, message: Message) -> bool:
-        """Handle a message before Raft does. Return True if it was a store beat, which Raft must not see."""
+        """Handle a message before Raft does. Return True if it was a store heartbeat, which Raft must not see."""
         self.follow(raw)
         liveness = self._liveness[raw.id]
         liveness.heard(message.sender)
         if message.type == MessageType.BEAT:
-            if liveness.beat(message.sender, decode_beat(message.context)) and not self.sim.bugs.deaf_host:
+            if (
+                liveness.handle_heartbeat(message.sender, decode_heartbeat(message.context))
+                and not self.sim.bugs.deaf_host
+            ):
                 raw.wake(liveness.unheard_ticks(GROUP))
             return True
         if raw.quiet and raw.state.leader not in (raw.id, message.sender):

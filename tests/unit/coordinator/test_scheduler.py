@@ -57,7 +57,7 @@ class HeartbeatCluster:
         work = sum(load if self.lead[region] == store_id else load / 4 for region, load in self.loads.items())
         return StoreReport(Store(store_id, ""), cpu_percent=min(100, round(work * self.us_per_op / 10_000)))
 
-    def beat(self, store_id: int) -> list[Operation]:
+    def heartbeat(self, store_id: int) -> list[Operation]:
         self.view.store_heartbeat(self.store_report(store_id), now_ns=self.now, now_ms=0)
         operations = self.scheduler.operations_for(store_id, self.view, self.now, 5_000)
         self.scheduler.check()
@@ -93,7 +93,7 @@ def test_all_leaders_on_one_store_spread_to_within_one(stores: int, regions: int
     cluster = HeartbeatCluster(stores, regions, replicas=stores)
     for _ in range(regions * 3):
         for store in cluster.stores:
-            cluster.carry_out(cluster.beat(store))
+            cluster.carry_out(cluster.heartbeat(store))
         cluster.now += SECOND
     assert max(cluster.counts()) - min(cluster.counts()) <= 1
     issued = cluster.scheduler.issued
@@ -102,54 +102,54 @@ def test_all_leaders_on_one_store_spread_to_within_one(stores: int, regions: int
     for store in cluster.stores:  # balanced: nothing more to do
         cluster.now += 100 * SECOND
         cluster.report()
-        assert cluster.beat(store) == []
+        assert cluster.heartbeat(store) == []
 
 
 def test_bursts_and_what_is_under_way_are_bounded() -> None:
     cluster = HeartbeatCluster(3, 90, burst=4, pending_max=6)
-    first = cluster.beat(1)
+    first = cluster.heartbeat(1)
     assert len(first) == 4
-    assert cluster.beat(1)[:4] == first  # sent again until it has ended
-    assert len(cluster.beat(1)) == 6
+    assert cluster.heartbeat(1)[:4] == first  # sent again until it has ended
+    assert len(cluster.heartbeat(1)) == 6
     assert len({o.operation_id for o in cluster.scheduler.pending}) == 6
     assert all(o.operation_id >> 32 == o.era == 7 for o in cluster.scheduler.pending)
-    assert cluster.beat(2) == [] == cluster.beat(3)
+    assert cluster.heartbeat(2) == [] == cluster.heartbeat(3)
 
 
 def test_an_operation_ends_in_one_of_five_ways() -> None:
     cluster = HeartbeatCluster(3, 9, burst=1, deadline_ms=10_000, cooldown_ms=30_000)
-    (one,) = cluster.beat(1)
+    (one,) = cluster.heartbeat(1)
     assert one.deadline_ms == 15_000
     cluster.now += 10 * SECOND
     cluster.report()
-    (again,) = cluster.beat(1)  # It expired and is issued again with a new id.
+    (again,) = cluster.heartbeat(1)  # It expired and is issued again with a new id.
     assert again.operation_id != one.operation_id
     assert cluster.scheduler.ended == {"expired": 1}
     reported = [OperationOutcome(again.operation_id, "applied"), OperationOutcome(1, "refused")]
     cluster.scheduler.outcomes_reported(reported, cluster.now)
     assert cluster.scheduler.pending == [again]
     cluster.scheduler.outcomes_reported([OperationOutcome(again.operation_id, "refused")], cluster.now)
-    (third,) = cluster.beat(1)
+    (third,) = cluster.heartbeat(1)
     assert third.region_id != again.region_id  # That region is in its cool-down.
     other = next(s for s in (2, 3) if s != third.target_store)
     cluster.lead[third.region_id] = other
     cluster.term += 1
     cluster.report()
-    (fourth,) = cluster.beat(1)
+    (fourth,) = cluster.heartbeat(1)
     cluster.truth(RegionTombstoned(cluster.view.truth.regions[fourth.region_id]))
-    cluster.beat(1)
+    cluster.heartbeat(1)
     assert cluster.scheduler.ended == {"expired": 1, "refused": 1, "overtaken": 2}
     cluster.now += 31 * SECOND
     cluster.report()
-    assert cluster.beat(1)
+    assert cluster.heartbeat(1)
 
 
 def test_only_voters_on_living_stores_are_asked_to_lead() -> None:
     cluster = HeartbeatCluster(3, 6, burst=1)
     cluster.now += 30 * SECOND  # stores 2 and 3 fall silent
-    assert cluster.beat(1) == []
-    cluster.beat(2)
-    (operation,) = cluster.beat(1)
+    assert cluster.heartbeat(1) == []
+    cluster.heartbeat(2)
+    (operation,) = cluster.heartbeat(1)
     assert operation.target_store == 2
     lonely = HeartbeatCluster(3, 0)
     for r in range(1, 5):
@@ -158,7 +158,7 @@ def test_only_voters_on_living_stores_are_asked_to_lead() -> None:
         lonely.truth(RegionBootstrapped(region))
         lonely.lead[r] = 1
     lonely.report()
-    assert lonely.beat(1) == []
+    assert lonely.heartbeat(1) == []
 
 
 def test_a_leaving_store_hands_everything_over_and_gets_nothing() -> None:
@@ -167,11 +167,11 @@ def test_a_leaving_store_hands_everything_over_and_gets_nothing() -> None:
         cluster.lead[r] = store
     cluster.term += 1
     cluster.report()
-    assert cluster.beat(1) == []
+    assert cluster.heartbeat(1) == []
     cluster.truth(StoreLeft(1))
     for _ in range(10):
         for store in cluster.stores:
-            cluster.carry_out(cluster.beat(store))
+            cluster.carry_out(cluster.heartbeat(store))
         cluster.now += SECOND
     assert cluster.counts() == [0, 3, 3]
 
@@ -181,15 +181,15 @@ def test_a_region_under_change_is_left_alone() -> None:
     for region in list(cluster.view.truth.regions.values()):
         after = region.with_peers(region.peers[:2])
         cluster.truth(PeerRemovalPlanned(f"t{region.region_id}", region.peers[2], after))
-    assert cluster.beat(1) == []
+    assert cluster.heartbeat(1) == []
 
 
 def test_a_new_era_starts_from_nothing() -> None:
     cluster = HeartbeatCluster(3, 9)
-    before = {o.operation_id for o in cluster.beat(1)}
+    before = {o.operation_id for o in cluster.heartbeat(1)}
     cluster.scheduler.begin(8)
     assert cluster.scheduler.pending == []
-    after = cluster.beat(1)
+    after = cluster.heartbeat(1)
     assert all(o.era == 8 and o.operation_id not in before for o in after)
 
 
@@ -204,7 +204,7 @@ def test_random_placements_settle(seed: int) -> None:
     cluster.report()
     for _ in range(60):
         for store in cluster.stores:
-            operations = cluster.beat(store)
+            operations = cluster.heartbeat(store)
             cluster.carry_out([o for o in operations if rng.random() < 0.7])  # the others are lost or refused
         cluster.now += 5 * SECOND
     assert max(cluster.counts()) - min(cluster.counts()) <= 1, f"seed {seed}"
@@ -219,7 +219,7 @@ def settle(cluster: HeartbeatCluster, rounds: int) -> int:
     before = cluster.scheduler.issued
     for _ in range(rounds):
         for store in cluster.stores:
-            cluster.carry_out(cluster.beat(store))
+            cluster.carry_out(cluster.heartbeat(store))
         cluster.now += 5 * SECOND
         cluster.report()
     return cluster.scheduler.issued - before
@@ -231,7 +231,7 @@ def test_busy_leaders_do_not_share_a_store() -> None:
     cluster.loads = {1: 4_000, 2: 4_000, 5: 10}
     cluster.term += 1
     cluster.report()
-    assert cluster.beat(1) == []  # the lease holder is new: loads may not be known yet
+    assert cluster.heartbeat(1) == []  # the lease holder is new: loads may not be known yet
     settle(cluster, 20)
     assert (work(cluster), cluster.counts()) == ([4_000, 4_000, 10], [2, 2, 2])
     assert cluster.scheduler.issued == 2  # an exchange

@@ -58,7 +58,7 @@ def kept(records: list[RootRecord], **options: int) -> RecordLog:
 
 def test_fences_and_renewals_fold_and_history_stays(log: Log) -> None:
     busy_eras(log, eras=4, fences=500)
-    retained = kept(log.records, retain_max=1_000, horizon=64)
+    retained = kept(log.records, retain_max=1_000, unfolded=64)
     records = list(retained)
     assert len(log.records) > 4_000
     assert len(records) < 150  # without folding, 1,000 records would be kept and the first era lost
@@ -78,12 +78,12 @@ def test_fences_and_renewals_fold_and_history_stays(log: Log) -> None:
 
 def test_what_is_kept_depends_on_the_log_alone(log: Log) -> None:
     busy_eras(log, eras=3, fences=100)
-    one_by_one = list(kept(log.records, retain_max=200, horizon=40))
-    at_once = RecordLog(retain_max=200, horizon=40)
+    one_by_one = list(kept(log.records, retain_max=200, unfolded=40))
+    at_once = RecordLog(retain_max=200, unfolded=40)
     for at in range(0, len(log.records), 7):
         at_once.extend(log.records[at : at + 7])
-    resumed = RecordLog(retain_max=200, horizon=40)
-    half = kept(log.records[:333], retain_max=200, horizon=40)
+    resumed = RecordLog(retain_max=200, unfolded=40)
+    half = kept(log.records[:333], retain_max=200, unfolded=40)
     resumed.load(list(half))
     for record in log.records[333:]:
         resumed.extend([record])
@@ -93,7 +93,7 @@ def test_what_is_kept_depends_on_the_log_alone(log: Log) -> None:
 
 def test_reads_step_over_what_is_folded(log: Log) -> None:
     busy_eras(log, eras=2, fences=200)
-    retained = kept(log.records, retain_max=500, horizon=16)
+    retained = kept(log.records, retain_max=500, unfolded=16)
     read, at = [], retained.first_revision
     while page := retained.read(at, 7):
         read += page
@@ -108,7 +108,7 @@ def test_reads_step_over_what_is_folded(log: Log) -> None:
 
 def test_a_hole_is_not_a_fold(log: Log) -> None:
     busy_eras(log, eras=2, fences=100)
-    records = list(kept(log.records, retain_max=500, horizon=16))
+    records = list(kept(log.records, retain_max=500, unfolded=16))
     gap = next(n for n, r in enumerate(records) if r.folded)
     lying = [*records[:gap], replace(records[gap], folded=records[gap].folded - 1), *records[gap + 1 :]]
     assert not check_chain(lying, log.state.last.revision)

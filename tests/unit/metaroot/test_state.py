@@ -510,7 +510,7 @@ def region_event(state: RootState, region: Region, kind: str, name: str, number:
 def test_likely_histories_fold(draw: st.DataObject, length: int) -> None:
     log = Log()
     log.append(*(StoreJoined(Store(i, f"s:{i}")) for i in (1, 2, 3)))
-    kept = RecordLog(retain_max=1_000, horizon=3)
+    kept = RecordLog(retain_max=1_000, unfolded=3)
     kept.extend(log.records)
     known = len(log.records)
     for _ in range(length):

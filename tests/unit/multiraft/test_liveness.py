@@ -1,4 +1,4 @@
-"""Tests of `StoreLiveness`, which lets idle groups stay quiet: silent processes, disagreement and the beat format."""
+"""Tests of `StoreLiveness`, which lets idle groups stay quiet: silent processes, disagreement and the heartbeat format."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.errors import Corruption, UsageError
-from nokv.multiraft.liveness import BUCKETS, Beat, StoreLiveness, decode_beat, digest, encode_beat
+from nokv.multiraft.liveness import BUCKETS, StoreHeartbeat, StoreLiveness, decode_heartbeat, digest, encode_heartbeat
 
 SILENT = 10
 
@@ -20,7 +20,7 @@ class Pair:
     def __init__(self) -> None:
         self.sides = {1: StoreLiveness(silent_ticks=SILENT), 2: StoreLiveness(silent_ticks=SILENT)}
         self.woken: list[tuple[int, str, int]] = []
-        self.beats = 0
+        self.heartbeats = 0
         self.cut: set[tuple[int, int]] = set()
 
     def rest(self, group_id: int, *, term: int = 5, leader: int = 1) -> None:
@@ -37,10 +37,10 @@ class Pair:
                 self.woken += [(number, "doubt", group) for group in verdict.doubt]
                 for group in verdict.wake:
                     side.wake(group)
-                for to, data in verdict.beats:
-                    self.beats += 1
+                for to, data in verdict.heartbeats:
+                    self.heartbeats += 1
                     if (number, to) not in self.cut:
-                        for group in self.sides[to].beat(number, decode_beat(data)):
+                        for group in self.sides[to].handle_heartbeat(number, decode_heartbeat(data)):
                             self.woken.append((to, "disagree", group))
                             self.sides[to].wake(group)
                 side.check()
@@ -53,7 +53,7 @@ def test_agreeing_processes_wake_no_group_and_write_the_same_for_any_number_of_g
         pair.rest(group, leader=1 + group % 2)
     pair.tick(1000)
     assert not pair.woken
-    assert pair.beats == 1000  # each side sends a beat on every second tick
+    assert pair.heartbeats == 1000  # each side sends a heartbeat on every second tick
 
 
 def test_a_silent_process_wakes_followers_and_makes_leaders_doubt() -> None:
@@ -126,9 +126,9 @@ def test_a_process_that_forgot_everything_still_answers() -> None:
     pair.tick(3 * SILENT + 10)
     assert (1, "disagree", 1) in pair.woken
     pair.tick(3 * SILENT)
-    beats = pair.beats
+    heartbeats = pair.heartbeats
     pair.tick(100)
-    assert pair.beats == beats  # the two sides do not keep answering each other's answers
+    assert pair.heartbeats == heartbeats  # the two sides do not keep answering each other's answers
 
 
 def test_unheard_ticks_are_ticks_since_it_went_quiet() -> None:
@@ -162,7 +162,7 @@ def test_random_walk_keeps_the_sums(seed: int) -> None:
         elif what == 2:
             side.wake(group)
         else:
-            side.beat(rng.randrange(2, 5), Beat([0] * BUCKETS, [0] * BUCKETS))
+            side.handle_heartbeat(rng.randrange(2, 5), StoreHeartbeat([0] * BUCKETS, [0] * BUCKETS))
             side.tick()
         side.check()
 
@@ -188,24 +188,24 @@ DIGESTS = st.lists(U64, min_size=BUCKETS, max_size=BUCKETS)
 @pytest.mark.long(ci=True)
 @given(DIGESTS, DIGESTS)
 def test_a_beat_survives_the_wire(leading: list[int], following: list[int]) -> None:
-    data = encode_beat(Beat(leading, following))
+    data = encode_heartbeat(StoreHeartbeat(leading, following))
     assert len(data) == 1 + 16 * BUCKETS
-    found = decode_beat(data)
+    found = decode_heartbeat(data)
     assert list(found.leading) == leading and list(found.following) == following
 
 
 @given(st.binary(max_size=2 * (1 + 16 * BUCKETS)))
 def test_hostile_bytes_are_corruption_or_a_beat(data: bytes) -> None:
     try:
-        beat = decode_beat(data)
+        heartbeat = decode_heartbeat(data)
     except Corruption:
         return
-    assert encode_beat(beat) == data
+    assert encode_heartbeat(heartbeat) == data
 
 
 def test_corruption_names_what_is_wrong() -> None:
-    good = encode_beat(Beat([0] * BUCKETS, [0] * BUCKETS))
+    good = encode_heartbeat(StoreHeartbeat([0] * BUCKETS, [0] * BUCKETS))
     with pytest.raises(Corruption, match="1024 bytes, not 1025"):
-        decode_beat(good[:-1])
+        decode_heartbeat(good[:-1])
     with pytest.raises(Corruption, match="version 9 at byte 0"):
-        decode_beat(b"\x09" + good[1:])
+        decode_heartbeat(b"\x09" + good[1:])

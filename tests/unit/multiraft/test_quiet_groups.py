@@ -8,7 +8,7 @@ import pytest
 
 from nokv.errors import UsageError
 from nokv.multiraft.elections import SLOTS
-from nokv.multiraft.liveness import BEAT_GROUP_ID
+from nokv.multiraft.liveness import PROCESS_GROUP_ID
 from nokv.multiraft.wire import GroupMessage
 from nokv.raft.types import Message, MessageType, NodeRole
 from tests.unit.multiraft.cluster import TICK_S, HostCluster, Node
@@ -68,7 +68,7 @@ def test_idle_groups_cost_no_tick_no_message_no_cycle() -> None:
         for name in ("group_ticks", "turns", "readies", "saves", "syncs", "log_records"):
             assert after[name] == before[node.node_id][name], name
         assert after["ticks"] - before[node.node_id]["ticks"] == 1000
-    assert all(group_id == BEAT_GROUP_ID for _, _, (group_id, _) in sent)
+    assert all(group_id == PROCESS_GROUP_ID for _, _, (group_id, _) in sent)
     # Nodes 2 and 3 only follow, so they exchange nothing. That leaves four directions, with a beat every second tick.
     assert len(sent) == 4 * 500
     assert {(a, b) for a, b, _ in sent} == {(1, 2), (1, 3), (2, 1), (3, 1)}
@@ -310,7 +310,7 @@ def test_hostile_beats_are_counted_and_change_nothing() -> None:
     cluster = resting()
     host = cluster.nodes[1].host
     rejected = host.messages_rejected
-    host.receive(2, [(BEAT_GROUP_ID, Message(MessageType.HEARTBEAT, to=1, context=b"junk"))])
+    host.receive(2, [(PROCESS_GROUP_ID, Message(MessageType.HEARTBEAT, to=1, context=b"junk"))])
     assert host.messages_rejected == rejected + 1 and host.node(1).quiet
 
 

@@ -11,7 +11,7 @@ from enum import StrEnum
 from nokv.coordinator.safepoint import BUCKET_BITS, HOLD_MS_MAX, READ_HOLD_MS_MAX, WATCH_BUCKETS
 from nokv.timestamps import compose
 
-__all__ = ["Held", "HoldKind", "Holders"]
+__all__ = ["Held", "HoldKind", "HoldRecords"]
 
 RECORDS_MAX = 8192
 """Maximum number of records of each kind. Further holds are not recorded until some have ended."""
@@ -46,7 +46,7 @@ class Held:
         self.until_ns = max(self.until_ns, other.until_ns)
 
 
-class Holders:
+class HoldRecords:
     """The holds of one era, by client and by the buckets that `SafePoint` uses."""
 
     def __init__(self) -> None:

@@ -4,7 +4,7 @@ from random import Random
 
 from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS
 from nokv.coordinator import holders
-from nokv.coordinator.holders import Holders
+from nokv.coordinator.hold_records import HoldRecords
 from nokv.coordinator.safepoint import BUCKET_BITS, SafePoint
 from nokv.timestamps import compose
 
@@ -12,7 +12,7 @@ SECOND_NS = 1_000_000_000
 
 
 def test_the_first_holder_is_the_one_at_the_safe_point():
-    rng, point, known = Random(1), SafePoint(), Holders()
+    rng, point, known = Random(1), SafePoint(), HoldRecords()
     for time_ms in range(300, 200_000, 300):
         timestamp, now_ns, for_ms = compose(time_ms), time_ms * 1_000_000, rng.choice([1, 1, HOLD_MS, 40_000])
         point.hold(timestamp, for_ms, now_ns)
@@ -21,7 +21,7 @@ def test_the_first_holder_is_the_one_at_the_safe_point():
 
 
 def test_an_open_snapshot_is_listed_apart_from_closed_ones():
-    known, now_ns = Holders(), 30 * SECOND_NS
+    known, now_ns = HoldRecords(), 30 * SECOND_NS
     known.hold("c", compose(1000), SNAPSHOT_HOLD_MS, SECOND_NS, renewal=False)
     known.hold("c", compose(5000), SNAPSHOT_HOLD_MS, now_ns, renewal=True)
     known.hold_position("w", compose(9000), 900, now_ns)
@@ -32,7 +32,7 @@ def test_an_open_snapshot_is_listed_apart_from_closed_ones():
 
 def test_a_flood_of_readers_does_not_hide_a_snapshot(monkeypatch):
     monkeypatch.setattr(holders, "RECORDS_MAX", 3)
-    known = Holders()
+    known = HoldRecords()
     for number in range(10):
         known.hold(f"reader-{number}", 1, HOLD_MS, 0, renewal=False)
     known.hold("report", 2, SNAPSHOT_HOLD_MS, 0, renewal=False)
