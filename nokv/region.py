@@ -83,6 +83,8 @@ class RegionEpoch:
 
 @dataclass(frozen=True, slots=True)
 class Region:
+    """A region's descriptor: a key range, and the peers of the Raft group that replicates it."""
+
     region_id: int
     start_key: bytes = b""
     end_key: bytes = b""
@@ -104,6 +106,7 @@ class Region:
         )
 
     def peer_on(self, store_id: int) -> Peer | None:
+        """Return the region's peer on this store, or None. A store has at most one."""
         for peer in self.peers:
             if peer.store_id == store_id:
                 return peer

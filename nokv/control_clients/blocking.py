@@ -225,8 +225,8 @@ def first_answer(addresses: Iterable[str], ask: Callable[[str], _T]) -> _T:
     except NoAnswer as failed:
         refusals = failed.refusals
     causes = [error for error in refusals if not (isinstance(error, NotLeader) and error.address)]
-    strangers = [error for error in refusals if isinstance(error, WrongCluster)]
-    raise (strangers or causes or refusals)[-1]
+    wrong_clusters = [error for error in refusals if isinstance(error, WrongCluster)]
+    raise (wrong_clusters or causes or refusals)[-1]
 
 
 def ask_coordinators(

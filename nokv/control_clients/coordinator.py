@@ -77,18 +77,23 @@ def _view(message: pb.ViewInfo) -> RoutedView:
 
 
 class CoordinatorCalls:
-    """The methods of the coordinator service, sent through any `Dispatcher`."""
+    """The methods of the coordinator service, sent through any `Dispatcher`.
+
+    Its public attributes have what the answers to a store's last heartbeat said about the cluster.
+    """
 
     def __init__(self, dispatcher: Dispatcher, timeout_s: float) -> None:
         self.safe_point = 0
         self.range_safe_points = RangeSafePoints()
         self.timestamp_fence = 0
-        self.addresses: Mapping[int, str] = {}
-        self.lost_starts: Mapping[int, int] = {}
+        self.addresses: Mapping[int, str] = {}  # of the stores, by id
+        self.lost_starts: Mapping[int, int] = {}  # store -> the incarnation with which it was declared lost
         self.format_v4 = self.format_v5 = False
-        self.views: dict[str, str] = {}
-        self._membership_epoch, self._holder_view = 0, ""
-        self._standbys, self._missed_holder = 0, False
+        self.views: dict[str, str] = {}  # coordinator's address -> an id that changes when it has lost its reports
+        self._membership_epoch = 0  # the version of `addresses`
+        self._holder_view = ""
+        self._standbys = 0  # the number of coordinators without the lease that answered the last heartbeat
+        self._missed_holder = False
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
         self._dating: dict[Any, DatingStream] = {}  # by stub, because two coordinators may be asked at once
@@ -142,55 +147,59 @@ class CoordinatorCalls:
 
         Raises MemberRefused if any coordinator knows of a later start of this store, even if the others do not yet.
         """
+        # 1. Send the report, and say which coordinators answered the previous one. They decide by that who competes.
         self._learned.before_heartbeat()
         request = report_to_pb(report, self._membership_epoch)
         request.standbys, request.missed_holder = self._standbys, self._missed_holder
         request.reached.CopyFrom(self._reachability.take_report())
-        self._missed_holder = True  # unless the holder answers
-        found: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)
-        self._learned.answered(found)
-        self._reachability.answered(found)
-        answers = list(found.values())
+        self._missed_holder = True  # unless the lease holder answers
+        by_address: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)
+
+        # 2. Note who has answered. Only the lease holder gives a timestamp.
+        self._learned.answered(by_address)
+        self._reachability.answered(by_address)
+        answers = list(by_address.values())
+        holder = max(answers, key=lambda answer: answer.timestamp)
+        self._missed_holder = not holder.timestamp
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
-        operations = [operation_from_pb(operation) for answer in answers for operation in answer.operations]
+        self.views = {address: answer.view for address, answer in by_address.items()}
+
+        # 3. The coordinators may be at different revisions, so take each fact from the one that is furthest.
+        self.timestamp_fence = holder.timestamp_fence
+        self.lost_starts = holder.lost_starts
         self.safe_point = max(self.safe_point, *(answer.safe_point for answer in answers))
         self.range_safe_points = range_safe_points_from_pb(max(answers, key=lambda answer: answer.safe_point).horizon)
+        self.format_v4 = any(answer.format_v4 for answer in answers)
+        self.format_v5 = any(answer.format_v5 for answer in answers)
         newest = max(answers, key=lambda answer: answer.membership_epoch)
-        self.views = {address: answer.view for address, answer in found.items()}
         if newest.stores and newest.membership_epoch > self._membership_epoch:
             self.addresses = {store.store_id: store.address for store in newest.stores}
             self._membership_epoch = newest.membership_epoch
-        holder = max(answers, key=lambda answer: answer.timestamp)
-        self.timestamp_fence, self._missed_holder = holder.timestamp_fence, not holder.timestamp
-        self.lost_starts = holder.lost_starts
-        self.format_v4 = any(answer.format_v4 for answer in answers)
-        self.format_v5 = any(answer.format_v5 for answer in answers)
         if holder.timestamp and holder.view != self._holder_view:
             # Ask for the addresses again, because a recovered log may have gone back to an earlier epoch.
-            self._membership_epoch, self._holder_view = 0, holder.view
-        return holder.timestamp, operations
+            self._membership_epoch = 0
+            self._holder_view = holder.view
+        return holder.timestamp, [operation_from_pb(operation) for answer in answers for operation in answer.operations]
 
     async def store_identity(self, store_id: int) -> StoreRecord:
         """Return the rooted log's record of a store id. Raises NotSupported for coordinators of release 0.1.0."""
         request = pb.StoreIdentityRequest(store_id=store_id, supports_v4=True, supports_v5=True)
         answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
         # The cluster may have been founded between two answers, so the older one may have no cluster id.
-        answer: pb.StoreIdentityResponse = max(answers, key=lambda one: (one.incarnation, bool(one.cluster_id)))
-        heard_ms = min(other.heard_ms for other in answers)
-        v3, switches = any(one.format_v3 for one in answers), all(one.switches_formats for one in answers)
-        number = max(one.heartbeat_number for one in answers if one.incarnation == answer.incarnation)
+        newest = max(answers, key=lambda answer: (answer.incarnation, bool(answer.cluster_id)))
+        numbers = [answer.heartbeat_number for answer in answers if answer.incarnation == newest.incarnation]
         return StoreRecord(
-            answer.cluster_id,
-            answer.incarnation,
-            legacy.granted_token(answer.token),
-            answer.address,
-            heard_ms,
-            v3,
-            switches,
-            number,
-            v4=any(one.format_v4 for one in answers),
-            v5=any(one.format_v5 for one in answers),
-            lost=answer.lost or legacy.says_lost(answer.token),
+            cluster_id=newest.cluster_id,
+            incarnation=newest.incarnation,
+            token=legacy.granted_token(newest.token),
+            address=newest.address,
+            lost=newest.lost or legacy.says_lost(newest.token),
+            heard_ms=min(answer.heard_ms for answer in answers),
+            heartbeat_number=max(numbers),
+            switches_formats=all(answer.switches_formats for answer in answers),
+            v3=any(answer.format_v3 for answer in answers),
+            v4=any(answer.format_v4 for answer in answers),
+            v5=any(answer.format_v5 for answer in answers),
         )
 
     async def slow_stores(self) -> set[int]:
@@ -200,22 +209,24 @@ class CoordinatorCalls:
     async def region_known(self, region_id: int) -> Region | None:
         """Return the coordinators' descriptor of a region, or None if they do not know it."""
         try:
-            return (await self.region_by_id(region_id))[0].region
+            route, _view = await self.region_by_id(region_id)
         except NotFound:
             return None
+        return route.region
 
     async def all_regions(self) -> list[Region]:
         """Return all regions, with strong freshness."""
-        found: list[Region] = []
+        regions: list[Region] = []
         start = b""
         while True:
             routes, _view = await self.scan_regions(start, limit=REGIONS_PER_SCAN, freshness=Freshness.STRONG)
-            found += [route.region for route in routes]
+            regions += [route.region for route in routes]
             if len(routes) < REGIONS_PER_SCAN or not routes[-1].region.end_key:
-                return found
+                return regions
             start = routes[-1].region.end_key
 
     async def region_heartbeat(self, reports: Sequence[LeaderReport]) -> None:
+        """Report the regions that a store leads to all coordinators. One that misses this drops out of `views`."""
         request = pb.RegionHeartbeatRequest(
             regions=[
                 pb.LeaderReport(
@@ -241,7 +252,7 @@ class CoordinatorCalls:
 
     async def publish_all(self, events: Sequence[RootEvent]) -> tuple[RootToken, bool]:
         """Append `events` atomically, and return (the log's token, whether all were already in effect)."""
-        request = pb.PublishRootEventRequest(events=[event_to_pb(e) for e in events])
+        request = pb.PublishRootEventRequest(events=[event_to_pb(event) for event in events])
         response: pb.PublishRootEventResponse = await self._coordinators.call(
             unary("PublishRootEvent", request), write=True
         )
@@ -250,7 +261,7 @@ class CoordinatorCalls:
     async def assess(self, events: Sequence[RootEvent], *, expected_revision: int = 0) -> Assessment:
         """Report whether the rooted log would accept `events` now, without writing anything."""
         request = pb.AssessRootEventRequest(
-            events=[event_to_pb(e) for e in events], expected_revision=expected_revision
+            events=[event_to_pb(event) for event in events], expected_revision=expected_revision
         )
         response: root_pb2.RootAssessResponse = await self._coordinators.call(unary("AssessRootEvent", request))
         return assessment_from_pb(response)
@@ -258,16 +269,14 @@ class CoordinatorCalls:
     async def transitions(
         self, region_id: int = 0, *, phase: str = "", freshness: Freshness = Freshness.BEST_EFFORT
     ) -> tuple[list[tuple[Transition, str]], RoutedView]:
-        """List region changes, optionally filtered by region and phase. Each comes with its source, "truth"
-        or "view".
-        """
+        """List region changes, optionally filtered by region and phase, each with its source ("truth" or "view")."""
         request = pb.ListTransitionsRequest(region_id=region_id, phase=phase, freshness=_FRESHNESS[freshness])
         response: pb.ListTransitionsResponse = await self._coordinators.call(unary("ListTransitions", request))
-        return [transition_from_pb(t) for t in response.transitions], _view(response.view)
+        return [transition_from_pb(change) for change in response.transitions], _view(response.view)
 
     async def planned_changes(self, region_id: int) -> list[Transition]:
-        found, _ = await self.transitions(region_id, phase=TransitionPhase.PLANNED.value, freshness=Freshness.STRONG)
-        return [change for change, _ in found]
+        planned, _ = await self.transitions(region_id, phase=TransitionPhase.PLANNED.value, freshness=Freshness.STRONG)
+        return [change for change, _ in planned]
 
     # -- routes -------------------------------------------------------------------------------------------------------
     async def region_by_key(
@@ -321,7 +330,7 @@ class CoordinatorCalls:
             max_lag=max_lag,
         )
         response: pb.ScanRegionsResponse = await self._coordinators.call(unary("ScanRegions", request))
-        return [route_from_pb(r) for r in response.routes], _view(response.view)
+        return [route_from_pb(route) for route in response.routes], _view(response.view)
 
     async def routes_message(self, start_key: bytes = b"", limit: int = 0) -> pb.ScanRegionsResponse:
         """Like `scan_regions` with best-effort freshness, but return the undecoded response."""
@@ -337,6 +346,8 @@ class CoordinatorCalls:
             while page and routes and routes[-1].region.start_key >= page[0].region.start_key:
                 routes.pop()  # It has been merged with the first region of this page meanwhile.
             routes += page
+            # The scan ends at an unbounded region, whose empty end key is below every start, or if it makes no
+            # progress.
             if not page or page[-1].region.end_key <= start:
                 return routes
 
@@ -435,16 +446,18 @@ class CoordinatorCalls:
 
         addresses = list(self._coordinators.addresses)
         outcomes = await asyncio.gather(*map(outcome, addresses))
+        # One refusal of this process counts even if others accept it, because they may not know the reason yet.
         for refusal in outcomes:
             if isinstance(refusal, (MemberRefused, WrongCluster)):
                 raise refusal
         answers = {
-            address: found
-            for address, found in zip(addresses, outcomes, strict=True)
-            if not isinstance(found, NoKVError)
+            address: result
+            for address, result in zip(addresses, outcomes, strict=True)
+            if not isinstance(result, NoKVError)
         }
         if not answers:
-            raise next((found for found in outcomes if not isinstance(found, Unavailable)), outcomes[0])
+            # Prefer an error that says more than that a coordinator is down.
+            raise next((result for result in outcomes if not isinstance(result, Unavailable)), outcomes[0])
         return answers
 
 

@@ -19,6 +19,8 @@ _Response = TypeVar("_Response")
 
 @dataclass(slots=True, frozen=True)
 class Progress:
+    """How far the leader has replicated its log to one peer."""
+
     peer_id: int
     state: str
     match_index: int
@@ -52,7 +54,7 @@ class RegionStatus:
 
     @property
     def is_leader(self) -> bool:
-        return self.hosted and self.local_peer_id == self.leader_peer_id != 0
+        return self.hosted and self.leader_peer_id != 0 and self.local_peer_id == self.leader_peer_id
 
 
 DIGEST_S = 600.0
@@ -89,7 +91,8 @@ class StoreCalls:
             applied_index=answer.applied_index,
             applied_term=answer.applied_term,
             progress=tuple(
-                Progress(p.peer_id, p.state, p.match_index, p.next_index, p.learner, p.active) for p in answer.progress
+                Progress(peer.peer_id, peer.state, peer.match_index, peer.next_index, peer.learner, peer.active)
+                for peer in answer.progress
             ),
             mode=answer.mode,
             used_bytes=answer.used_bytes,
@@ -233,8 +236,8 @@ class StoreCalls:
         """Stop measuring, and return the results by (operation, stage), in the order of the stages."""
         answer: admin_pb2.MeasureResponse = await self._call("Measure", admin_pb2.MeasureRequest())
         return {
-            (found.verb, found.stage): Passed(found.operations, found.elapsed_ns, found.processor_ns)
-            for found in answer.stages
+            (timing.verb, timing.stage): Passed(timing.operations, timing.elapsed_ns, timing.processor_ns)
+            for timing in answer.stages
         }
 
     async def digest(

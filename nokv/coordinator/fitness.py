@@ -113,9 +113,13 @@ class Fitness:
         ran_ns = min(passed_ns, CHECK_NS)
         self._ran_ns += ran_ns
         self._count_stores(members)
+
+        # A lease holder that keeps stalling lets its lease expire, but only if a standby can take it.
         if holds_lease and self._has_standby and self._stalls >= STALLS_MAX and not self.cools_down(now_ns):
             self._has_standby, self._cooldown_until_ns = False, now_ns + self._cooldown_ns
             return "its process keeps stalling"
+
+        # An offer interrupts the timestamps, so it begins only when its reason has lasted for a while.
         reason, steps = self._reason_to_offer() if holds_lease else ("", 0)
         if not reason:
             self._doubt_ns = self._offer_steps = self._declined = 0
@@ -158,7 +162,7 @@ class Fitness:
     @property
     def has_rivals(self) -> bool:
         """True if a store that is still reporting knows of another coordinator, which need not be running."""
-        return any(one.contact.coordinators > 1 for one in self._stores.values())
+        return any(store.contact.coordinators > 1 for store in self._stores.values())
 
     @property
     def settled_reach(self) -> Reach | None:
@@ -170,13 +174,13 @@ class Fitness:
 
     def _count_stores(self, members: Collection[int]) -> None:
         self._members = members
-        self._stores = {number: one for number, one in self._stores.items() if self._is_recent(one.heard_ns)}
+        self._stores = {store_id: store for store_id, store in self._stores.items() if self._is_recent(store.heard_ns)}
         reaching = self._reaching()
-        self.reach = Reach(len(reaching), sum(self._is_recent(one.advertised_ns) for one in reaching))
+        self.reach = Reach(len(reaching), sum(self._is_recent(store.advertised_ns) for store in reaching))
 
     def _reaching(self) -> list[_Store]:
         stores = self._stores.items()
-        return [one for number, one in stores if number in self._members and self._is_recent(one.answered_ns)]
+        return [store for store_id, store in stores if store_id in self._members and self._is_recent(store.answered_ns)]
 
     def _steps(self, stores: int) -> int:
         """Return how many steps a coordinator waits if this number of stores reach it."""
@@ -185,7 +189,7 @@ class Fitness:
         return 1 if stores else 2
 
     def _is_outranked(self) -> bool:
-        return any(one.contact.best_rival > self.reach for one in self._reaching())
+        return any(store.contact.best_rival > self.reach for store in self._reaching())
 
     def _reason_to_offer(self) -> tuple[str, int]:
         """Return why another coordinator may do better, or "", and the number of steps that an offer must cover."""
@@ -194,7 +198,7 @@ class Fitness:
             return "no store reaches it", steps
         if self._is_outranked():
             return "more stores reach another coordinator at the address that it advertises", 2
-        if steps and not all(one.contact.knows_all_rivals for one in self._reaching()):
+        if steps and not all(store.contact.knows_all_rivals for store in self._reaching()):
             return f"only {self.reach.stores} of {len(self._members)} stores reach it", steps
         return "", 0
 

@@ -1,5 +1,20 @@
 """Competes for the rooted lease. The inputs are the log's state and the time, and the output is the next append. Pure.
 
+Only one coordinator may hand out timestamps at a time, or a later request could get an earlier timestamp. Asking the
+meta-roots for each request would be too slow, so a coordinator takes a lease in the sense of Gray and Cheriton: for a
+limited time it may act alone, and the others stay out until that time has passed. Each tenure is a numbered *era*. Its
+number works as a fencing token, because the rooted log refuses the fences of an era that has ended.
+
+The log orders the competitors, but has no clock and never expires a lease. A competitor ends the old era itself:
+
+1. It *campaigns*: one batch seals the old era at its fences and grants the next era to this process.
+2. It *confirms* that its own ids and timestamps begin at or above those fences. From then on it may serve.
+3. It *closes* the hand-over, so that the log can forget the sealed era.
+4. It *renews* the lease before its time runs out, and *releases* it when it stops cleanly.
+
+`LeaseCompetitor` derives the next step from the log's state each time, so a step whose answer was lost needs no special
+recovery. Its owner, `node.py`, does the IO:
+
 - `observe` takes the current state of the rooted log, from the tail or from the answer to an append.
 - `decide` returns the next step, if any: campaign (seal the old era and grant ours), confirm, close or renew.
 - `sent` and `acknowledged` bracket the append of a step. Both take the local monotonic time from *before* it was sent.
@@ -31,6 +46,10 @@ from nokv.metaroot.state import Lease, RootState, SealedEra
 
 __all__ = ["LeaseCompetitor", "LeaseStep", "LeaseTerms", "LeaseView", "StepKind"]
 
+# The shares of the lease's duration for which its holder serves and a competitor waits. The gap allows for clock drift.
+SERVE_PERCENT = 80
+TAKEOVER_PERCENT = 95
+
 
 @dataclass(frozen=True, slots=True)
 class LeaseTerms:
@@ -45,16 +64,17 @@ class LeaseTerms:
 
     @property
     def serve_ns(self) -> int:
-        return self.ttl_ms * 800_000
+        return self.ttl_ms * 1_000_000 * SERVE_PERCENT // 100
 
     @property
     def renew_after_ns(self) -> int:
-        return self.serve_ns - min(max(self.renew_before_ms * 1_000_000, self.serve_ns // 3), self.serve_ns * 2 // 3)
+        margin_ns = max(self.renew_before_ms * 1_000_000, self.serve_ns // 3)
+        return self.serve_ns - min(margin_ns, self.serve_ns * 2 // 3)
 
 
 def takeover_ns(ttl_ms: int) -> int:
     """Return how long a competitor must wait after it first saw the newest grant or renewal."""
-    return ttl_ms * 950_000
+    return ttl_ms * 1_000_000 * TAKEOVER_PERCENT // 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +103,8 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class LeaseStep:
+    """The events of one append. Unless `expected_revision` is 0, the log accepts them only at that revision."""
+
     kind: StepKind
     era: int
     events: tuple[RootEvent, ...]
@@ -112,8 +134,8 @@ class LeaseCompetitor:
         self.terms = terms
         self.take_over_own = take_over_own
         self.view: LeaseView | None = None
-        self._seen_revision = 0
-        self._seen_at_ns = 0
+        self._seen_revision = 0  # that of the newest grant or renewal, whichever process has sent it
+        self._seen_at_ns = 0  # when this process first saw that event
         self._era = 0  # the era that we campaigned for last
         self._deadline_ns = 0  # we are the only server of `_era` until this time
         self._renew_at_ns = 0
@@ -160,6 +182,9 @@ class LeaseCompetitor:
             return None
         lease = view.lease
         until_ms = now_ms + self.terms.ttl_ms
+
+        # The lease is free. The campaign is conditional on the revision, so it fails if the holder has renewed the
+        # lease meanwhile, or if another competitor was faster.
         if lease is None or self._may_take(lease, now_ns):
             events: list[RootEvent] = []
             if lease is not None:
@@ -169,6 +194,8 @@ class LeaseCompetitor:
                 LeaseGranted(self.coordinator_id, self.address, era, self.terms.ttl_ms, until_ms, self.incarnation)
             )
             return LeaseStep(StepKind.CAMPAIGN, era, tuple(events), view.revision)
+
+        # Otherwise only the lease holder has something to do: finish the hand-over, and then keep renewing.
         if self._mine() is None or lease.era != self._era:
             return None
         if not lease.confirmed:
@@ -187,7 +214,10 @@ class LeaseCompetitor:
         return None
 
     def _may_take(self, lease: Lease, now_ns: int) -> bool:
+        """Return True if this process may seal the era of `lease` and begin a new one."""
         if self._mine() is not None and lease.era == self._era:
+            # Its own era needs no successor even if its time has run out. No competitor has sealed it, so a renewal
+            # lets it serve again.
             return lease.released
         if lease.released:
             return True

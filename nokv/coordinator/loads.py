@@ -45,22 +45,24 @@ def load_steps(
     """
     if source not in counts:
         return []
-    mine, mine_led = loads.get(source, 0), None
+    source_load, source_regions = loads.get(source, 0), None
     for target in sorted(counts, key=lambda store_id: (loads.get(store_id, 0), store_id)):
-        gap = mine - loads.get(target, 0)
-        if target == source or gap < GAP_MIN or 2 * gap < mine:
+        gap = source_load - loads.get(target, 0)
+        # The source must have at least twice the load of the target.
+        if target == source or gap < GAP_MIN or 2 * gap < source_load:
             return []  # the remaining stores have even more load
-        if mine_led is None:
-            mine_led = led_by(source, False)
+        if source_regions is None:
+            source_regions = led_by(source, False)
         back: Led | None = None
+        # One more leader would make the counts uneven, so the target gives its quietest one in exchange.
         if counts[source] <= counts[target]:
-            quiet = [one for one in led_by(target, True) if voter_on(one.region, source)]
+            quiet = [led for led in led_by(target, True) if voter_on(led.region, source)]
             if not quiet:
                 continue
-            back = min(quiet, key=lambda one: (one.load, one.region.region_id))
-        given = _nearest([one for one in mine_led if voter_on(one.region, target)], gap, back.load if back else 0)
+            back = min(quiet, key=lambda led: (led.load, led.region.region_id))
+        given = _nearest([led for led in source_regions if voter_on(led.region, target)], gap, back.load if back else 0)
         if given is not None:
-            reason = f"store {source} has {mine:,} operations a second, store {target} has {mine - gap:,}"
+            reason = f"store {source} has {source_load:,} operations a second, store {target} has {source_load - gap:,}"
             steps = [handover(given.region, source, target, reason)]
             return steps if back is None else [*steps, handover(back.region, target, source, reason)]
     return []
@@ -69,11 +71,12 @@ def load_steps(
 def _nearest(regions: list[Led], gap: int, back: int) -> Led | None:
     """Return the region whose move leaves the smallest gap, or None unless the gap shrinks by at least a quarter."""
 
-    def gain(one: Led) -> int:
-        moved = one.load - back
+    def gain(led: Led) -> int:
+        moved = led.load - back
         return min(moved, gap - moved)
 
     best = max(regions, key=gain, default=None)
+    # The gap shrinks by twice the gain.
     return best if best is not None and 8 * gain(best) >= gap else None
 
 

@@ -68,9 +68,12 @@ def next_step(
 
     leaving = [peer for peer in region.peers if peer.store_id not in stores]
     staying = [peer for peer in region.peers if peer not in learners and peer not in leaving]
-    if can_swap and len(changing := learners + leaving) > 1:
+    changing = learners + leaving
+    if can_swap and len(changing) > 1:
         reason = f"the replicas on stores {', '.join(map(str, destination))} become the voters"
         return ReplicaStep(SWAP_VOTERS, changing[0].store_id, changing[0].peer_id, reason, destination)
+
+    # Without a swap, a learner is promoted before the voter that it replaces is removed.
     if learners and (len(learners) >= len(leaving) or not staying):
         first = learners[0]
         return ReplicaStep(
@@ -78,6 +81,7 @@ def next_step(
         )
     if not leaving:
         return None
+    # Silent voters leave first and the leader last. It cannot remove itself, so it hands over before that.
     removal = _removal(min(leaving, key=lambda peer: (peer.store_id == leader_store, peer.store_id not in silent)))
     if removal.store_id != leader_store:
         return removal

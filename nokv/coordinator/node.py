@@ -1,13 +1,30 @@
 """One running coordinator. It follows the rooted log, competes for the lease, and serves ids, timestamps and routes.
 
-There are three tasks on the event loop. Everything else is ordinary methods on plain values.
+A cluster needs one source of increasing ids and timestamps, and one scheduler. In TiKV that is the leader of PD, which
+also stores the metadata. Here the meta-roots store it, in the *rooted log*, and a coordinator has nothing durable. Any
+number of coordinators may run, and all serve routes from their copy of the log. Only the one with the lease
+(`lease.py`) hands out ids, timestamps and operations.
+
+A coordinator may crash or be paused at any time, so its successor must manage with what the log says. That leads to
+these invariants:
+
+- No id or timestamp is handed out twice. The lease holder first appends the end of a window of values, the *fence*, and
+  then serves from memory below it. A successor starts at the fence. One append thus covers many requests.
+- Values are handed out only while the lease is valid, and only from windows that were fenced in the same era.
+- The GC safe point does not pass a timestamp that is still being read. The holds of readers live in memory, but the log
+  says how long they may last, and a successor names no safe point for that long (`safepoint.py`).
+- No reader gets a timestamp while a store may still date writes before it. Stores do that under *write leases*, which a
+  reader's request recalls, and which a successor waits out (`write_leases.py`).
+
+There are three tasks on the event loop. Everything else is ordinary methods on plain values, and needs no lock.
 
 - `_follow` applies the tail of the rooted log to the view, and shows it to the lease competitor.
 - `_compete` makes one append at a time: the next step of the lease, or new windows for the allocators.
 - `_watch_fitness` counts the stores that reach this coordinator, which decides how eagerly it competes. It also
   logs the stores that fall silent.
 
-Nothing here is durable. A coordinator that replaces this one rebuilds the same state.
+A request for ids or timestamps never appends by itself. If its window is used up, it sets `_kick` to wake `_compete`,
+and waits for `_changed`.
 """
 
 from __future__ import annotations
@@ -93,9 +110,13 @@ WATCHERS_NS = 6_000_000_000
 STORE_SILENCE_NS = STORE_SILENT_MS * 1_000_000
 """A store is logged as silent after this long without a heartbeat."""
 
+IDLE_NS_MIN = 10_000_000
+"""Minimum pause of the compete task, which would otherwise spin while a step of the lease is due but held back."""
+
 LAGGING_REVISIONS = 100
-PUBLISHABLE = frozenset(k for k in EventKind if k < 40 and k is not EventKind.ALLOCATOR_FENCED)
-"""The events that others may publish. Only the lease holder itself writes fences and lease events."""
+"""A view that is further behind the meta-roots than this is reported as lagging."""
+PUBLISHABLE = frozenset(kind for kind in EventKind if kind < EventKind.LEASE_GRANTED) - {EventKind.ALLOCATOR_FENCED}
+"""The events about stores and regions, which others may publish. Fences are for the lease holder alone."""
 
 
 class Freshness(Enum):
@@ -127,6 +148,8 @@ class NotLeaseHolder(NotLeader):
 
 @dataclass(slots=True)
 class Published:
+    """The position of published events in the log. `already` is True if they were in effect before."""
+
     token: RootToken
     already: bool
 
@@ -191,37 +214,48 @@ class CoordinatorNode:
         self.cluster = cluster if cluster is not None else ClusterId()
         self.fitness = Fitness(clock.monotonic_ns(), terms.ttl_ms * 1_000_000, alone=take_over_own)
         self.reads_served = 0
-        self._views = 0
+        self.failure: BaseException | None = None  # the last InvariantError, after which the view was rebuilt
         self._incarnation = incarnation
         self._root = root
         self._clock = clock
+        self._started_ns = clock.monotonic_ns()
+
+        # Following the log and the stores.
+        self._views = 0  # how often the view has been rebuilt
+        self._heard_ns = -ROOT_SILENCE_NS  # when the tail last brought an update
+        self._lease_released_ns = -HAND_OVER_NS  # when the tail last brought the release of a lease
+        self._silent_stores: set[int] = set()  # those whose silence has been logged
+
+        # Competing for the lease.
+        self._unanswered_at = 0  # the revision at which the meta-roots stopped answering the steps of the lease
+        self._free_since_ns: int | None = None  # since when this process could have campaigned
+
+        # Serving an era. `_begin_era` prepares these for a new one.
+        self._era = 0  # the era that the allocators belong to
+        self._inherited = False  # whether an earlier era has handed out timestamps
         self._id_start = id_start
         self._ts_start = ts_start
         self._ids = IdAllocator(window=id_window)
+        self._ids_wanted = 0  # the size of the largest request that waits for a window of ids
         self._tso = TsoAllocator(window_ms=tso_window_ms)
         self._safe_point = SafePoint(watch_retention_s)
         self._announced = HoldTimes()  # the hold times that the log is known to have from this era
         self._hold_records = HoldRecords()
-        self._silent_stores: set[int] = set()  # those whose silence has been logged
+
+        # Making readers wait for the stores.
         self._write_leases = WriteLeases()
         self._closed_until_ns = 0  # no client gets a timestamp until then, whatever the stores release
         self._wait_ns = 0  # how long the client of the last `try_tso` has to wait at most
-        self._taken = (0, 0)  # the era and the time of the last timestamp
-        self._lease_released_ns = -HAND_OVER_NS  # when the tail last brought the release of a lease
-        self._inherited = False  # whether an earlier era has handed out timestamps
-        self._ids_wanted = 0
-        self._era = 0  # the era that the allocators belong to
-        self._heard_ns = -ROOT_SILENCE_NS
-        self._unanswered_at = 0  # the revision at which the meta-roots stopped answering the steps of the lease
-        self._free_since_ns: int | None = None  # since when this process could have campaigned
-        self._started_ns = clock.monotonic_ns()
+        self._last_timestamp_era = 0
+        self._last_timestamp_ns = 0
+
+        # The tasks, and their signals.
         self._changed = asyncio.Event()  # set and replaced when the view, the lease or a window changes
         self._released = asyncio.Event()  # set and replaced when a store releases its write lease
         self._kick = asyncio.Event()  # the compete task has something to do
         self._tasks: list[asyncio.Task[None]] = []
         self._abandoned = False
         self._stopping = False
-        self.failure: BaseException | None = None
 
     @property
     def coordinator_id(self) -> str:
@@ -260,7 +294,10 @@ class CoordinatorNode:
 
     async def _end_long_write_leases(self) -> None:
         """Wait until the write leases that are left end within the time that a successor waits."""
-        while self._write_leases.recall(now := self._clock.monotonic_ns()) > now + WRITE_LEASE_WAIT_NS:
+        while True:
+            now = self._clock.monotonic_ns()
+            if self._write_leases.recall(now) <= now + WRITE_LEASE_WAIT_NS:
+                return
             await asyncio.sleep(WRITE_LEASE_WAIT_NS / 1e9)
 
     async def abandon(self) -> None:
@@ -293,6 +330,7 @@ class CoordinatorNode:
 
     # -- following the truth ------------------------------------------------------------------------------------------
     async def _follow(self) -> None:
+        """Apply the tail of the rooted log to the view, and wake the tasks and requests that depend on it."""
         revision = self.view.served.revision if self.view.known else 0
         async for update in self._root.tail(revision):
             if self._stopping:
@@ -326,6 +364,7 @@ class CoordinatorNode:
 
     # -- the lease ----------------------------------------------------------------------------------------------------
     async def _compete(self) -> None:
+        """Append the steps of the lease and the fences, one at a time, so that they cannot overtake each other."""
         while not self._stopping:
             self._kick.clear()
             now = self._clock.monotonic_ns()
@@ -333,7 +372,8 @@ class CoordinatorNode:
                 progress = await self._append_next(now)
             except PreconditionFailed as error:
                 log.debug("the log has moved on: %s", error)
-                progress, self._unanswered_at = False, 0  # the tail will bring the new state
+                progress = False  # The tail will bring the new state.
+                self._unanswered_at = 0  # A refusal is an answer too.
             except (Unavailable, NotLeader) as error:
                 log.info("meta-root out of reach: %s", error)
                 progress = False
@@ -342,6 +382,7 @@ class CoordinatorNode:
                 await self._idle()
 
     async def _watch_fitness(self) -> None:
+        """Check periodically how many stores reach this coordinator, and log each change of its problems once."""
         logged = ""
         while True:
             await asyncio.sleep(CHECK_NS / 1e9)
@@ -351,6 +392,7 @@ class CoordinatorNode:
                 log.warning("this coordinator at %s offers the lease to others, because %s", self.lease.address, reason)
             if self.fitness.reach != before:
                 self._kick.set()
+
             problem = self._address_problem()
             if problem and problem != logged:
                 log.warning("%s; check --advertise-addr, the firewall, and the stores' --coordinator-addr", problem)
@@ -385,8 +427,8 @@ class CoordinatorNode:
     def _started_stores(self) -> set[int]:
         """Return the ids of the stores that have run in this cluster, and have not left it."""
         truth = self.view.truth
-        started = (one for one in truth.stores.values() if one.store_id in truth.incarnations)
-        return {one.store_id for one in started if one.state is not StoreState.TOMBSTONE}
+        started = (store for store in truth.stores.values() if store.store_id in truth.incarnations)
+        return {store.store_id for store in started if store.state is not StoreState.TOMBSTONE}
 
     def _address_problem(self) -> str:
         reach = self.fitness.settled_reach
@@ -417,27 +459,32 @@ class CoordinatorNode:
 
     def _may_compete(self, now: int) -> bool:
         """Return False during a cooldown after stalls, or while this coordinator hears no meta-root."""
+        # A meta-root that keeps redirecting a coordinator asks to become the leader. That would be useless for a
+        # coordinator that does not even receive the log.
         is_deaf = now - self._heard_ns > ROOT_SILENCE_NS and not self.lease.serving(now)
         return not (is_deaf or self.fitness.cools_down(now))
 
     async def _idle(self) -> None:
         """Wait until an update or a request arrives, the lease needs attention, or a window runs low."""
         now = self._clock.monotonic_ns()
-        wait_ns = min(max(self.lease.wake_at_ns(now) - now, 10_000_000), self._tso.window_ms * 125_000)
+        until_lease_step_ns = max(self.lease.wake_at_ns(now) - now, IDLE_NS_MIN)
+        # A new fence is due when half a window is left, so looking eight times in a window is early enough.
+        wait_ns = min(until_lease_step_ns, self._tso.window_ms * 1_000_000 // 8)
         if closed_ns := self._tso.closed_for_ns(now):
-            wait_ns = min(wait_ns, closed_ns + 1_000_000)
-        try:
+            wait_ns = min(wait_ns, closed_ns + 1_000_000)  # Wake just after the era's first fence is allowed.
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_ns / 1e9):  # not wait_for: in 3.11 it may swallow a cancellation
                 await self._kick.wait()
-        except TimeoutError:
-            pass
 
     async def _append_next(self, now: int) -> bool:
         """Make at most one append. Return True if there may be more to do immediately."""
+        # 1. The lease comes first, because everything else depends on it.
         step = self.lease.decide(now, self._clock.time_ms()) if self._may_compete(now) else None
         if self._is_held_back(step, now):
             step = None
         if step is not None and step.kind is StepKind.CONFIRM:
+            # A confirmation says where the era's ids begin, which must be above every id in the log. The answer to the
+            # grant may be ahead of the tail, so wait for the view, and then decide again with its largest id.
             assert self.lease.view is not None
             if self.view.served.revision < self.lease.view.revision:
                 return False  # the ids in use are not all known yet
@@ -448,8 +495,10 @@ class CoordinatorNode:
                 tso_start=self._ts_start,
             )
         if step is not None:
-            await self._take(step)
+            await self._append_lease_step(step)
             return True
+
+        # 2. Otherwise a serving lease holder keeps its windows open, and its number of replicas recorded.
         if await self._extend_fences(now):
             return True
         await self._record_replicas(now)
@@ -463,9 +512,15 @@ class CoordinatorNode:
             if truth.format_v4 and replicas not in (0, truth.replicas):
                 await self._append([ReplicasWanted(replicas)])
 
-    async def _take(self, step: LeaseStep) -> None:
-        """Append a step. After a lost answer only one retry can succeed, or a holder could renew and never serve."""
-        sent, expected = self._clock.monotonic_ns(), step.expected_revision or self._unanswered_at
+    async def _append_lease_step(self, step: LeaseStep) -> None:
+        """Append a step of the lease, and tell the competitor when it was sent and what the log answered.
+
+        If appends arrive but their answers are lost, each renewal would keep the competitors waiting, although this
+        process could not serve. Retries are therefore conditional on the revision at which the answers stopped, so
+        at most one of them succeeds.
+        """
+        sent = self._clock.monotonic_ns()
+        expected = step.expected_revision or self._unanswered_at
         self.lease.sent(step, sent)
         self._unanswered_at = self._unanswered_at or self.view.served.revision
         state = await self._append(step.events, expected_revision=expected)
@@ -479,7 +534,11 @@ class CoordinatorNode:
     async def _append(
         self, events: Sequence[RootEvent], *, expected_revision: int = 0, timeout_s: float | None = None
     ) -> LeaseView:
-        limit = self.lease.terms.ttl_ms / 4_000 if timeout_s is None else timeout_s
+        """Append events, and return the state of the lease after them.
+
+        The default timeout is a quarter of the lease's duration, so that a lost renewal can be retried in time.
+        """
+        limit = self.lease.terms.ttl_ms / 1000 / 4 if timeout_s is None else timeout_s
         appended = await self._root.append(
             events,
             expected_revision=expected_revision,
@@ -489,28 +548,37 @@ class CoordinatorNode:
         )
         return LeaseView.of(appended.state)
 
+    def _begin_era(self, era: int, now: int) -> None:
+        """Start the allocators and the safe point where the rooted log says that the predecessor may have got to."""
+        view = self.lease.view
+        assert view is not None
+        self._era = era
+        self._inherited = view.tso_fence > self._ts_start
+        self._ids.begin(view.id_fence)
+        # Watchers refuse positions from before the founding, whose time may come from a clock that is ahead.
+        frontier = max(view.tso_fence, compose(founded_ms(self.view.truth.cluster_id)))
+        self._tso.begin(frontier, now, self._clock.time_ms(), inherited=self._inherited)
+
+        announced = self.view.truth.holds or legacy.decode_holds(logical(view.tso_fence))
+        self._safe_point.begin(announced if self._inherited else HoldTimes(), now)
+        self._announced = HoldTimes()
+        self._hold_records = HoldRecords()
+
+        if self._inherited:  # The predecessor may have granted a write lease a moment ago.
+            self._closed_until_ns = now + WRITE_LEASE_WAIT_NS
+            if self.lease.take_over_own:  # The process before this one may have granted a long one.
+                self._closed_until_ns = max(self._closed_until_ns, self._started_ns + LONG_LEASE_WAIT_NS)
+            self._write_leases.suspend(now + WATCHERS_NS)
+
     async def _extend_fences(self, now: int) -> bool:
+        """Append the fences and hold times that are due, in one batch. Return False if there are none."""
         era = self.lease.serving(now)
         if not era:
             return False
-        view = self.lease.view
-        assert view is not None
         if era != self._era:
-            self._era = era
-            inherited = self._inherited = view.tso_fence > self._ts_start
-            # Watchers refuse positions from before the founding, whose time may come from a clock that is ahead.
-            frontier = max(view.tso_fence, compose(founded_ms(self.view.truth.cluster_id)))
-            self._tso.begin(frontier, now, self._clock.time_ms(), inherited=inherited)
-            announced = self.view.truth.holds or legacy.decode_holds(logical(view.tso_fence))
-            self._safe_point.begin(announced if inherited else HoldTimes(), now)
-            self._announced = HoldTimes()
-            self._hold_records = HoldRecords()
-            self._ids.begin(view.id_fence)
-            if inherited:  # the predecessor may have granted a write lease a moment ago
-                self._closed_until_ns = now + WRITE_LEASE_WAIT_NS
-                if self.lease.take_over_own:  # the process before this one may have granted a long one
-                    self._closed_until_ns = max(self._closed_until_ns, self._started_ns + LONG_LEASE_WAIT_NS)
-                self._write_leases.suspend(now + WATCHERS_NS)
+            self._begin_era(era, now)
+
+        # 1. Decide what is due. Before cluster-v4, the hold times travel in the logical part of the timestamp fence.
         holds, format_v4 = self._safe_point.hold_times(now), self.view.truth.format_v4
         encoded = 0 if format_v4 else legacy.encode_holds(holds, logical(self._tso.fence))
         tso_fence = self._tso.next_fence(now, self._clock.time_ms(), encoded)
@@ -528,6 +596,8 @@ class CoordinatorNode:
             self._announced = HoldTimes()  # The append may take effect even if it raises.
         if not events:
             return False
+
+        # 2. Open the new windows only after the log has them. Otherwise a successor could hand out the same values.
         state = await self._append(events)
         if announces:
             self._announced = holds
@@ -544,16 +614,14 @@ class CoordinatorNode:
         return self.lease.serving(self._clock.monotonic_ns()) != 0
 
     def _serving_or_raise(self, now: int) -> int:
-        era = self.lease.serving(now)
-        if not era:
-            lease = self.view.truth.lease
-            other = lease is not None and lease.holder != self.coordinator_id
-            who = f"{lease.holder} does" if lease is not None and other else "its holder is unknown"
-            raise NotLeaseHolder(
-                f"{self.coordinator_id} does not hold the lease; {who}",
-                address=lease.address if lease is not None and other else "",
-            )
-        return era
+        """Return the era that this coordinator serves. Raises NotLeaseHolder, with the holder's address if known."""
+        if era := self.lease.serving(now):
+            return era
+        refusal = f"{self.coordinator_id} does not hold the lease"
+        lease = self.view.truth.lease
+        if lease is None or lease.holder == self.coordinator_id:
+            raise NotLeaseHolder(f"{refusal}; its holder is unknown", address="")
+        raise NotLeaseHolder(f"{refusal}; {lease.holder} does", address=lease.address)
 
     # -- ids and timestamps -------------------------------------------------------------------------------------------
     async def alloc_id(self, count: int, *, timeout_s: float = 2.0) -> tuple[int, int]:
@@ -568,7 +636,9 @@ class CoordinatorNode:
                 while True:
                     era = self._serving_or_raise(self._clock.monotonic_ns())
                     self._ids.skip_to(self.view.largest_id + 1)
+                    # Until `_compete` has begun this era, the allocator still has the window of an earlier one.
                     first = self._ids.take(count) if era == self._era else None
+                    # Ask for the next window before this one is used up, so that few requests have to wait.
                     if self._ids.next_fence() is not None:
                         self._kick.set()
                     if first is not None:
@@ -590,6 +660,8 @@ class CoordinatorNode:
         now = self._clock.monotonic_ns()
         era = self._serving_or_raise(now)
         first = self._take_timestamps(count, now) if era == self._era else None
+        # A reader must also wait until no store can date a write before its timestamp. If it has to, the timestamps
+        # that were just taken stay unused, which is harmless.
         if not for_writes:
             if now >= self._closed_until_ns and self._awaits_stores(now):
                 self._give_head_start(now)
@@ -602,17 +674,18 @@ class CoordinatorNode:
         """Allocate timestamps. After an outage this also gives the stores a head start over the clients."""
         first = self._tso.take(count, now_ns)
         if first is not None:
-            taken_era, taken_ns = self._taken
-            if taken_era == self._era:
-                resumed = now_ns - taken_ns > OUTAGE_NS
-            else:
+            if self._last_timestamp_era == self._era:
+                resumed = now_ns - self._last_timestamp_ns > OUTAGE_NS
+            else:  # The first timestamp of an era follows an outage, unless the lease has just been handed over.
                 resumed = self._inherited and now_ns - self._lease_released_ns > HAND_OVER_NS
             if resumed and self.view.stores:
                 self._give_head_start(now_ns)
-            self._taken = (self._era, now_ns)
+            self._last_timestamp_era = self._era
+            self._last_timestamp_ns = now_ns
         return first
 
     def _give_head_start(self, now_ns: int) -> None:
+        """Make clients wait for HEAD_START_NS, during which only stores get timestamps."""
         self._closed_until_ns = max(self._closed_until_ns, now_ns + HEAD_START_NS)
 
     def _awaits_stores(self, now_ns: int) -> bool:
@@ -620,7 +693,9 @@ class CoordinatorNode:
         if not self._inherited or now_ns - self._started_ns >= RECONNECT_NS:
             return False
         stores = self.view.truth.stores.values()
-        return any(one.state is not StoreState.TOMBSTONE and one.store_id not in self.view.stores for one in stores)
+        return any(
+            store.state is not StoreState.TOMBSTONE and store.store_id not in self.view.stores for store in stores
+        )
 
     @property
     def timestamp_fence(self) -> int:
@@ -631,26 +706,29 @@ class CoordinatorNode:
 
         Raises NotLeaseHolder, or DeadlineExceeded if no window could be fenced in time.
         """
-        found = self.try_tso(count, for_writes=for_writes)
-        if found is not None:
-            return found
-        self._write_leases.clients_waiting += not for_writes
+        allocated = self.try_tso(count, for_writes=for_writes)
+        if allocated is not None:
+            return allocated
+        readers = 0 if for_writes else 1
+        self._write_leases.clients_waiting += readers
         try:
             async with asyncio.timeout(timeout_s):
-                while found is None:
+                while allocated is None:
                     if self._wait_ns > 0 and not for_writes:
+                        # Write leases are in the way. Try again when a store releases one, or when all have ended.
                         with contextlib.suppress(TimeoutError):
                             async with asyncio.timeout(max(self._wait_ns / 1e9, 0.001)):
                                 await self._released.wait()
                     else:
+                        # The window is used up, or the era has none yet.
                         self._kick.set()
                         await self._changed.wait()
-                    found = self.try_tso(count, for_writes=for_writes)
+                    allocated = self.try_tso(count, for_writes=for_writes)
         except TimeoutError:
             raise DeadlineExceeded("no window of timestamps could be fenced in time") from None
         finally:
-            self._write_leases.clients_waiting -= not for_writes
-        return found
+            self._write_leases.clients_waiting -= readers
+        return allocated
 
     async def read_timestamp(
         self, count: int, hold_ms: int, client: str, *, timeout_s: float = 2.0, for_writes: bool = False
@@ -666,10 +744,10 @@ class CoordinatorNode:
 
     def try_read_timestamp(self, count: int, hold_ms: int, client: str) -> tuple[int, int] | None:
         """Like `read_timestamp`, but return None instead of waiting."""
-        found = self.try_tso(count)
-        if found is not None:
-            self._hold(found[0], hold_ms, client, self._clock.monotonic_ns())
-        return found
+        allocated = self.try_tso(count)
+        if allocated is not None:
+            self._hold(allocated[0], hold_ms, client, self._clock.monotonic_ns())
+        return allocated
 
     async def write_timestamp(self, count: int, lessee: Lessee, *, timeout_s: float = 2.0) -> tuple[int, int]:
         """Return (first timestamp, lease in milliseconds) for a store that dates its writes."""
@@ -678,8 +756,8 @@ class CoordinatorNode:
 
     def try_write_timestamp(self, count: int, lessee: Lessee) -> tuple[int, int] | None:
         """Like `write_timestamp`, but return None instead of waiting."""
-        found = self.try_tso(count, for_writes=True)
-        return None if found is None else (found[0], self._grant(lessee))
+        allocated = self.try_tso(count, for_writes=True)
+        return None if allocated is None else (allocated[0], self._grant(lessee))
 
     def _grant(self, lessee: Lessee) -> int:
         now = self._clock.monotonic_ns()
@@ -705,6 +783,7 @@ class CoordinatorNode:
         return (timestamp if self._hold(timestamp, hold_ms, client, now, renewal=True) else 0), era
 
     def _hold(self, timestamp: int, hold_ms: int, client: str, now_ns: int, *, renewal: bool = False) -> bool:
+        """Keep the versions that a reader at `timestamp` sees. Return False if they may be gone already."""
         held = self._safe_point.hold(timestamp, hold_ms, now_ns, client)
         if held and client:
             self._hold_records.hold(client, timestamp, hold_ms, now_ns, renewal=renewal)
@@ -744,6 +823,7 @@ class CoordinatorNode:
         )
 
     def _tell_successor(self, now_ns: int) -> None:
+        """Have the hold times appended at once if some hold outlasts those that a successor would find in the log."""
         announced = self._announced if self.view.truth.format_v4 else legacy.decode_holds(logical(self._tso.fence))
         if not announced.covers(self._safe_point.hold_times(now_ns)):
             self._kick.set()
@@ -768,10 +848,10 @@ class CoordinatorNode:
         now = self._clock.monotonic_ns()
         if not self._era or self.lease.serving(now) != self._era:
             return 0
-        found = self._take_timestamps(1, now)
-        if found is None:
+        timestamp = self._take_timestamps(1, now)
+        if timestamp is None:
             self._kick.set()
-        return found or 0
+        return timestamp or 0
 
     # -- truth --------------------------------------------------------------------------------------------------------
     async def publish(self, events: Sequence[RootEvent], *, timeout_s: float = 4.0) -> Published:
@@ -781,6 +861,7 @@ class CoordinatorNode:
             events, author=self.coordinator_id, time_ms=self._clock.time_ms(), timeout_s=timeout_s
         )
         token = appended.records[-1].token if appended.records else appended.state.last
+        # The caller's next route read should see its own events. They are durable anyway, so a timeout is no error.
         await self._until_seen(token.revision, 0.5)
         return Published(token, appended.already)
 
@@ -830,6 +911,8 @@ class CoordinatorNode:
             if self._silent_ns(store_id, now_ns) < STORE_SILENCE_NS or self.view.stall_of(store_id, now_ns):
                 raise PreconditionFailed(f"store {store_id} may still run, so it is not lost", hint="run this again")
             started = truth.incarnations[store_id]
+            # The next incarnation number fences off the store's process. Before cluster-v4 a start with a special token
+            # records the loss.
             if truth.format_v4:
                 fences.append(StoreLost(store_id, started.number + 1))
             else:
@@ -850,6 +933,7 @@ class CoordinatorNode:
 
         Only the lease holder returns operations.
         """
+        # 1. Refuse a process that no longer owns its store id.
         store = report.store
         known = self.view.truth.stores.get(store.store_id)
         if known is not None and known.state is StoreState.TOMBSTONE:
@@ -868,10 +952,14 @@ class CoordinatorNode:
                 f"store {store.store_id} was started again, at {known.address}",
                 hint="one process serves a store: this one, of an earlier start, has to end",
             )
+
+        # 2. Record the report. Every coordinator does, so that a standby knows the stores when it gets the lease.
         now = self._clock.monotonic_ns()
         if store.store_id not in self.view.stores and self._awaits_stores(now):
             self._give_head_start(now)
         self.view.store_heartbeat(report, now_ns=now, now_ms=self._clock.time_ms())
+
+        # 3. The lease holder ends the operations that have failed, and sends the pending and new ones.
         operations: list[Operation] = []
         era = self.lease.serving(now)
         if era:
@@ -912,21 +1000,21 @@ class CoordinatorNode:
 
     # -- routes -------------------------------------------------------------------------------------------------------
     def degraded(self) -> Degraded:
+        """Return the most serious problem of the control plane that this coordinator can see."""
         now = self._clock.monotonic_ns()
         silent_ns = now - self._heard_ns
+        lease = self.view.truth.lease
         if not self.view.known:
             return Degraded.ROOT_UNAVAILABLE
         if silent_ns > ROOT_SILENCE_NS:
-            known = self.view.truth.lease
-            lease_ms = known.lease_ttl_ms if known is not None else 0
+            lease_ms = lease.lease_ttl_ms if lease is not None else 0
             return Degraded.VIEW_ONLY if silent_ns > lease_ms * 1_000_000 else Degraded.ROOT_UNAVAILABLE
         if self.view.lag > LAGGING_REVISIONS:
             return Degraded.ROOT_LAGGING
-        lease = self.view.truth.lease
         if lease is None or not lease.confirmed or lease.released:
             return Degraded.COORDINATOR_DEGRADED
         if lease.era == self._era and not self.lease.serving(now):
-            return Degraded.COORDINATOR_DEGRADED
+            return Degraded.COORDINATOR_DEGRADED  # The log still names this coordinator, but its time has run out.
         return Degraded.HEALTHY
 
     def catch_up(self) -> CatchUp:
@@ -951,6 +1039,7 @@ class CoordinatorNode:
             state = await self._root.snapshot(linearizable=True, without_catalog=True, timeout_s=timeout_s)
             self.view.heard_of(state.last)
             needed = max(needed, state.last.revision)
+        # An empty log never reaches revision 1, but its state may have arrived during the wait.
         if not self.view.known and not await self._until_seen(max(needed, 1), timeout_s) and not self.view.known:
             raise Unavailable("this coordinator has not heard from any meta-root yet")
         if self.view.served.revision < needed and not await self._until_seen(needed, timeout_s):

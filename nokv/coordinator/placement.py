@@ -59,6 +59,7 @@ class Candidate:
 
     @property
     def takes(self) -> bool:
+        """True if the store may get new replicas, provided that it has room."""
         return self.live and not self.leaves
 
     @property
@@ -69,8 +70,9 @@ class Candidate:
     @property
     def departure(self) -> str:
         """The reason why the replicas on this store do not stay."""
-        state = "gone" if self.gone else "leaving" if self.leaves else "nearly full"
-        return f"store {self.store_id} is {state}"
+        if self.gone:
+            return f"store {self.store_id} is gone"
+        return f"store {self.store_id} is {'leaving' if self.leaves else 'nearly full'}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +85,7 @@ class Move:
 
     @classmethod
     def of_replica(cls, region: Region, source: int, target: int, reason: str) -> Move:
+        """Return the move that replaces the voter on `source` with one on `target`."""
         return cls(region, region.voter_stores() - {source} | {target}, reason)
 
 
@@ -114,21 +117,32 @@ def needed_move(
     voters = region.voter_stores()
     learners = region.stores() - voters
     if automatic:
-        if len(voters) == 1 < wanted and region.epoch.conf_version == RegionEpoch().conf_version:
+        if len(voters) == 1 and wanted > 1 and region.epoch.conf_version == RegionEpoch().conf_version:
             return None  # a promoted directory gets its first replicas from `nokv migrate expand`
         if len(voters) < wanted and not abandoned:
             return None  # an operator may be adding or replacing replicas
         if (learners or len(voters) > wanted) and not settled:
             return None
-    leaving = {one for one in voters if candidates[one].leaves or (automatic and not candidates[one].stays)}
-    stores = set(voters) | {one for one in learners if not _obstacle(candidates[one], weight, automatic=automatic)}
+
+    # 1. Start from the voters, and from the learners that may become voters, because their data is already there.
+    leaving = {voter for voter in voters if candidates[voter].leaves or (automatic and not candidates[voter].stays)}
+    stores = set(voters)
+    stores.update(learner for learner in learners if not _obstacle(candidates[learner], weight, automatic=automatic))
+
+    # 2. Add stores until enough of them stay, or until no store can take a replica.
     while len(stores - leaving) < wanted:
         target = best_target(stores - leaving, candidates, weight, successor=successor, preferred=preferred)
         if target is None or target.store_id in stores:
             break
         stores.add(target.store_id)
-    while len(stores) > wanted and (choices := stores if automatic else stores & leaving):
-        stores.remove(max(choices, key=lambda one: _uselessness(one, stores, voters, candidates)))
+
+    # 3. Give up only the surplus, so a leaving store keeps its replica as long as it has no replacement.
+    while len(stores) > wanted:
+        removable = stores if automatic else stores & leaving
+        if not removable:
+            break
+        stores.remove(max(removable, key=lambda store_id: _uselessness(store_id, stores, voters, candidates)))
+
     if stores == voters and not learners:
         return spreading_move(region, candidates, weight) if automatic and not leaving else None
     if leaving:
@@ -159,23 +173,21 @@ def balancing_move(region: Region, weight: int, candidates: Mapping[int, Candida
     """
     members = [peer.store_id for peer in region.peers]
     crowding = _crowding(candidates, members)
-    best: tuple[int, int, int] | None = None
+    best: Move | None = None
+    best_gap = -1
     for target in candidates.values():
         if not target.has_room(weight) or target.store_id in members:
             continue
-        for source in members:
-            gap = candidates[source].load - target.load
-            if 2 * gap < 3 * weight or gap < slack or (best is not None and gap <= best[0]):
+        for source in (candidates[store_id] for store_id in members):
+            # The move changes the gap by twice the weight. A gap below 1.5 times the weight is not worth a copy.
+            gap = source.load - target.load
+            if 2 * gap < 3 * weight or gap < slack or gap <= best_gap:
                 continue
-            if _crowding(candidates, [target.store_id if one == source else one for one in members]) <= crowding:
-                best = (gap, source, target.store_id)
-    if best is None:
-        return None
-    _, giver, taker = best
-    reason = (
-        f"store {giver} has {_megabytes(candidates[giver])} MB, store {taker} has {_megabytes(candidates[taker])} MB"
-    )
-    return Move.of_replica(region, giver, taker, reason)
+            moved = [target.store_id if member == source.store_id else member for member in members]
+            if _crowding(candidates, moved) <= crowding:
+                reason = f"{_describe_load(source)}, {_describe_load(target)}"
+                best, best_gap = Move.of_replica(region, source.store_id, target.store_id, reason), gap
+    return best
 
 
 def following_move(
@@ -190,6 +202,8 @@ def following_move(
         return None
     (source,), (target,) = members - stores, stores - members
     above, below = candidates[source].load - mean, mean - candidates[target].load
+    # A store gets closer to the mean only if it is more than half the weight away from it. Their gap must also be as
+    # large as `balancing_move` requires.
     if 2 * min(above, below) <= weight or above + below < max(slack, 3 * weight // 2):
         return None
     if not may_replace(members, source, target, candidates, weight):
@@ -236,7 +250,7 @@ def best_target(
         named = candidates.get(successor)
         return named if named is not None and named.takes and named.disk.holds(named.arriving + weight) else None
     staying = members - {replaced}
-    free = [one for one in candidates.values() if one.has_room(weight) and one.store_id not in members]
+    free = [store for store in candidates.values() if store.has_room(weight) and store.store_id not in members]
 
     def rank(candidate: Candidate) -> tuple[tuple[int, int], bool, int, int]:
         store_id = candidate.store_id
@@ -248,14 +262,15 @@ def best_target(
 def spreading_move(region: Region, candidates: Mapping[int, Candidate], weight: int) -> Move | None:
     """Return a move that spreads a region over more zones or machines, or None if there is none."""
     members = region.voter_stores()
-    now = _crowding(candidates, members)
-    if now == (len(members), len(members)):
+    crowding = _crowding(candidates, members)
+    # This is the best possible score: each replica has a zone and a machine of its own.
+    if crowding == (len(members), len(members)):
         return None
     for store_id in sorted(members, key=lambda store_id: (-candidates[store_id].load, store_id)):
         target = best_target(members, candidates, weight, replaced=store_id)
         if target is None:
             return None
-        if _crowding(candidates, members - {store_id} | {target.store_id}) < now:
+        if _crowding(candidates, members - {store_id} | {target.store_id}) < crowding:
             crowded, emptier = _zone(candidates[store_id]), _zone(target)
             if crowded == emptier:
                 crowded, emptier = _host(candidates[store_id]), _host(target)
@@ -307,6 +322,7 @@ def _crowding(candidates: Mapping[int, Candidate], store_ids: Iterable[int]) -> 
 
 
 def _clustering(places: Iterable[str]) -> int:
+    """Return the sum of the squared numbers of stores in each place, which is lowest for an even spread."""
     return sum(count * count for count in Counter(places).values())
 
 
@@ -319,5 +335,5 @@ def _host(candidate: Candidate) -> str:
     return f"host {candidate.host}" if candidate.host else f"store {candidate.store_id}"
 
 
-def _megabytes(candidate: Candidate) -> str:
-    return f"{candidate.load / 1e6:,.0f}"
+def _describe_load(candidate: Candidate) -> str:
+    return f"store {candidate.store_id} has {candidate.load / 1e6:,.0f} MB"

@@ -87,32 +87,33 @@ class _Plan:
         self.work = dict.fromkeys(candidates, 0.0)
         self._candidates = candidates
         self._hosted: dict[int, list[BusyRegion]] = {}
-        for one in sorted(busy, key=lambda one: (-one.load, one.region.region_id)):
-            for peer in one.region.peers:
-                self.work[peer.store_id] += one.load
-                self._hosted.setdefault(peer.store_id, []).append(one)
-        self._targets = [one for one in percent if candidates[one].takes and percent[one] < GATHERED_PERCENT]
+        for busy_region in sorted(busy, key=lambda busy_region: (-busy_region.load, busy_region.region.region_id)):
+            for peer in busy_region.region.peers:
+                self.work[peer.store_id] += busy_region.load
+                self._hosted.setdefault(peer.store_id, []).append(busy_region)
+        self._targets = [store for store in percent if candidates[store].takes and percent[store] < GATHERED_PERCENT]
 
     def relieve(self, source: int) -> None:
+        """Relocate those of the store's busiest regions for which a better store exists."""
         hosted = self._hosted[source]
         load_min = self.work[source] / len(hosted) / 2  # Moving a quiet region would cost more than it relieves.
-        hosted = [one for one in hosted[:EXAMINED_MAX] if one.load >= load_min]
-        for one in hosted:
-            if self._is_free(one) and (moves := self._moves(one, source)):
-                self._add(Relocation(one.region, moves), one.load)
+        hosted = [busy for busy in hosted[:EXAMINED_MAX] if busy.load >= load_min]
+        for busy in hosted:
+            if self._is_free(busy) and (moves := self._moves(busy, source)):
+                self._add(Relocation(busy.region, moves), busy.load)
 
-    def _is_free(self, one: BusyRegion) -> bool:
-        return one.movable and one.region.region_id not in self.relocations
+    def _is_free(self, busy: BusyRegion) -> bool:
+        return busy.movable and busy.region.region_id not in self.relocations
 
-    def _moves(self, one: BusyRegion, first: int) -> tuple[tuple[int, int], ...]:
+    def _moves(self, busy: BusyRegion, first: int) -> tuple[tuple[int, int], ...]:
         """Find a better store for each replica of a region. Return no move if there is none for `first`."""
-        members = {peer.store_id for peer in one.region.peers}
+        members = {peer.store_id for peer in busy.region.peers}
         targets = sorted(set(self._targets) - members, key=lambda store_id: (self.work[store_id], store_id))
         moves = []
         for source in (first, *sorted(members - {first})):
             for target in targets:
-                gains = self.work[target] + one.load <= (1 - GAIN_MIN) * self.work[source]
-                if gains and may_replace(members, source, target, self._candidates, one.weight):
+                gains = self.work[target] + busy.load <= (1 - GAIN_MIN) * self.work[source]
+                if gains and may_replace(members, source, target, self._candidates, busy.weight):
                     moves.append((source, target))
                     members = members - {source} | {target}
                     break
@@ -160,6 +161,7 @@ class Relief:
         `movable` are the regions that have no other change to make. A move is repeated until it has begun.
         `joining` are parts that are about to become one region, and must not be scattered.
         """
+        # The averages are exponential. The newest reports weigh more the longer ago the last call was.
         fresh = 1 - math.exp(-min(1, (now_ns - self._observed_ns) / SMOOTHING_NS))
         self._observed_ns = now_ns
         self._observe_stores(view, candidates, fresh, now_ns)
@@ -175,8 +177,8 @@ class Relief:
             self._follow(view, now_ns)
         return [
             move
-            for one, _ in self._running
-            if one.region.region_id in movable and (move := _next_move(one, candidates, weights))
+            for relocation, _ in self._running
+            if relocation.region.region_id in movable and (move := _next_move(relocation, candidates, weights))
         ]
 
     def _observe_stores(
@@ -245,12 +247,13 @@ def _remainder(relocation: Relocation, view: ClusterView) -> Relocation | None:
     """Return the part of a relocation that is still to be done, or None."""
     whole = relocation.whole or relocation
     for part in _parts(whole, view):
-        if moves := tuple(move for move in whole.moves if part.peer_on(move[0]) is not None):
+        if moves := tuple((source, target) for source, target in whole.moves if part.peer_on(source) is not None):
             return Relocation(part, moves, whole)
     return None
 
 
 def _parts(relocation: Relocation, view: ClusterView) -> Iterable[Region]:
+    """Return the regions that now cover the planned range. A large region is split as it moves."""
     planned = (relocation.whole or relocation).region
     return view.truth.ranges.overlapping(planned.start_key, planned.end_key)
 

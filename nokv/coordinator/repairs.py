@@ -85,25 +85,25 @@ def wanted_replicas(
     most = max(counts, default=1)
     if _is_moving(most) and most - 1 in counts:
         most -= 1
-    if not option and max(most, USUAL_REPLICAS) <= rooted <= sum(not one.removed for one in candidates.values()):
+    if not option and max(most, USUAL_REPLICAS) <= rooted <= sum(not store.removed for store in candidates.values()):
         return rooted, Basis.ROOTED
-    usable = sum(one.takes for one in candidates.values())
-    leaving = [one for one in candidates.values() if one.leaves and not one.removed]
-    only_copies_move = most == 1 and any(one.replica_count for one in leaving)
+    usable = sum(store.takes for store in candidates.values())
+    leaving = [store for store in candidates.values() if store.leaves and not store.removed]
+    only_copies_move = most == 1 and any(store.replica_count for store in leaving)
     if most == 1 and option != 1 and not only_copies_move and empty_stores(candidates):
         return option or min(usable, USUAL_REPLICAS), Basis.EMPTY_STORES  # A migration or a recovery is unfinished.
     if option:
         return option, Basis.OPTION
     if 1 < most < USUAL_REPLICAS and leaving:
         return USUAL_REPLICAS, Basis.LEAVING_STORE
-    if most < USUAL_REPLICAS <= usable and not only_copies_move and any(one.removed for one in candidates.values()):
+    if most < USUAL_REPLICAS <= usable and not only_copies_move and any(store.removed for store in candidates.values()):
         return USUAL_REPLICAS, Basis.REMOVED_STORE
     return most, Basis.OTHER_REGIONS
 
 
 def empty_stores(candidates: Mapping[int, Candidate]) -> list[int]:
     """Return the ids of the stores that could take replicas, and have none."""
-    return sorted(one.store_id for one in candidates.values() if one.takes and not one.replica_count)
+    return sorted(store.store_id for store in candidates.values() if store.takes and not store.replica_count)
 
 
 def voter_counts(regions: Iterable[Region], candidates: Mapping[int, Candidate]) -> set[int]:

@@ -125,7 +125,7 @@ class SafePoint:
 
         The positions that the predecessor has held are unknown, and count from the beginning of this era.
         """
-        oldest = min((one.after_ts for one in self._positions.current(now_ns)), default=newest)
+        oldest = min((position.after_ts for position in self._positions.current(now_ns)), default=newest)
         known_s = max(0, physical_ms(newest) - physical_ms(oldest)) // 1000
         if self._has_inherited_watchers and now_ns < self._silent_until_ns:
             return max(known_s, _steps(now_ns - self._began_ns, 1))
@@ -153,9 +153,9 @@ class SafePoint:
         oldest = self._holds.oldest(now_ns)
         for_readers = max(self.range_safe_points.timestamp, newest if oldest is None else min(newest, oldest))
         self.range_safe_points = RangeSafePoints(
-            for_readers, tuple(one for one in positions if one.after_ts < for_readers)
+            for_readers, tuple(position for position in positions if position.after_ts < for_readers)
         )
-        self.value = min((one.after_ts for one in self.range_safe_points.kept), default=for_readers)
+        self.value = min((position.after_ts for position in self.range_safe_points.kept), default=for_readers)
         return self.value
 
 

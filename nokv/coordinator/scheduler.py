@@ -42,12 +42,17 @@ EXAMINED_MAX = 256
 ERA_SHIFT = 32
 """An operation's id has its era above this many bits of a counter, so no successor repeats an id."""
 COOLDOWNS_MAX = 10_000
+"""When more regions than this have a cooldown of their leader, those that have ended are removed."""
+LEADER_GAP_MIN = 2
+"""A leader moves only to a store that leads this many regions fewer. A difference of one would just be reversed."""
 HEARD_WITHIN_NS = 6_000_000_000
 """A store that has been silent for longer gets no leaders."""
 PLAN_NS, PLAN_IDLE_NS = 500_000_000, 3_000_000_000
 """The intervals for planning replica moves: while a move is running, and while none is."""
 STEP_DEADLINE_MS = 30_000
+"""The deadline of one step of a replica's move."""
 REFUSED_COOLDOWN_NS = 5_000_000_000
+"""The pause before a step of a move that the store has rejected is tried again."""
 THROTTLED_COOLDOWN_NS = 2_000_000_000
 """The pause before a transfer that the store has throttled is tried again."""
 LOAD_COOLDOWN_NS = 15_000_000_000
@@ -102,15 +107,15 @@ class Scheduler:
         self.deadline_ns = deadline_ms * 1_000_000
         self.cooldown_ns = cooldown_ms * 1_000_000
         self.issued = 0
-        self.ended: dict[str, int] = {}
+        self.ended: dict[str, int] = {}  # outcome -> the number of operations that have ended with it
         self._planner = ReplicaPlanner(replicas=replicas, grace_ms=grace_ms)
         self._plan_at_ns = 0
-        self._loads_at_ns = 0
+        self._loads_at_ns = 0  # from then on, the reported loads show the effect of the last leader transfer
         self._saturation = Saturation()
         self._trial = SpreadTrial()
         self._trial_stores: set[int] = set()  # the stores whose reports the trial compares
         self._era = 0
-        self._next = 0
+        self._next = 0  # the counter in the last id of this era
         self._dropped = 0  # the operations that were still pending when their era ended
         self._pending: dict[int, Operation] = {}  # by region
         self._leader_cooldowns: dict[int, int] = {}  # region -> until when its leader must not move
@@ -187,13 +192,13 @@ class Scheduler:
     def _end(self, operation: Operation, outcome: str, now_ns: int) -> None:
         del self._pending[operation.region_id]
         self.ended[outcome] = self.ended.get(outcome, 0) + 1
-        if operation.kind == TRANSFER_LEADER:
-            self._loads_at_ns = now_ns + LOAD_COOLDOWN_NS
         if operation.step is not None:
             self._plan_at_ns = 0  # plan this region's next step, or another region's move, at once
-        if outcome != "expired" and operation.kind == TRANSFER_LEADER:
-            cooldown_ns = THROTTLED_COOLDOWN_NS if outcome == "throttled" else self.cooldown_ns
-            self._leader_cooldowns[operation.region_id] = now_ns + cooldown_ns
+        if operation.kind == TRANSFER_LEADER:
+            self._loads_at_ns = now_ns + LOAD_COOLDOWN_NS
+            if outcome != "expired":
+                cooldown_ns = THROTTLED_COOLDOWN_NS if outcome == "throttled" else self.cooldown_ns
+                self._leader_cooldowns[operation.region_id] = now_ns + cooldown_ns
         if len(self._leader_cooldowns) > COOLDOWNS_MAX:
             self._leader_cooldowns = {
                 region: until for region, until in self._leader_cooldowns.items() if until > now_ns
@@ -240,7 +245,8 @@ class Scheduler:
         return min(self.burst, self.pending_max - len(self._pending_at(store_id)))
 
     def _plan_replicas(self, view: ClusterView, now_ns: int, now_ms: int) -> None:
-        under_way = {region_id for region_id, one in self._pending.items() if one.step is not None}
+        """Begin the next steps of the replica moves in the whole cluster, and decide when to plan again."""
+        under_way = {region_id for region_id, operation in self._pending.items() if operation.step is not None}
         for planned in self._planner.plan(view, under_way, now_ns):
             region, step = planned.region, planned.step
             if region.region_id in self._pending or self._move_cooldowns.get(region.region_id, 0) > now_ns:
@@ -257,24 +263,25 @@ class Scheduler:
         limit_ns = STEP_DEADLINE_MS * 1_000_000 if move else self.deadline_ns
         self._next += 1
         self._pending[region.region_id] = Operation(
-            (self._era << ERA_SHIFT) | self._next,
-            step.kind,
-            region.region_id,
-            source,
-            step.store_id,
-            step.peer_id,
-            self._era,
-            now_ns + limit_ns,
-            now_ms + limit_ns // 1_000_000,
-            now_ms,
-            step.reason,
-            step if move else None,
-            region.epoch.conf_version if move else 0,
+            operation_id=(self._era << ERA_SHIFT) | self._next,
+            kind=step.kind,
+            region_id=region.region_id,
+            source_store=source,
+            target_store=step.store_id,
+            target_peer_id=step.peer_id,
+            era=self._era,
+            deadline_ns=now_ns + limit_ns,
+            deadline_ms=now_ms + limit_ns // 1_000_000,
+            since_ms=now_ms,
+            reason=step.reason,
+            step=step if move else None,
+            conf_version=region.epoch.conf_version if move else 0,
         )
         self.issued += 1
 
     # -- leaders ------------------------------------------------------------------------------------------------------
     def _balance(self, source: int, unfit: str, view: ClusterView, now_ns: int, now_ms: int) -> None:
+        """Start the leader transfers of the store `source`. `unfit` is the reason why it must give up all, or ""."""
         led = view.leaders.get(source)
         if not led:
             return
@@ -282,6 +289,9 @@ class Scheduler:
         self._follow_trial(source, counts, view, now_ns, now_ms)
         if self._planner.relief.holds_leaders(now_ns) and not (unfit or self.spread_leaders):
             return  # A transfer would interrupt the copies, and the leaders are about to move with their replicas.
+
+        # 1. While nothing calls for spreading, busy leaders gather. That needs every store's use of its processor,
+        # which early releases do not report.
         spreads = self._saturation.spreads(now_ns) and self._trial.allows_spreading(now_ns)
         if not (unfit or self.spread_leaders or spreads):
             reported = {store_id: view.stores[store_id].report.cpu_percent for store_id in counts}
@@ -289,26 +299,30 @@ class Scheduler:
             if len(cpu_percent) == len(reported):
                 self._gather(source, cpu_percent, view, now_ns, now_ms)
                 return
-        if not unfit and counts.get(source, 0) - min(counts.values(), default=0) < 2:
+
+        # 2. Once the numbers of leaders are even, only their load is left to balance.
+        if not unfit and counts.get(source, 0) - min(counts.values(), default=0) < LEADER_GAP_MIN:
             self._balance_load(source, counts, view, now_ns, now_ms)
             return
-        new = 0
+
+        # 3. Otherwise hand leaders over to the stores that have the fewest.
         room = self._room(source)
         for region_id in list(islice(led, EXAMINED_MAX)):
-            if new >= room:
+            if room <= 0:
                 return
             led[region_id] = led.pop(region_id)  # the next heartbeat starts with the unexamined regions
             region = view.truth.region(region_id)
-            found = None if region is None else self._target(region, source, unfit, counts, view, now_ns)
-            if region is None or found is None:
+            transfer = None if region is None else self._target(region, source, unfit, counts, view, now_ns)
+            if region is None or transfer is None:
                 continue
             self._add_to_trial(region_id, source, view)
-            self._begin(region, source, found, now_ns, now_ms)
-            new += 1
+            self._begin(region, source, transfer, now_ns, now_ms)
+            room -= 1
             counts[source] = counts.get(source, 0) - 1
-            counts[found.store_id] += 1
+            counts[transfer.store_id] += 1
 
     def _add_to_trial(self, region_id: int, source: int, view: ClusterView) -> None:
+        """Note where a busy leader was before it is spread, so that it can go back if that does harm."""
         if not self.spread_leaders and source in self._trial_stores and region_id in view.busy.get(source, ()):
             self._trial.moves(region_id, source, self._trial_reports(view))
 
@@ -342,12 +356,14 @@ class Scheduler:
             and now_ns - view.regions[region_id].since_ns >= SETTLED_NS
             and self._may_move(region, view, now_ns)
         ]
-        for one in gather_steps(source, led, loads, cpu_percent, self.burst):
-            self._begin(one.region, one.source, one.step, now_ns, now_ms)
+        for transfer in gather_steps(source, led, loads, cpu_percent, self.burst):
+            self._begin(transfer.region, transfer.source, transfer.step, now_ns, now_ms)
 
     def _loads_are_known(self, now_ns: int) -> bool:
         """Return True if no leader transfer is in progress, and the reports already show the effect of the last one."""
-        return now_ns >= self._loads_at_ns and all(one.kind != TRANSFER_LEADER for one in self._pending.values())
+        return now_ns >= self._loads_at_ns and all(
+            operation.kind != TRANSFER_LEADER for operation in self._pending.values()
+        )
 
     def _balance_load(self, source: int, counts: dict[int, int], view: ClusterView, now_ns: int, now_ms: int) -> None:
         """Start one transfer or exchange that balances the load, unless a leader transfer is in progress."""
@@ -365,9 +381,9 @@ class Scheduler:
                 if region is not None and self._may_move(region, view, now_ns)
             ]
 
-        for one in load_steps(source, counts, loads, led_by):
-            self._add_to_trial(one.region.region_id, one.source, view)
-            self._begin(one.region, one.source, one.step, now_ns, now_ms)
+        for transfer in load_steps(source, counts, loads, led_by):
+            self._add_to_trial(transfer.region.region_id, transfer.source, view)
+            self._begin(transfer.region, transfer.source, transfer.step, now_ns, now_ms)
 
     def _may_move(self, region: Region, view: ClusterView, now_ns: int) -> bool:
         region_id, truth = region.region_id, view.truth
@@ -398,7 +414,7 @@ class Scheduler:
             return None
         others = [peer for peer in region.voters() if peer.store_id != source and peer.store_id in counts]
         best = min(others, key=lambda peer: (counts[peer.store_id], peer.store_id), default=None)
-        if best is None or (not unfit and counts.get(source, 0) - counts[best.store_id] < 2):
+        if best is None or (not unfit and counts.get(source, 0) - counts[best.store_id] < LEADER_GAP_MIN):
             return None
         state = unfit or f"leads {counts.get(source, 0)} regions"
         reason = f"store {source} {state}, store {best.store_id} leads {counts[best.store_id]}"

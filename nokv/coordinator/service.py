@@ -58,11 +58,16 @@ from nokv.timestamps import physical_ms
 __all__ = ["CoordinatorService"]
 
 SCAN_ROUTES_MAX = 10_000
+"""Maximum number of routes in one answer. The caller continues after the last one."""
 WINDOW_WAIT_S = 2.0
+"""Maximum time for which a call waits for a window of ids or timestamps."""
 STORE_WAIT_S = 0.7 * ATTEMPT_S_MAX
 """A store waits this long for a window. The error must reach it before it considers this server dead."""
 RELAY_CHECK_S = 0.05
+"""While a standby waits for a relayed request, it checks this often whether the lease has moved."""
 REPORTS_MAX = 10_000
+"""Maximum number of regions in one heartbeat. A larger one is refused."""
+# Answers for operators list at most this many operations and holds, and cut off the name of a client at this length.
 OPERATIONS_MAX = 1_000
 HOLDS_MAX = 1_000
 CLIENT_CHARS_MAX = 200
@@ -87,21 +92,27 @@ def _timeout_s(context: Context) -> float:
 
 
 def _client_name(request: pb.TsoRequest, context: Context) -> str:
-    """Return the name of the client that wants a timestamp. Only another coordinator may name one except itself."""
+    """Return the name of the client that wants a timestamp. Only a cluster's own process may name another."""
     if request.client and caller_of(context).may(Role.NODE):
         return request.client[:CLIENT_CHARS_MAX]
     return client_of(context)
 
 
 def _freshness(value: int) -> Freshness:
-    found = _FRESHNESS.get(value)
-    if found is None:
+    if value not in _FRESHNESS:
         raise UsageError(f"unknown freshness {value}")
-    return found
+    return _FRESHNESS[value]
 
 
 @reports_errors(_abort)
 class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
+    """The methods of the service, which proto/nokv/pb/coordinator.proto documents.
+
+    `reports_errors` turns a NoKVError of a unary method into a gRPC status. The two streams do that themselves. Their
+    messages are frequent, so each is first offered to a plain function (`take_directly`), which answers without waking
+    a task. Only a request that has to wait or that fails reaches the stream's loop.
+    """
+
     def __init__(
         self,
         node: CoordinatorNode,
@@ -162,27 +173,29 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         await self._ensure(request)
         limit = min(request.limit or SCAN_ROUTES_MAX, SCAN_ROUTES_MAX)
         routes = self._node.view.scan(request.start_key, request.end_key, limit)
-        return pb.ScanRegionsResponse(routes=[route_to_pb(r) for r in routes], view=self._info(request.freshness))
+        return pb.ScanRegionsResponse(
+            routes=[route_to_pb(route) for route in routes], view=self._info(request.freshness)
+        )
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     async def StoreHeartbeat(self, request: pb.StoreHeartbeatRequest, context: Context) -> pb.StoreHeartbeatResponse:
         if self._discovery is not None:
-            self._discovery.heard_of(one.address for one in request.reached.answered if one.at_advertised)
+            self._discovery.heard_of(rival.address for rival in request.reached.answered if rival.at_advertised)
         contact = contact_from_pb(request, self._node.coordinator_id, holder=self._node.is_named_holder())
         self._node.fitness.heard_store(request.store.store_id, contact)
         timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
+
         truth = self._node.view.truth
-        moved = truth.membership_epoch > request.membership_epoch
+        stores_changed = truth.membership_epoch > request.membership_epoch
         safe_point = self._node.safe_point()
+        by_range = self._node.range_safe_points  # It says more than `safe_point` only if watchers keep some ranges.
         return pb.StoreHeartbeatResponse(
             timestamp=timestamp,
             timestamp_fence=self._node.timestamp_fence if timestamp else 0,
-            operations=[operation_to_pb(o) for o in operations],
+            operations=[operation_to_pb(operation) for operation in operations],
             safe_point=safe_point,
-            horizon=range_safe_points_to_pb(self._node.range_safe_points)
-            if safe_point and self._node.range_safe_points.kept
-            else None,
-            stores=[store_to_pb(store) for store in truth.stores.values()] if moved else (),
+            horizon=range_safe_points_to_pb(by_range) if safe_point and by_range.kept else None,
+            stores=[store_to_pb(store) for store in truth.stores.values()] if stores_changed else (),
             membership_epoch=truth.membership_epoch,
             view=self._node.view_id,
             lost_starts=self._node.view.lost_starts(),
@@ -197,10 +210,10 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def RegionHeartbeat(self, request: pb.RegionHeartbeatRequest, context: Context) -> pb.RegionHeartbeatResponse:
         if len(request.regions) > REPORTS_MAX:
             raise UsageError(f"a heartbeat reports at most {REPORTS_MAX:,} regions, not {len(request.regions):,}")
-        for one in request.regions:
-            region, leader = region_from_pb(one.region), peer_from_pb(one.leader)
-            measured = one.used_bytes, one.keys, one.reads_per_s, one.writes_per_s, one.unmeasured
-            self._node.region_heartbeat(LeaderReport(region, leader, one.term, one.applied_index, *measured))
+        for report in request.regions:
+            region, leader = region_from_pb(report.region), peer_from_pb(report.leader)
+            measured = report.used_bytes, report.keys, report.reads_per_s, report.writes_per_s, report.unmeasured
+            self._node.region_heartbeat(LeaderReport(region, leader, report.term, report.applied_index, *measured))
         return pb.RegionHeartbeatResponse()
 
     # -- ids and timestamps -------------------------------------------------------------------------------------------
@@ -216,18 +229,21 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             else:
                 first, era = await self._hold_for_reader(request, context)
         except NotLeaseHolder as error:
+            # The client has asked for a relay, because it may be cut off from the lease holder.
             if request.relay and error.address and (answer := await self._relay(request, error.address, context)):
                 return answer
             raise
         return pb.TsoResponse(first=first, count=request.count or 1, era=era)
 
     async def _hold_for_reader(self, request: pb.TsoRequest, context: Context) -> tuple[int, int]:
+        """Renew the hold of `request.held`, or else allocate and hold new timestamps. Return (timestamp, era)."""
         client = _client_name(request, context)
         if request.held:
             return self._node.renew_hold(request.held, request.hold_ms, client)
         return await self._new_timestamps(request, client, context)
 
     async def _hold_for_watcher(self, request: pb.TsoRequest, context: Context) -> tuple[int, int]:
+        """Hold a watcher's position, which for a new watcher is a new timestamp. Return (position, era)."""
         ranges = watched_from_pb(request)
         self._node.suspend_write_leases(request.hold_ms)
         first = request.held
@@ -244,7 +260,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     async def _relay(self, request: pb.TsoRequest, holder: str, context: Context) -> pb.TsoResponse | None:
         """Return the answer of the lease holder at `holder`, or None if it gives none or loses the lease first."""
-        request.relay = False
+        request.relay = False  # Two standbys with different views must not pass it back and forth.
         request.client = client_of(context)
         ask = method(self._channels.get(holder), pb.DESCRIPTOR, "Coordinator", "GetTimestamp")
         call = asyncio.ensure_future(ask(request, timeout=_timeout_s(context)))
@@ -278,12 +294,12 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         """Answer a request at once. Return False to leave it to `Tso`, which waits or reports the error."""
         count = request.count or 1
         try:
-            found = self._node.try_read_timestamp(count, request.hold_ms, client)
+            allocated = self._node.try_read_timestamp(count, request.hold_ms, client)
         except NoKVError:
             return False
-        if found is None:
+        if allocated is None:
             return False
-        first, era = found
+        first, era = allocated
         return bool(context.write_now(pb.TsoResponse(first=first, count=count, era=era)))
 
     async def DateWrites(
@@ -307,10 +323,13 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             return True
         lessee.wanted_ms = request.lease_ms
         try:
-            found = self._node.try_write_timestamp(request.count, lessee)
+            allocated = self._node.try_write_timestamp(request.count, lessee)
         except NoKVError:
             return False
-        return found is not None and bool(context.write_now(pb.DateWritesResponse(first=found[0], lease_ms=found[1])))
+        if allocated is None:
+            return False
+        first, lease_ms = allocated
+        return bool(context.write_now(pb.DateWritesResponse(first=first, lease_ms=lease_ms)))
 
     # -- truth --------------------------------------------------------------------------------------------------------
     async def PutStore(self, request: pb.PutStoreRequest, context: Context) -> pb.PutStoreResponse:
@@ -327,19 +346,21 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def AssessRootEvent(
         self, request: pb.AssessRootEventRequest, context: Context
     ) -> root_pb2.RootAssessResponse:
-        found = await self._node.assess(events_from_pb(request.events), expected_revision=request.expected_revision)
-        return assessment_to_pb(found)
+        assessment = await self._node.assess(
+            events_from_pb(request.events), expected_revision=request.expected_revision
+        )
+        return assessment_to_pb(assessment)
 
     async def ListTransitions(self, request: pb.ListTransitionsRequest, context: Context) -> pb.ListTransitionsResponse:
         await self._node.ensure(_freshness(request.freshness))
         if request.phase and request.phase not in _PHASES:
             raise UsageError(f"unknown phase {request.phase[:64]!r}", hint=f"one of {', '.join(_PHASES)}")
-        found = [
+        matching = [
             transition_to_pb(change, source)
             for change, source in self._node.view.transitions()
             if request.region_id in (0, change.region_id) and request.phase in ("", change.phase.value)
         ]
-        return pb.ListTransitionsResponse(transitions=found, view=self._info(request.freshness))
+        return pb.ListTransitionsResponse(transitions=matching, view=self._info(request.freshness))
 
     async def RemoveRegion(self, request: pb.RemoveRegionRequest, context: Context) -> pb.RemoveRegionResponse:
         await self._node.remove_region(request.region_id)
@@ -385,18 +406,16 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def ListStores(self, request: pb.ListStoresRequest, context: Context) -> pb.ListStoresResponse:
         await self._node.ensure(Freshness.BEST_EFFORT)
         view, now = self._node.view, self._clock.monotonic_ns()
-        stores = [
-            store_view_to_pb(
-                store, view.store_state(store, now), view.stores.get(store_id), view.truth.incarnations.get(store_id)
-            )
-            for store_id, store in sorted(view.truth.stores.items())
-        ]
-        for message in stores:
-            message.drains = view.drains(message.store.store_id)
-            message.slow_disk = view.slow_disk(message.store.store_id)
-            message.stall = view.stall_of(message.store.store_id, now)
-            if (seen := view.stores.get(message.store.store_id)) is not None:
+        stores = []
+        for store_id, store in sorted(view.truth.stores.items()):
+            seen = view.stores.get(store_id)
+            message = store_view_to_pb(store, view.store_state(store, now), seen, view.truth.incarnations.get(store_id))
+            message.drains = view.drains(store_id)
+            message.slow_disk = view.slow_disk(store_id)
+            message.stall = view.stall_of(store_id, now)
+            if seen is not None:
                 message.silent_ms = max(now - seen.seen_ns, 0) // 1_000_000
+            stores.append(message)
         return pb.ListStoresResponse(stores=stores, view=self._info())
 
     # -- diagnostics ---------------------------------------------------------------------------------------------------

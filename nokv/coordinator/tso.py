@@ -17,6 +17,7 @@ __all__ = ["TSO_COUNT_MAX", "TsoAllocator"]
 
 TSO_COUNT_MAX = 1 << LOGICAL_BITS
 FOLLOW_WALL_MS_MAX = 1_000
+"""Maximum jump of the timestamps towards a wall clock that is ahead, each time a fence is considered."""
 
 
 class TsoAllocator:
@@ -32,10 +33,10 @@ class TsoAllocator:
         self.last = 0
         """The newest timestamp that was handed out, or the one before the era's first."""
         self.fence = 0
-        self._base_ms = 0
+        self._base_ms = 0  # the physical part of a timestamp at the monotonic time `_base_ns`
         self._base_ns = 0
-        self._opens_ns = 0
-        self._ends_ns: int | None = None
+        self._opens_ns = 0  # when the time of the predecessor's fence has come
+        self._ends_ns: int | None = None  # the end of the last window, once this coordinator is stopping
         self._unused = False  # True if no timestamp was requested since `extend`, so no new fence is needed
 
     def closed_for_ns(self, now_ns: int) -> int:

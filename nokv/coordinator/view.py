@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from nokv.control import LeaderReport, StoreReport
 from nokv.coordinator.disks import Disk, DiskSpeed
@@ -31,7 +32,16 @@ from nokv.metaroot.events import (
 from nokv.metaroot.state import RootState
 from nokv.region import Peer, Region, RegionEpoch, Store, StoreState
 
-__all__ = ["DISCONNECTED_AFTER_NS", "ClusterView", "Liveness", "RegionReport", "Route", "StoreReportView"]
+__all__ = [
+    "DISCONNECTED_AFTER_NS",
+    "ClusterView",
+    "Liveness",
+    "RegionLoad",
+    "RegionReport",
+    "RegionSize",
+    "Route",
+    "StoreReportView",
+]
 
 DISCONNECTED_AFTER_NS = 20_000_000_000
 DOWN_AFTER_NS = 300_000_000_000
@@ -39,6 +49,24 @@ STALL_NS = 5_000_000_000
 """A store repeats the report of a stall several times within this time."""
 MEASURED_WITHIN_NS = 15_000_000_000
 """For this long, a new leader's size of 0 counts as unmeasured. Release 0.6.0 does not say whether it is."""
+
+
+class RegionSize(NamedTuple):
+    """The size of a region, as its leader estimates it."""
+
+    used_bytes: int = 0
+    keys: int = 0
+
+
+class RegionLoad(NamedTuple):
+    """The load of a region, as its leader estimates it."""
+
+    reads_per_s: int = 0
+    writes_per_s: int = 0
+
+
+NO_SIZE = RegionSize()
+NO_LOAD = RegionLoad()
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +80,8 @@ class Route:
     region: Region
     leader: Peer | None
     stores: tuple[Store, ...]
-    size: tuple[int, int] = (0, 0)
-    load: tuple[int, int] = (0, 0)
+    size: RegionSize = NO_SIZE
+    load: RegionLoad = NO_LOAD
 
 
 @dataclass(slots=True)
@@ -84,10 +112,8 @@ class RegionReport:
     term: int
     applied_index: int
     seen_ns: int
-    size: tuple[int, int] = (0, 0)
-    """The estimated size as (bytes, keys)."""
-    load: tuple[int, int] = (0, 0)
-    """The estimated load as (reads, writes) per second."""
+    size: RegionSize = NO_SIZE
+    load: RegionLoad = NO_LOAD
     since_ns: int = 0
     """The time at which this leader first reported the region."""
     measured: bool = True
@@ -122,7 +148,7 @@ class ClusterView:
         self.stores: dict[int, StoreReportView] = {}
         self.stalls: dict[int, tuple[str, int]] = {}  # store -> why it stands still, and when it has said so
         self.regions: dict[int, RegionReport] = {}
-        self.leaders: dict[int, dict[int, None]] = {}  # store -> the regions that it reports leading
+        self.leaders: dict[int, dict[int, None]] = {}  # store -> the regions that it leads, as an ordered set
         self.busy: dict[int, dict[int, int]] = {}  # store -> non-idle region -> operations per second
 
     # -- truth --------------------------------------------------------------------------------------------------------
@@ -145,7 +171,7 @@ class ClusterView:
         self.truth = state
         self.known = True
         self.largest_id = max(self.largest_id, state.largest_id())
-        for region_id in [r for r in self.regions if state.region(r) is None]:
+        for region_id in [region_id for region_id in self.regions if state.region(region_id) is None]:
             self._forget(region_id)
         return True
 
@@ -189,6 +215,7 @@ class ClusterView:
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     def store_heartbeat(self, report: StoreReport, *, now_ns: int, now_ms: int) -> None:
+        """Record a store's report, and compare its sync time with those of the other live stores."""
         store_id = report.store.store_id
         number_max = max(report.number, self.heartbeat_number(store_id, report.incarnation))
         speed = self.stores[store_id].speed if store_id in self.stores else DiskSpeed()
@@ -226,7 +253,9 @@ class ClusterView:
         It is ignored if its term is older than the known one, or if the region does not exist. It is also ignored if
         the leader is not a member, which means that the report is about another region with the same id.
         """
-        region, leader, size = report.region, report.leader, (report.used_bytes, report.keys)
+        # 1. Ignore what is out of date. A report with a newer conf_version is ahead of the truth, which may not know
+        # its leader yet.
+        region, leader = report.region, report.leader
         truth = self.truth.region(region.region_id)
         if truth is None:
             if self.known:
@@ -236,17 +265,24 @@ class ClusterView:
         known = self.regions.get(region.region_id)
         if known is not None and report.term < known.term:
             return False
+
+        # 2. List the region under the store that leads it now.
         since_ns = now_ns
         if known is None or known.leader.store_id != leader.store_id:
             self._forget(region.region_id)
             self.leaders.setdefault(leader.store_id, {})[region.region_id] = None
         else:
             since_ns = known.since_ns
+
+        # 3. A new leader has not measured its region yet, so the last known size is the better estimate.
+        size = RegionSize(report.used_bytes, report.keys)
         measured = not report.unmeasured
-        if known is not None and (not measured or (size == (0, 0) and now_ns - since_ns < MEASURED_WITHIN_NS)):
+        if known is not None and (not measured or (size == NO_SIZE and now_ns - since_ns < MEASURED_WITHIN_NS)):
             size = known.size
             measured = measured or (known.measured and known.epoch.version == region.epoch.version)
-        load = (report.reads_per_s, report.writes_per_s)
+
+        # 4. Record the report.
+        load = RegionLoad(report.reads_per_s, report.writes_per_s)
         # A seed has no other leader to compete with, and its terms begin again if it is rolled back and promoted again.
         term = 0 if len(region.peers) == 1 and region.epoch == RegionEpoch() else report.term
         self.regions[region.region_id] = RegionReport(
@@ -307,8 +343,8 @@ class ClusterView:
     # -- routes -------------------------------------------------------------------------------------------------------
     def _route(self, region: Region) -> Route:
         report = self.regions.get(region.region_id)
-        leader = report.leader if report is not None else None
-        store_ids = [p.store_id for p in region.peers]
+        leader = None if report is None else report.leader
+        store_ids = [peer.store_id for peer in region.peers]
         if leader is not None and leader.store_id not in store_ids:
             store_ids.append(leader.store_id)  # a peer that the truth does not know yet
         stores = tuple(store for store in map(self.truth.stores.get, store_ids) if store is not None)
@@ -340,9 +376,9 @@ def largest_id_of(event: RootEvent) -> int:
         case StoreJoined():
             return event.store.store_id
         case RegionBootstrapped() | RegionPublished():
-            return max(event.region.region_id, *(p.peer_id for p in event.region.peers))
+            return max(event.region.region_id, *(peer.peer_id for peer in event.region.peers))
         case RegionSplitPlanned() | RegionSplitCommitted():
-            return max(event.child.region_id, *(p.peer_id for p in event.child.peers))
+            return max(event.child.region_id, *(peer.peer_id for peer in event.child.peers))
         case PeerAdditionPlanned() | PeerAdded():
             return event.peer.peer_id
     return 0

@@ -18,7 +18,7 @@ from nokv.control import (
 )
 from nokv.coordinator.fitness import Contact
 from nokv.coordinator.scheduler import Operation
-from nokv.coordinator.view import Route, StoreReportView
+from nokv.coordinator.view import RegionLoad, RegionSize, Route, StoreReportView
 from nokv.errors import UsageError
 from nokv.keyspace import KeyRange
 from nokv.metaroot.changes import Transition
@@ -63,10 +63,10 @@ def route_to_pb(route: Route) -> coordinator_pb2.Route:
         region=region_to_pb(route.region),
         leader=None if route.leader is None else peer_to_pb(route.leader),
         stores=[store_to_pb(store) for store in route.stores],
-        used_bytes=route.size[0],
-        keys=route.size[1],
-        reads_per_s=route.load[0],
-        writes_per_s=route.load[1],
+        used_bytes=route.size.used_bytes,
+        keys=route.size.keys,
+        reads_per_s=route.load.reads_per_s,
+        writes_per_s=route.load.writes_per_s,
     )
 
 
@@ -75,8 +75,8 @@ def route_from_pb(message: coordinator_pb2.Route) -> Route:
         region_from_pb(message.region),
         peer_from_pb(message.leader) if message.HasField("leader") else None,
         tuple(store_from_pb(store) for store in message.stores),
-        (message.used_bytes, message.keys),
-        (message.reads_per_s, message.writes_per_s),
+        RegionSize(message.used_bytes, message.keys),
+        RegionLoad(message.reads_per_s, message.writes_per_s),
     )
 
 
@@ -123,9 +123,9 @@ def report_to_pb(report: StoreReport, membership_epoch: int) -> coordinator_pb2.
         stats=_stats_to_pb(report),
         outcomes=[
             coordinator_pb2.OperationOutcome(
-                operation_id=o.operation_id, outcome=o.outcome, detail=o.detail[:OUTCOME_CHARS_MAX]
+                operation_id=outcome.operation_id, outcome=outcome.outcome, detail=outcome.detail[:OUTCOME_CHARS_MAX]
             )
-            for o in report.outcomes
+            for outcome in report.outcomes
         ],
         incarnation=report.incarnation,
         membership_epoch=membership_epoch,
@@ -185,7 +185,7 @@ def range_safe_points_to_pb(range_safe_points: RangeSafePoints) -> coordinator_p
 
 
 def range_safe_points_from_pb(message: coordinator_pb2.Horizon) -> RangeSafePoints:
-    kept = tuple(RangeHistory(one.start_key, one.end_key, one.after_ts) for one in message.kept)
+    kept = tuple(RangeHistory(span.start_key, span.end_key, span.after_ts) for span in message.kept)
     return RangeSafePoints(message.timestamp, kept)
 
 
@@ -202,12 +202,14 @@ def contact_from_pb(message: coordinator_pb2.StoreHeartbeatRequest, coordinator_
     if not message.HasField("reached"):  # A store of release 0.4.0 only says whether the holder has answered.
         return Contact(answered=not (holder and message.missed_holder), standbys=message.standbys)
     answered = message.reached.answered
-    own = [one for one in answered if one.id == coordinator_id]
+    own = [answer for answer in answered if answer.id == coordinator_id]
     return Contact(
         answered=bool(own),
-        at_advertised=any(one.at_advertised for one in own),
+        at_advertised=any(answer.at_advertised for answer in own),
         standbys=message.standbys,
-        best_rival=max((reach_from_pb(one.reach) for one in answered if one.id != coordinator_id), default=Reach()),
+        best_rival=max(
+            (reach_from_pb(answer.reach) for answer in answered if answer.id != coordinator_id), default=Reach()
+        ),
         knows_all_rivals=len(answered) >= message.reached.configured,
         coordinators=message.reached.configured,
     )
@@ -234,8 +236,10 @@ def _stats_to_pb(report: StoreReport) -> coordinator_pb2.StoreStats:
 
 def _problems_to_pb(report: StoreReport) -> list[coordinator_pb2.ReplicaProblem]:
     return [
-        coordinator_pb2.ReplicaProblem(region_id=p.region_id, peer_id=p.peer_id, detail=p.detail[:PROBLEM_CHARS_MAX])
-        for p in report.problems[:PROBLEMS_MAX]
+        coordinator_pb2.ReplicaProblem(
+            region_id=problem.region_id, peer_id=problem.peer_id, detail=problem.detail[:PROBLEM_CHARS_MAX]
+        )
+        for problem in report.problems[:PROBLEMS_MAX]
     ]
 
 
